@@ -217,7 +217,7 @@ pub(crate) enum Command {
     Worker(WorkerCommand),
     /// Print the state changes of workers and pools, one event per line
     Events(EventsArgs),
-    /// Show how workers were cleaned and checked after their leases
+    /// Show the cleaning and health checks that workers went through after they were returned
     #[command(subcommand)]
     Returns(ReturnsCommand),
     /// Show the cluster's status, add or remove replicas, transfer leadership, or finish an upgrade
@@ -239,15 +239,15 @@ pub(crate) enum Command {
     /// Create and inspect the TLS certificates of replicas
     #[command(subcommand)]
     Cert(CertCommand),
-    /// Explain an error's reason code and what to do about it
+    /// Explain an error code, such as STALE_LEASE, and what to do about it
     Explain(ExplainArgs),
     /// Start a complete cluster on this machine for development and experiments
     Dev(DevArgs),
-    /// Run one replica of the registry
+    /// Run one replica, a server that stores the cluster's pools, workers and leases
     Server(ServerArgs),
     /// Run the agent that executes jobs on this host and cleans its workers
     Agent(AgentArgs),
-    /// Benchmark a running cluster with simulated workers, and check its guarantees under load
+    /// Benchmark a running cluster with simulated workers, and check that it stays consistent under load
     Bench(BenchArgs),
     /// Print a shell completion script
     #[command(after_help = COMPLETIONS_HELP_FOOTER)]

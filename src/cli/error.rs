@@ -39,7 +39,8 @@ pub(crate) const EXIT_AUTH: u8 = 6;
 pub(crate) const EXIT_UNREACHABLE: u8 = 7;
 /// The exit status when a call timed out and may have taken effect.
 pub(crate) const EXIT_OUTCOME_UNKNOWN: u8 = 8;
-/// The exit status of a replica whose data duplicates another's. It must not be restarted automatically.
+/// The exit status of a replica that finds another process running with a copy of its data directory. It must not be
+/// restarted automatically.
 pub(crate) const EXIT_REPLICA_DUPLICATED: u8 = 9;
 /// The exit status when the cluster or a worker responds but is unhealthy.
 pub(crate) const EXIT_UNHEALTHY: u8 = 10;
@@ -67,7 +68,8 @@ pub(crate) enum Failure {
     Unhealthy(String),
     /// The lease ended while the job was running, or the job disappeared. The message includes the reason.
     JobLost { message: String, reason: String },
-    /// This replica must not keep running with its current data.
+    /// The replica that this process runs must stop, because its data is duplicated or can no longer be used. Holds the
+    /// message and the error code's description.
     Replica(String, &'static ReasonInfo),
     /// A signal interrupted the command.
     Interrupted,
@@ -213,7 +215,7 @@ fn print_details(error: &Error) {
 /// A reason code's name, meaning and remedy.
 pub(crate) type ReasonInfo = (&'static str, &'static str, &'static str);
 
-/// The reason reported when another process runs with the same data directory or a copy of it.
+/// The error code reported when another replica process runs with the same data directory or a copy of it.
 pub(crate) const REPLICA_DUPLICATED: ReasonInfo = (
     "REPLICA_DUPLICATED",
     "Another process is running with this replica's identity, because one data directory is a copy of the other. Both would \
@@ -221,13 +223,13 @@ pub(crate) const REPLICA_DUPLICATED: ReasonInfo = (
     "Stop the unwanted replica. To turn it into a separate replica, move the directory `replica` out of its `data_dir` and \
      restart it.",
 );
-/// The reason reported when the cluster has removed this replica.
+/// The error code reported when the cluster has removed this replica.
 pub(crate) const REPLICA_REMOVED: ReasonInfo = (
     "REPLICA_REMOVED",
     "The replica was removed from the cluster, or its disk was rolled back to an earlier state. Its data can no longer be used.",
     "Restart the replica, unless systemd does. It sets its old data aside and waits to be added again. To keep it out, stop it.",
 );
-/// The reason with which a replica of release 0.1.0 exits after losing its data.
+/// The error code with which a replica of release 0.1.0 exits after losing its data.
 pub(crate) const REPLICA_LOST: ReasonInfo = (
     "REPLICA_LOST",
     "A replica of release 0.1.0 did not rejoin because its data directory was deleted or replaced, or its disk is not mounted.",
@@ -235,7 +237,7 @@ pub(crate) const REPLICA_LOST: ReasonInfo = (
      releases replace such a replica automatically.",
 );
 
-/// The reasons for refusing to restore or recover a cluster.
+/// The error codes with which restoring or recovering a cluster can be refused.
 pub(crate) const NEW_CLUSTER_REASONS: [ReasonInfo; 2] = [
     (
         "CLUSTER_ALIVE",
@@ -257,7 +259,7 @@ const CORRUPT_DATA_ADVICE: &str = "\
     If a majority of the replicas is running and this replica's release is at least as new as theirs, move the directory \
     `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
-/// The reasons that the client library generates itself, as name, meaning and remedy.
+/// The error codes that the client library generates itself, each as name, meaning and remedy.
 pub(crate) const CLIENT_REASONS: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",

@@ -40,7 +40,8 @@ pub(crate) struct Project {
     pub(crate) top: PathBuf,
     /// The directory that the user named, relative to the project root. Commands start there.
     pub(crate) work_dir: String,
-    /// The project's job key, under which workers cache it.
+    /// The value of the `job-key` label for this project's jobs. Workers keep their cached copy of the project under
+    /// this key.
     pub(crate) key: String,
     has_git: bool,
     /// If set, only these entries of the root directory belong to the project.
@@ -224,7 +225,8 @@ fn cache_directory() -> Option<PathBuf> {
     fs::create_dir_all(&directory).ok().map(|()| directory)
 }
 
-/// Returns this user's secret key, with which workers sign their file lists. Creates the key on first use.
+/// Returns this user's secret key, with which a worker signs its list of the project's files so that tampering is
+/// detected. Creates the key on first use.
 fn signing_key(cache: &Path) -> Option<[u8; 32]> {
     let file = cache.join("key");
     let text = fs::read_to_string(&file).ok().filter(|text| !text.is_empty()).or_else(|| {

@@ -33,7 +33,7 @@ pub(crate) enum AccountCommand {
 pub(crate) struct AccountArgs {
     /// Name of the account. For an agent's account, use `agents/AGENT`
     pub(crate) name: String,
-    /// Also stop the account's jobs. Otherwise its detached jobs keep running
+    /// Also stop the account's jobs. Otherwise jobs that it started with --detach keep running
     #[arg(long)]
     pub(crate) stop: bool,
 }
@@ -65,13 +65,14 @@ pub(crate) struct AccountCreateArgs {
 /// The roles that can be assigned with `--role`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RoleArg {
-    /// Read-only access
+    /// Can view pools, workers and jobs, but not change anything
     Viewer,
-    /// Viewer access, plus leasing workers
+    /// Can do everything that a viewer can, and lease workers
     Client,
-    /// Client access, plus taking workers out of service and putting them back
+    /// Can do everything that a client can, and take workers out of service and put them back
     Operator,
-    /// Operator access, plus managing pools. With access to all pools, also manages replicas and accounts
+    /// Can do everything that an operator can, and manage pools. With access to all pools, can also manage replicas and
+    /// accounts
     Admin,
     /// Only allows new agents to join the cluster
     Join,

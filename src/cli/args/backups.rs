@@ -72,8 +72,8 @@ pub(crate) struct ReplicaSettingsArgs {
     /// Set one replica setting, overriding the file and REMUDA_SERVER__* variables. Can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
-    /// Upper bound on the time since the last recorded change. Only needed if the clock that timestamped that change
-    /// was wrong
+    /// Maximum time that can have passed since the last change in the saved data, such as 2h. Only needed if the old
+    /// cluster's clock was wrong
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) lost: Option<Duration>,
 }
@@ -85,7 +85,7 @@ pub(crate) struct RecoverArgs {
     /// Show how up to date this replica's data is, without changing anything
     #[arg(long, conflicts_with = "confirm")]
     pub(crate) inspect: bool,
-    /// ID of the lost cluster, as confirmation. If omitted, the command prompts for it
+    /// ID of the cluster that is being replaced, to confirm the recovery. If omitted, the command prompts for it
     #[arg(long, value_name = "CLUSTER")]
     pub(crate) confirm: Option<String>,
 }

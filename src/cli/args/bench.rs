@@ -9,7 +9,7 @@ use crate::args::value_parsers;
 /// The operations that can be benchmarked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Benchmark {
-    /// Full lease cycles: acquire, return and cleaning report, until the worker is available again
+    /// Full lease cycles: acquiring a worker, returning it, and waiting until it is clean and available again
     Cycle,
     /// Acquiring a free worker. The time to return it is not measured
     Acquire,
@@ -17,11 +17,11 @@ pub(crate) enum Benchmark {
     Return,
     /// Renewing a lease, with one lease per client
     Renew,
-    /// Reading one worker
+    /// Fetching the state of one worker
     Get,
     /// Listing a page of 100 workers
     List,
-    /// Event delivery, from sending an acquire until each watcher of the pool receives its event
+    /// Event delivery: the time from requesting a lease until each client that watches the pool receives the event
     Watch,
 }
 
@@ -69,26 +69,29 @@ pub(crate) struct BenchArgs {
     /// Number of connections to each replica, shared by all clients. The agents open the same number for themselves
     #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = value_parsers::integer_parser::<u32>(1, 1_000))]
     pub(crate) connections: u32,
-    /// Send acquires, renewals, returns and cleaning reports over one gRPC stream per connection instead of unary calls
+    /// Send lease requests and the agents' cleaning reports over one gRPC stream per connection, instead of one call
+    /// each
     #[arg(long)]
     pub(crate) stream: bool,
-    /// Number of watchers in the `watch` benchmark
+    /// Number of clients that watch the pool's events in the `watch` benchmark
     #[arg(long, value_name = "NUMBER", default_value_t = 16, value_parser = value_parsers::integer_parser::<u32>(1, 100_000))]
     pub(crate) watchers: u32,
-    /// How long an acquire waits for a free worker
+    /// How long each lease request waits for a free worker
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Duration,
-    /// Make every tenth client in `cycle` and `watch` acquire this many workers atomically. With `--wait`, the maximum
-    /// latency of `acquire-several` shows the longest wait
+    /// Make every tenth client in the `cycle` and `watch` benchmarks lease this many workers at once. With `--wait`,
+    /// the `acquire-several` row of the report shows how long they waited
     #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(2, 64))]
     pub(crate) several: Option<u32>,
     /// How long a simulated agent takes to clean a worker
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = value_parsers::parse_duration)]
     pub(crate) clean_time: Duration,
-    /// Let `get` and `list` read from any replica without consulting the leader. Results may be out of date
+    /// Let the `get` and `list` benchmarks read from any replica without consulting the leader. Results may be out of
+    /// date
     #[arg(long)]
     pub(crate) stale: bool,
-    /// Keep the pool and its workers afterward. The workers become Lost once their simulated agents exit
+    /// Keep the benchmark's pool and workers afterward. The workers enter the Lost state once their simulated agents
+    /// exit
     #[arg(long)]
     pub(crate) keep: bool,
 }

@@ -45,7 +45,8 @@ pub(crate) struct CertReplicaArgs {
     /// one
     #[arg(value_name = "HOST", required = true)]
     pub(crate) hosts: Vec<String>,
-    /// Value of the replicas' `tls.peer_name` setting. Clusters that share a CA need different peer names
+    /// DNS name that replicas expect in each other's certificates (their `tls.peer_name` setting). Clusters that share
+    /// a CA need different peer names
     #[arg(long, value_name = "NAME", default_value = REPLICA_NAME, value_parser = parse_peer_name)]
     pub(crate) peer_name: String,
     #[command(flatten)]

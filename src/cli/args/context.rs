@@ -117,7 +117,8 @@ impl Context {
     }
 }
 
-/// Returns `true` for a replica's local socket. As in the client, spaces and quotes before the endpoint are ignored.
+/// Returns `true` if `endpoint` names a replica's Unix socket. Leading spaces and quotes are ignored, as they are by
+/// the client library.
 fn is_socket(endpoint: &str) -> bool {
     endpoint.split_once("unix:").is_some_and(|(before, _)| names_none(before))
 }

@@ -25,8 +25,8 @@ pub(crate) struct DevArgs {
     /// Use TLS everywhere and require accounts. Certificates and access tokens are created in the data directory
     #[arg(long)]
     pub(crate) secure: bool,
-    /// Source of each job's fresh root file system: `host`, a directory, an image, or `off`. Defaults to `host` when
-    /// run as root in a terminal on a machine that supports it
+    /// Source of the throwaway root file system that each job gets: `host`, a directory, an image, or `off`. Defaults
+    /// to `host` when run as root in a terminal on a machine that supports it
     #[arg(long, value_name = "FROM")]
     pub(crate) root: Option<String>,
     /// Do not restart a replica or agent that exits
@@ -63,7 +63,8 @@ pub(crate) struct AgentArgs {
     /// Allow unencrypted connections on non-loopback addresses
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// Stop running jobs when the agent exits. By default they keep running, and the next agent takes them over
+    /// Stop running jobs when the agent exits. By default they keep running, and the agent takes them over when it
+    /// restarts
     #[arg(long)]
     pub(crate) drain: bool,
     /// Stop all jobs and exit when standard input is closed

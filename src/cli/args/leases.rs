@@ -15,10 +15,10 @@ const MAX_PRIORITY: u64 = u32::MAX as u64;
 // use it as the command's description.
 #[derive(Debug, Args)]
 pub(crate) struct TerminalArgs {
-    /// Ignored, because standard input is always forwarded
+    /// Accepted for compatibility with `docker run -i`. Has no effect, because standard input is always forwarded
     #[arg(short = 'i', long = "interactive", hide = true)]
     pub(crate) _interactive: bool,
-    /// Rejected with a hint, because only `remuda shell` allocates a terminal
+    /// Not supported. Use `remuda shell` to run a command in a terminal
     #[arg(short = 't', long = "tty", hide = true)]
     pub(crate) is_wanted: bool,
 }
@@ -35,12 +35,13 @@ pub(crate) struct LeaseRequestArgs {
     /// Labels that the worker must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
-    /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
+    /// Priority while waiting for a worker. Higher values are served first. The pool's priority_max setting is the
+    /// upper limit
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<u32>(0, MAX_PRIORITY), allow_negative_numbers = true)]
     pub(crate) priority: u32,
-    /// Label to attach to the job. Can be repeated. Jobs with the same `job-key` label (or the label named by the
-    /// pool's faults.job_key) share caches, and are blocked together if they leave workers dirty. A job that uploads a
-    /// project gets a default key
+    /// Label to attach to the job. Can be repeated. The `job-key` label (or the one named by the pool's faults.job_key
+    /// setting) groups related jobs: they share caches, and are blocked together if they leave workers dirty. A job
+    /// that uploads a project gets a `job-key` by default
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) job_label: Vec<String>,
 }
@@ -66,8 +67,8 @@ pub(crate) struct TargetArgs {
 }
 
 impl TargetArgs {
-    /// Separates the worker from the project directory. A single argument that looks like a path is taken as the
-    /// directory.
+    /// Returns the worker and the project directory that the positional arguments name. A single argument that looks
+    /// like a path is taken as the directory.
     pub(crate) fn split(self) -> (HeldWorkerArgs, Option<PathBuf>) {
         let Self { mut held, directory } = self;
         let first = held.worker.take_if(|word| directory.is_none() && word.starts_with(['.', '/', '~']));
@@ -91,11 +92,11 @@ pub(crate) struct RunArgs {
     /// otherwise
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,
-    /// Time to live of the lease, from 1s to 24h. The lease is renewed in the background. Defaults to the pool's
-    /// lease.ttl
+    /// Time after which the lease expires unless it is renewed, from 1s to 24h. This command renews it in the
+    /// background. Defaults to the pool's lease.ttl setting
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
-    /// Start without the caches that earlier jobs with this job key left on the worker, and replace them
+    /// Start with empty caches, replacing those that earlier jobs with the same `job-key` label left on the worker
     #[arg(long)]
     pub(crate) no_cache: bool,
     /// Set an environment variable for the command. NAME without a value forwards the local value. Can be repeated
@@ -104,8 +105,8 @@ pub(crate) struct RunArgs {
     /// Give the command an empty standard input instead of forwarding the local one
     #[arg(short = 'n', long)]
     pub(crate) no_input: bool,
-    /// Print the job's name and exit once the job has started. Its host renews the lease, and keeps the output and any
-    /// --fetch files for a day
+    /// Print the job's name and exit once the job has started. The worker's host then renews the lease, and keeps the
+    /// output and any --fetch files for a day
     #[arg(short, long, conflicts_with = "wait_clean")]
     pub(crate) detach: bool,
     /// Wait until the worker has been cleaned and checked. Exits with 125 if it is not clean after 5 minutes
@@ -151,8 +152,8 @@ pub(crate) struct ExecArgs {
     /// Give the command an empty standard input instead of forwarding the local one
     #[arg(short = 'n', long)]
     pub(crate) no_input: bool,
-    /// Name for this command within the lease, up to 64 letters, digits, '-', '_' and '.'. Repeating the same command
-    /// line with the same name reattaches to the command or prints its remaining output
+    /// ID for this command, up to 64 letters, digits, '-', '_' and '.'. Repeating the command line with the same ID
+    /// under the same lease reattaches to the command or prints its remaining output
     #[arg(long, value_name = "NAME")]
     pub(crate) id: Option<String>,
     /// Command to run, with its arguments. To use pipes or variables, run a shell: -- sh -c '...'
@@ -174,8 +175,8 @@ pub(crate) struct ShellArgs {
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,
-    /// Name for this shell within the lease. A named shell keeps running when you disconnect, and the same command line
-    /// reattaches to it
+    /// ID for this shell. A shell with an ID keeps running when you disconnect, and repeating the command line under
+    /// the same lease reattaches to it
     #[arg(long, value_name = "NAME")]
     pub(crate) id: Option<String>,
     /// Command to run in the terminal instead of the default shell (bash, or sh if bash is missing)
@@ -203,11 +204,12 @@ pub(crate) struct CopyArgs {
 pub(crate) struct AcquireArgs {
     #[command(flatten)]
     pub(crate) wanted: LeaseRequestArgs,
-    /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal. Outside a terminal
-    /// the default is 30s with a command, and no wait without one
+    /// How long to wait for a free worker, up to 24h. In a terminal, waits until Ctrl-C by default. Otherwise waits 30s
+    /// if you give a command to run, and not at all if you do not
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,
-    /// Time to live of the lease, from 1s to 24h. Defaults to 15m in a terminal and to the pool's lease.ttl otherwise
+    /// Time after which the lease expires unless it is renewed, from 1s to 24h. Defaults to 15m in a terminal and to
+    /// the pool's lease.ttl setting otherwise
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
     /// Number of workers to lease, up to 64. Either all are leased or none. Each lease gets its own file
@@ -215,7 +217,7 @@ pub(crate) struct AcquireArgs {
     pub(crate) count: u32,
     #[command(flatten)]
     pub(crate) file: LeaseFileArgs,
-    /// Command to run locally while the worker is held. REMUDA_LEASE tells it where the lease is
+    /// Command to run locally while the worker is held. It finds the path of the lease file in REMUDA_LEASE
     #[arg(last = true, value_name = "CMD")]
     pub(crate) command: Vec<OsString>,
 }
@@ -264,7 +266,8 @@ pub(crate) struct ReturnArgs {
     /// How the job ended, and whether the worker can be used again
     #[arg(long, default_value = "success", ignore_case = true)]
     pub(crate) outcome: OutcomeArg,
-    /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes can map it to an outcome
+    /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes setting can treat certain statuses
+    /// as a sign that the worker is broken
     #[arg(long, value_name = "STATUS", value_parser = value_parsers::integer_parser::<u8>(0, 255))]
     pub(crate) exit_code: Option<u8>,
     /// Exit as soon as the lease has ended, without waiting until the worker is clean

@@ -37,15 +37,15 @@ pub(crate) enum PoolCommand {
     /// Delete a pool. All its workers must be retired first
     #[command(alias = "rm")]
     Delete(PoolDeleteArgs),
-    /// Show a pool's success rates for leases and returns, and how long returns take
+    /// Show how often a pool's leases and worker cleanups succeed, and how long cleanups take
     Stats(PoolArgs),
     /// List the jobs waiting for a worker in queue order, and why each is waiting
     Waiting(WaitingArgs),
     /// Show a pool's last hour, minute by minute: free workers, waiting jobs, wait times and returns
     Minutes(PoolArgs),
-    /// List the job keys whose jobs left workers dirty, and show which are blocked
+    /// List the groups of jobs (by `job-key` label) that left workers dirty, and show which are blocked from leasing
     JobKeys(JobKeysArgs),
-    /// Unblock a job key so that its jobs can lease workers again
+    /// Let a group of jobs that was blocked for leaving workers dirty lease workers again
     Unfence(UnfenceArgs),
     /// Resume a health probe that was suspended because it failed on too many workers at once
     ResumeProbe(ResumeProbeArgs),
@@ -55,7 +55,7 @@ pub(crate) enum PoolCommand {
 pub(crate) struct JobKeysArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// List only blocked job keys
+    /// List only the job keys whose jobs are blocked from leasing workers
     #[arg(long)]
     pub(crate) fenced: bool,
 }
@@ -70,9 +70,9 @@ pub(crate) struct WaitingArgs {
 pub(crate) struct UnfenceArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// Job key to unblock: TEAM/KEY for one team, or KEY for every team
+    /// Value of the `job-key` label to unblock: TEAM/KEY for one team, or KEY for every team
     pub(crate) key: String,
-    /// Reason for the change, recorded in the event and shown to other operators
+    /// Reason for the change, recorded in the cluster's events and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
     /// Person or program responsible for the change. Defaults to the current USER@HOST
@@ -84,9 +84,9 @@ pub(crate) struct UnfenceArgs {
 pub(crate) struct ResumeProbeArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// Name of the probe in the pool's health.probes
+    /// Name of the health probe, as listed in the pool's health.probes setting
     pub(crate) probe: String,
-    /// Reason for the change, recorded in the event and shown to other operators
+    /// Reason for the change, recorded in the cluster's events and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
     /// Person or program responsible for the change. Defaults to the current USER@HOST
@@ -128,7 +128,7 @@ pub(crate) struct PoolWriteArgs {
 pub(crate) struct PoolUpdateArgs {
     #[command(flatten)]
     pub(crate) write: PoolWriteArgs,
-    /// Fail if the pool has changed since it was read with this etag (`remuda pool get POOL -o json`)
+    /// Fail if the pool's etag (its version, shown by `remuda pool get POOL -o json`) is no longer this value
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) etag: String,
 }
@@ -137,7 +137,7 @@ pub(crate) struct PoolUpdateArgs {
 pub(crate) struct PoolDeleteArgs {
     /// Name of the pool
     pub(crate) pool: String,
-    /// Fail if the pool has changed since it was read with this etag (`remuda pool get POOL -o json`)
+    /// Fail if the pool's etag (its version, shown by `remuda pool get POOL -o json`) is no longer this value
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) etag: String,
 }
@@ -165,7 +165,8 @@ pub(crate) enum WorkerCommand {
     Cordon(WorkerOperationArgs),
     /// Undo a cordon or drain so that the worker can be leased again
     Uncordon(WorkerOperationArgs),
-    /// Cordon a worker and end its current lease at a deadline. With --host, wait until the host is idle
+    /// Exclude a worker from new leases and end its current lease at a deadline. With --host, wait until the host is
+    /// idle
     Drain(DrainArgs),
     /// Take a worker out of service for repair, immediately if it is free or else after its current lease
     Maintenance(MaintenanceArgs),
@@ -173,7 +174,7 @@ pub(crate) enum WorkerCommand {
     Resume(WorkerOperationArgs),
     /// Remove a worker permanently, immediately if it is free or else after its current lease
     Retire(RetireArgs),
-    /// Allow another agent to take over the name of a worker whose agent is lost
+    /// Free the name of a worker whose agent is lost, so that another agent can register a worker under it
     Release(WorkerOperationArgs),
 }
 
@@ -235,7 +236,7 @@ pub(crate) struct WorkerOperationArgs {
     /// Limit --host or --selector to the workers in this pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// Reason for the change, recorded in the event and shown to other operators
+    /// Reason for the change, recorded in the cluster's events and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
     /// Person or program responsible for the change. Defaults to the current USER@HOST
@@ -245,7 +246,7 @@ pub(crate) struct WorkerOperationArgs {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum AfterDrainArg {
-    /// Keep the worker clean but cordoned
+    /// Keep the worker clean, but excluded from new leases
     Ready,
     /// Move the worker to Maintenance
     Maintenance,
@@ -257,8 +258,8 @@ pub(crate) enum AfterDrainArg {
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     pub(crate) operation: WorkerOperationArgs,
-    /// End the lease after this long, but not before the time already granted to its holder. Optional with --host or
-    /// --selector, where jobs otherwise run to completion
+    /// End the current lease after this long, but not before the expiry that its holder was last given. Optional with
+    /// --host or --selector, where jobs otherwise run to completion
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     #[arg(required_unless_present_any = ["now", "host", "selector"], conflicts_with = "now")]
     pub(crate) deadline: Option<Duration>,
@@ -282,8 +283,8 @@ pub(crate) struct MaintenanceArgs {
     /// End a current lease now instead of waiting for the job
     #[arg(long)]
     pub(crate) now: bool,
-    /// Stop the job but skip cleaning, so that you can examine its files. The hold expires after the pool's
-    /// retention.hold_max_age
+    /// Stop the job but skip cleaning, so that you can examine its files. They are kept for at most the pool's
+    /// retention.hold_max_age setting
     #[arg(long)]
     pub(crate) hold: bool,
     #[command(flatten)]
@@ -303,15 +304,16 @@ pub(crate) struct RetireArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaseArgs {
-    /// Epoch of the lease to act on, as shown by `remuda worker get`. Fails if a different job holds the worker by then
+    /// Act only on the lease with this epoch (the lease number shown by `remuda worker get`). Fails if a different job
+    /// holds the worker by then
     #[arg(long, value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) epoch: Option<u64>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// Start at this revision, or resume after a token printed by an earlier `remuda events`. Defaults to the oldest
-    /// retained event, or to the next new event with --follow
+    /// Start at this revision (a position in the cluster's log), or at a resume token printed by an earlier `remuda
+    /// events`. Defaults to the oldest retained event, or to the next new event with --follow
     #[arg(long, value_name = "REVISION|TOKEN")]
     pub(crate) since: Option<String>,
     /// Keep running and print new events as they happen
@@ -334,10 +336,10 @@ pub(crate) struct EventsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReturnsCommand {
-    /// List returns, newest first. Returns are kept for a day
+    /// List the returns of workers and their cleaning results, newest first. The records are kept for a day
     #[command(alias = "ls")]
     List(ReturnsListArgs),
-    /// Show a return's steps, what the agent found and removed, and its probe results and measurements
+    /// Show how a returned worker was cleaned: each step, the leftovers that were removed, and the health check results
     Get(ReturnGetArgs),
 }
 
@@ -353,9 +355,10 @@ pub(crate) struct ReturnsListArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ReturnGetArgs {
-    /// Return to show, as pools/POOL/workers/WORKER/returns/RETURN. Give a worker instead to show its latest return
+    /// Name of the worker return to show, as pools/POOL/workers/WORKER/returns/RETURN. Give a worker instead to show
+    /// its latest return
     pub(crate) name: String,
-    /// How long to wait for the return to finish
+    /// How long to wait for the returned worker's cleaning to finish
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Duration,
 }
@@ -393,7 +396,8 @@ pub(crate) struct TransferLeadershipArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct AddReplicaArgs {
-    /// Peer endpoints of the new replicas. `remuda cluster status` lists those that are waiting to be added
+    /// Peer endpoints (the addresses for Raft traffic) of the new replicas. `remuda cluster status` lists those that
+    /// are waiting to be added
     #[arg(required = true, value_name = "HOST:PORT", value_parser = value_parsers::parse_endpoint)]
     pub(crate) replicas: Vec<String>,
     /// Do not wait for the new replicas to respond, catch up or become voters
@@ -410,7 +414,7 @@ pub(crate) struct RemoveReplicaArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct FinishUpgradeArgs {
-    /// IDs of replicas that are permanently gone and therefore cannot confirm their upgrade
+    /// IDs of replicas to skip when checking that all run the new release, because they are permanently gone
     #[arg(long, value_name = "REPLICA", num_args = 1.., value_delimiter = ',')]
     #[arg(value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) without: Vec<u64>,

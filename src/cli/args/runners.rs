@@ -31,8 +31,8 @@ const MAX_RUNNERS: u64 = 10_000;
 pub(crate) enum RunnersCommand {
     #[command(flatten)]
     Serve(CiSystemCommand),
-    /// Check a runner setup, given the same arguments: test the token, inspect a worker, and report anything that is
-    /// missing
+    /// Check a CI runner setup without running jobs: test the token, inspect a worker, and report anything that is
+    /// missing. Takes the same arguments as the other subcommands
     #[command(subcommand, after_help = CHECK_HELP_FOOTER)]
     Check(CiSystemCommand),
 }
@@ -53,7 +53,8 @@ pub(crate) enum CiSystemCommand {
 pub(crate) struct GiteaArgs {
     /// URL of a repository, an organization, a user or the whole Gitea server
     pub(crate) url: String,
-    /// File with an access token of the URL's owner. Alternatively, put the token itself in GITEA_TOKEN
+    /// File with a Gitea access token of a user who owns the repository, organization or server at the URL.
+    /// Alternatively, put the token itself in GITEA_TOKEN
     #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) gitea_token_file: Option<PathBuf>,
     /// Runner labels that workflows can use in `runs-on`, separated by commas. NAME:docker://IMAGE runs those jobs in a
@@ -84,10 +85,11 @@ pub(crate) struct GithubArgs {
     /// Installation ID of the GitHub App
     #[arg(long, value_name = "NUMBER", requires = "app_key_file")]
     pub(crate) app_installation: Option<u64>,
-    /// Runner labels that workflows can use in `runs-on`, separated by commas. The first label names the scale set
+    /// Runner labels that workflows can use in `runs-on`, separated by commas. The first label is also the name of the
+    /// runner scale set on GitHub
     #[arg(long, value_delimiter = ',', default_value = "remuda")]
     pub(crate) labels: Vec<String>,
-    /// Runner group of the scale set, if it is not the default one
+    /// GitHub runner group to put the runners in, if not the default one
     #[arg(long, value_name = "NAME")]
     pub(crate) group: Option<String>,
     #[command(flatten)]
@@ -182,7 +184,8 @@ pub(crate) struct RunnersArgs {
     /// Labels that the workers must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
-    /// Priority while waiting for a worker. Higher values are served first, up to the pool's priority_max
+    /// Priority while waiting for a worker. Higher values are served first. The pool's priority_max setting is the
+    /// upper limit
     #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<u32>(0, u32::MAX.into()), allow_negative_numbers = true)]
     pub(crate) priority: u32,
     /// Label to attach to every job. Can be repeated. Setting `job-key` makes all the jobs share their caches

@@ -47,7 +47,8 @@ pub(crate) fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| with_bracket_hint("must be an address of the form ip:port".to_owned(), text))
 }
 
-/// Rejects an endpoint whose IPv6 address lacks brackets. The cluster checks the rest.
+/// Parses a `host:port` endpoint, rejecting only an IPv6 address that lacks brackets. The cluster validates everything
+/// else.
 pub(crate) fn parse_endpoint(text: &str) -> Result<String, String> {
     missing_brackets(text).map_or_else(|| Ok(text.to_owned()), Err)
 }

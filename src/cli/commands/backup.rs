@@ -44,7 +44,7 @@ const CHECK_DIR_PREFIX: &str = ".remuda-check-";
 /// The maximum number of characters of a backup's name to reuse in its temporary file name, which must fit in 255
 /// bytes.
 const MAX_TEMP_PREFIX_CHARS: usize = 60;
-/// How long to wait for an interrupted check to stop.
+/// How long to wait for a backup verification to stop after a signal interrupts it.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run_backup_command(context: &Context, command: BackupCommand) -> Result<(), Failure> {

@@ -26,11 +26,12 @@ const FINISH_UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 /// by this much.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The feature level that introduced caches and teams.
+/// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced caches and
+/// teams.
 pub(crate) const CACHES_FEATURE_LEVEL: u32 = 3;
 
-/// Fails if the cluster's feature level is below `needed`. Without this check, an older replica would silently ignore
-/// the new field.
+/// Fails if the cluster has not enabled feature level `needed`, the protocol version that `feature` requires. Without
+/// this check, an older replica would silently ignore the new request field.
 pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed: u32) -> Result<(), Failure> {
     match client.ask(GetClusterStatusRequest {}).await {
         Ok(status) if status.feature_level < needed => {

@@ -1,4 +1,5 @@
-//! The `remuda events` command, which prints events starting at a revision or resume token.
+//! The `remuda events` command, which prints the cluster's events, starting at a revision (Raft log index) or a resume
+//! token.
 //!
 //! Without `--since` it prints all retained events, or only new ones with `--follow`. When it exits, it prints a resume
 //! token on stderr. The client library handles reconnecting.
@@ -126,7 +127,8 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
     Ok(())
 }
 
-/// A watch that prints the token to resume from when it ends, also after an interrupt or an error.
+/// An event stream that prints its resume token when it is dropped, so that the user can continue with `--since`, even
+/// after an interrupt or an error.
 struct ResumableWatch(Changes);
 
 impl Drop for ResumableWatch {

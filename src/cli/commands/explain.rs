@@ -13,7 +13,7 @@ use crate::args::ExplainArgs;
 use crate::error::{CLIENT_REASONS, Failure, NEW_CLUSTER_REASONS, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
 use crate::output::{self, terminal};
 
-/// The reasons that the CLI reports for jobs and benchmarks, as name, meaning and remedy.
+/// The error codes that the CLI itself reports for jobs and benchmarks, each as name, meaning and remedy.
 const JOB_REASONS: [(&str, &str, &str); 4] = [
     (
         "NOT_FOUND",
@@ -33,7 +33,7 @@ const JOB_REASONS: [(&str, &str, &str); 4] = [
     ),
 ];
 
-/// The reasons that the Python client reports, as name, meaning and remedy.
+/// The error codes that the Python client reports, each as name, meaning and remedy.
 const PYTHON_REASONS: [(&str, &str, &str); 2] = [
     (
         "CLIENT_CLOSED",
@@ -47,10 +47,10 @@ const PYTHON_REASONS: [(&str, &str, &str); 2] = [
     ),
 ];
 
-/// The explanation of one reason code.
+/// The explanation of one error code that `remuda explain` prints.
 struct ReasonEntry {
     name: &'static str,
-    /// The kind of thing that the reason applies to, shown as a heading.
+    /// The category of the error code, such as `reported by the client`, which is shown as a heading.
     of: &'static str,
     meaning: &'static str,
     remedy: &'static str,
@@ -73,7 +73,8 @@ fn all_reasons() -> impl Iterator<Item = ReasonEntry> {
     own.chain(replica_reasons).chain(clients).chain(checks).chain(reasons)
 }
 
-/// Prints the explanation of a reason. Some codes have several, such as `DISK_LOW` for both replicas and workers.
+/// Prints the explanation of an error code. Some codes have several, such as `DISK_LOW`, which applies to both replicas
+/// and workers.
 pub(crate) fn explain_reason(args: &ExplainArgs) -> Result<(), Failure> {
     let Some(name) = &args.reason else { return list_reasons() };
     match format_explanation(name) {
@@ -93,7 +94,7 @@ fn format_explanation(name: &str) -> Option<String> {
     (!found.is_empty()).then(|| found.join("\n\n"))
 }
 
-/// Lists all reasons for a terminal, grouped by what they apply to and sorted by name.
+/// Prints all error codes for a terminal, grouped by what they apply to and sorted by name.
 fn list_by_subject() -> Result<(), Failure> {
     let calls = reasons::ALL.iter().map(|reason| ("API error", reason.name, reason.meaning));
     let mut subjects: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();

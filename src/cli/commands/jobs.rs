@@ -214,8 +214,8 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> JobDescript
     (sentence, details)
 }
 
-/// Lists a job's commands if this user holds its lease. Visits are recorded for auditing, so none is opened just for
-/// this.
+/// Lists a job's commands if this user holds its lease, and returns `None` otherwise. Access without the lease is
+/// audited, so it is not requested just for this listing.
 async fn list_commands_if_holder(job: &Job) -> Option<Vec<JobCommand>> {
     Some(Logs::new(&keys::own_lease(job)?).ok()?.commands().await.ok()?.commands)
 }

@@ -140,10 +140,11 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
     output::print_confirmation(context.output, &answer, &sentence)
 }
 
-/// The feature level that introduced `faults.advisory_declarations` and `breaker.suspend_probes`.
+/// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced the pool
+/// settings `faults.advisory_declarations` and `breaker.suspend_probes`.
 const AVAILABILITY_FEATURE_LEVEL: u32 = 4;
 
-/// Fails if `spec` uses a setting that the cluster's feature level does not support.
+/// Fails if `spec` uses a pool setting from a newer release whose features the cluster has not enabled yet.
 pub(crate) async fn check_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
         cluster::require_feature_level(client, "root", CACHES_FEATURE_LEVEL).await?;

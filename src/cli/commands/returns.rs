@@ -1,4 +1,5 @@
-//! The `remuda returns` commands, which list and show past returns. The `remuda return` command is in `leases.rs`.
+//! The `remuda returns` commands, which show how workers were cleaned and checked after their leases. The `remuda
+//! return` command is in `leases.rs`.
 
 use remuda_client::Client;
 use remuda_wire::v1;

@@ -73,7 +73,8 @@ mod shell;
 mod status_file;
 mod worker_return;
 
-/// The label that holds a job's key, unless the pool configures a different one.
+/// The name of the label that groups related jobs so that they share caches, unless the pool configures a different
+/// label.
 const JOB_KEY_LABEL: &str = "job-key";
 
 pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
@@ -185,7 +186,8 @@ async fn acquire_worker(
     .await
 }
 
-/// Rejects the `-t` flag known from `docker run`, and suggests the equivalent `remuda shell` command.
+/// Fails if the user passed `-t` to request a terminal, as with `docker run`. The error suggests the equivalent `remuda
+/// shell` command.
 fn reject_tty_flag(terminal: &TerminalArgs, pool_args: &[&str], command: &[OsString]) -> Result<(), Failure> {
     if !terminal.is_wanted {
         return Ok(());
@@ -248,7 +250,8 @@ async fn report_detached(lease: &Lease, report: &mut StatusReport) -> Result<u8,
     Ok(shell_status(&exit))
 }
 
-/// Tells the user right away what a detached job will keep, so that they do not find out after waiting for it.
+/// Tells the user whether a detached job's output and files will be kept, so that they do not find out only after
+/// waiting for it.
 fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {

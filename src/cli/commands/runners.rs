@@ -22,7 +22,7 @@ use crate::error::Failure;
 use crate::{daemon, names};
 use frontend::CliFrontend;
 
-/// A configured CI system, with the arguments that apply to the engine.
+/// A configured CI system, together with the `remuda runners` options that are common to all CI systems.
 struct RunnerSetup {
     provider: Provider,
     args: RunnersArgs,

@@ -1,8 +1,6 @@
-//! Keeps log filters working that name a module which has since moved.
-//!
-//! A module's path is its log target, so operators may have written the paths of earlier releases into `REMUDA_LOG`.
+//! Translates the old module paths in a log filter, so that operators' filters keep working after a module has moved.
 
-/// The released and current paths of the moved modules that write to the log.
+/// The modules that write to the log and have moved, each as its path in earlier releases and its current path.
 const MOVED_TARGETS: [(&str, &str); 13] = [
     ("remuda::bench", "remuda::commands::bench"),
     ("remuda::runners", "remuda::commands::runners"),
@@ -19,7 +17,8 @@ const MOVED_TARGETS: [(&str, &str); 13] = [
     ("remuda_server::liveness", "remuda_server::tasks::liveness"),
 ];
 
-/// Returns `filter` with an extra directive for each one that names a released path, so that it selects the same code.
+/// Returns the log `filter` with an extra directive for each one that names a module's old path, so that it also
+/// matches the module's current path.
 pub(super) fn with_moved_targets(filter: &str) -> String {
     let mut extended = filter.to_owned();
     for directive in filter.split(',') {

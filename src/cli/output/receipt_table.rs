@@ -1,4 +1,5 @@
-//! Formats a cleaning receipt as tables of its steps, probes and measurements.
+//! Formats a cleaning receipt, the agent's report on cleaning a worker, as tables of its steps, health probes and
+//! measurements.
 //!
 //! The thresholds are not part of a receipt. `remuda pool get` shows them.
 
@@ -6,7 +7,7 @@ use remuda_wire::v1;
 
 use crate::output::formatting::{enum_label, format_duration, format_table, key_value_list};
 
-/// Formats a receipt's cleaning steps, followed by its health results.
+/// Formats an agent's report on cleaning a worker: the cleaning steps, followed by the health check results.
 pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {
     let result = |s: &v1::StepResult| {
         let outcome = enum_label(s.outcome().as_str_name(), "OUTCOME_");
@@ -25,7 +26,8 @@ pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {
     [cleaning, format_health(receipt)].join("\n\n").trim_end().to_owned()
 }
 
-/// Formats a receipt's probes and measurements. Returns an empty string if it has neither.
+/// Formats the health probe results and measurements in an agent's cleaning report. Returns an empty string if it has
+/// neither.
 fn format_health(receipt: &v1::CleaningReceipt) -> String {
     let probe = |probe: &v1::ProbeResult| {
         let outcome = match probe.outcome() {

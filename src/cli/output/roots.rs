@@ -1,5 +1,5 @@
-//! Reports the status of fresh roots for `worker get` and `pool get`, based on the `root` step of each worker's latest
-//! receipt.
+//! Reports the status of the jobs' throwaway root file systems for `worker get` and `pool get`, based on the `root`
+//! step in each worker's latest cleaning report.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +10,27 @@ use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
 use crate::output::formatting::{format_count, join_limited};
 
-/// The number of receipts to fetch concurrently.
+/// The number of workers whose cleaning reports are fetched concurrently.
 const FETCH_CONCURRENCY: usize = 16;
 /// The maximum number of hosts listed in one line.
 const MAX_HOSTS_LISTED: usize = 5;
 
-/// Returns the name of the cleaning step that prepares a pool's fresh root, if it has one.
+/// Returns the name of the cleaning step that prepares the next job's root file system, or `None` if the pool has no
+/// such step.
 fn root_step_name(pool: &v1::Pool) -> Option<&str> {
     let steps = &pool.spec.as_ref()?.cleaning.as_ref()?.steps;
     steps.iter().find(|step| step.kind() == Kind::Root).map(|step| step.name.as_str())
 }
 
-/// Fetches the result of `step` from a worker's latest receipt.
+/// Fetches the result of the cleaning step named `step` from the report on a worker's latest cleaning.
 async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
     let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
     let receipt = client.ask(request).await.ok()?.ret?.receipt?;
     receipt.steps.into_iter().find(|result| result.name == step)
 }
 
-/// Describes the fresh root that a worker's next job will get. Returns an empty string if there is none or it is
-/// unknown.
+/// Describes the throwaway root file system that a worker's next job will get. Returns an empty string if there is none
+/// or it is unknown.
 pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -> String {
     let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
     let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
@@ -38,7 +39,8 @@ pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -
     result.map(|result| result.evidence).unwrap_or_default()
 }
 
-/// Describes whether each host's fresh root matches the pool's settings, with one line per distinct status.
+/// Describes whether the root file system that each host gives its jobs is up to date with the pool's settings, with
+/// one line per distinct status.
 pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec<String> {
     let Some(step) = root_step_name(pool) else { return Vec::new() };
     let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };

@@ -24,7 +24,7 @@ pub(crate) trait Tabular {
     }
 }
 
-/// Formats a reason as a suffix for the name of the user who gave it.
+/// Formats the reason that a user gave for an action, to be appended to that user's name.
 fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {reason}") }
 }
@@ -101,7 +101,8 @@ impl Tabular for v1::ListWorkersResponse {
     }
 }
 
-/// Describes how many successful leases a worker on probation still needs. Returns an empty string if none.
+/// Describes how many more leases must succeed before a worker's probation ends. Returns an empty string if the worker
+/// is not on probation.
 fn describe_probation(leases: u32) -> String {
     if leases == 0 { String::new() } else { format!("{leases} more successful leases needed") }
 }
@@ -114,7 +115,7 @@ fn operator_and_reason(maintenance: &v1::Maintenance) -> String {
     format!("{}{}", maintenance.actor, reason_suffix(&maintenance.actor_reason))
 }
 
-/// Formats a worker's details. `root` describes the fresh root that its next job will get.
+/// Formats a worker's details. `root` describes the root file system that its next job will get.
 pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String {
     let Some(w) = worker else { return String::new() };
     let has = |names: &[String], name: &str| names.iter().any(|it| it == name);
@@ -309,7 +310,7 @@ fn format_return_result(ret: &v1::Return) -> String {
     if ret.reason.is_empty() { result } else { format!("{result} {}", ret.reason) }
 }
 
-/// Describes the result of a return in a few words, such as `clean again`.
+/// Describes in a few words how cleaning a returned worker turned out, such as `clean again`.
 pub(crate) fn describe_return_result(ret: &v1::Return) -> String {
     match ret.result() {
         v1::r#return::Result::Unspecified => "being cleaned".to_owned(),

@@ -32,15 +32,17 @@ mod limits {
     pub(super) const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
     /// The delay before the status line first appears, and the interval between its updates.
     pub(super) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-    /// The number of waiters or workers fetched for an explanation, which is one page.
+    /// The number of waiting jobs or workers that are fetched to explain why a job has no worker. Only one page is
+    /// read.
     pub(super) const PAGE_SIZE: i32 = 1000;
     /// The maximum number of labels listed in an explanation.
     pub(super) const MAX_LABELS_LISTED: usize = 12;
-    /// The longest wait that replicas of release 0.1.0 accept.
+    /// The longest time that replicas of release 0.1.0 let a request wait for a worker.
     pub(super) const LEGACY_MAX_WAIT: Duration = Duration::from_secs(3600);
 }
 
-/// The default wait in a terminal, where the user can press Ctrl-C. This is the longest that the cluster allows.
+/// How long to wait for a worker by default in a terminal, where the user can press Ctrl-C. This is the longest that
+/// the cluster allows.
 const INTERACTIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3600 - 1);
 
 /// Returns how long to wait for a worker: the `requested` time, else the maximum in a terminal, else `default`.
@@ -48,8 +50,8 @@ pub(crate) fn wait_timeout(requested: Option<Duration>, default: Duration) -> Du
     requested.unwrap_or(if terminal::is_interactive_session() { INTERACTIVE_WAIT_TIMEOUT } else { default })
 }
 
-/// Runs an acquire for `count` workers. Shows the queue status on a terminal meanwhile, and adds an explanation to any
-/// error.
+/// Waits for a request for `count` workers to complete. Shows the queue status on a terminal meanwhile, and adds an
+/// explanation to any error.
 pub(crate) async fn acquire_with_status<T>(
     client: &Client,
     (request, count): (&Acquire, u32),
@@ -110,8 +112,8 @@ fn pool_of(request: &Acquire) -> &str {
     request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
 }
 
-/// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any effect
-/// of pool sharing.
+/// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any delay
+/// that comes from sharing the pool with other teams.
 pub(crate) fn explain_wait(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
     let all = total_workers(&fits);
@@ -151,8 +153,8 @@ fn format_expected_wait(seconds: i64) -> Option<String> {
     }
 }
 
-/// Returns the key that sorts waiters into the order in which they will be served. Waiters in an unshared pool keep
-/// their listed order.
+/// Returns the key that sorts waiting jobs into the order in which they will get workers. Jobs in a pool that is not
+/// shared between teams keep their listed order.
 pub(crate) fn queue_sort_key(waiter: &Waiter) -> (String, bool, u32) {
     if waiter.reason.is_empty() {
         return (waiter.pool.clone(), false, 0);

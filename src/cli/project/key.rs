@@ -1,5 +1,5 @@
-//! Derives a project's job key, such as `web.shop-3f2a91c0`. All clones of a repository get the same key, and different
-//! projects get different keys.
+//! Derives a project's job key, such as `web.shop-3f2a91c0`, the label that lets its jobs share caches. All clones of a
+//! repository get the same key, and different projects get different keys.
 //!
 //! # Invariants
 //!
@@ -10,8 +10,8 @@ use std::path::Path;
 
 use remuda_daemon::labels::build_job_key;
 
-/// Derives the key from a git remote URL, regardless of protocol or credentials. Returns `None` if the remote is a
-/// local path.
+/// Derives a project's cache key from its git remote URL, regardless of protocol or credentials. Returns `None` if the
+/// remote is a local path.
 pub(super) fn from_remote(address: &str) -> Option<String> {
     let (host, path) = match address.split_once("://") {
         Some((_, rest)) => rest.rsplit_once('@').map_or(rest, |(_, rest)| rest).split_once('/')?,
@@ -23,7 +23,8 @@ pub(super) fn from_remote(address: &str) -> Option<String> {
     Some(build_job_key(path, &blake3::hash(format!("{host}/{path}").as_bytes()).to_hex()))
 }
 
-/// Derives the key of a project without a remote. The hash keeps apart projects with a common name such as `backend`.
+/// Derives the cache key of a project that has no git remote from its directory. The hash `id` keeps apart projects
+/// with a common name such as `backend`.
 pub(super) fn from_directory(top: &Path, id: &blake3::Hash) -> String {
     build_job_key(&top.file_name().unwrap_or_default().to_string_lossy(), &id.to_hex())
 }

@@ -1,4 +1,4 @@
-//! Lease files, which store the proof of holding a worker between commands.
+//! Lease files, which store a lease and its secret so that later commands can use, renew or return the worker.
 //!
 //! ```text
 //!   leases/default.w-1.json            the newest lease on a worker with this name
@@ -33,9 +33,9 @@ use crate::names;
 use crate::output::streams;
 use crate::state::atomic_file;
 
-/// The file mode of a lease that the user will return with a later command.
+/// The permissions of a lease file whose worker the user will return with a later command.
 const MODE_USER_HELD: u32 = 0o600;
-/// The file mode of a lease that a running command will return itself.
+/// The permissions of a lease file whose worker a running command, such as `remuda run`, will return itself.
 const MODE_COMMAND_HELD: u32 = 0o400;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.
@@ -299,8 +299,8 @@ fn archive_directory() -> Option<PathBuf> {
     Some(default_directory().ok()?.with_file_name("jobs"))
 }
 
-/// Moves a lease file from the default lease directory to the job archive. Returns `None` for a file at a user-chosen
-/// path, which is not archived.
+/// Moves an ended lease's file to the archive directory, where `remuda logs` can still find it. Returns `None` for a
+/// file at a user-chosen path, which is not archived.
 fn archive(path: &Path, key: &LeaseKey) -> Option<()> {
     let jobs = archive_directory().filter(|_| default_directory().is_ok_and(|own| own == folder_of(path)))?;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&jobs).ok()?;
@@ -316,7 +316,8 @@ fn file_age(found: &fs::Metadata) -> Duration {
     found.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
 }
 
-/// Returns the archived lease with this epoch, if it ended recently or was detached on this machine.
+/// Returns the lease with the fencing token `epoch` from the archive, which holds the leases of this machine's recently
+/// ended and detached jobs.
 pub(crate) fn find_archived(epoch: u64) -> Option<LeaseKey> {
     read(&archive_directory()?.join(format!("{epoch}.json"))).ok()
 }

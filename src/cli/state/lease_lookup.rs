@@ -25,7 +25,8 @@ use crate::state::lease_file::{self, StoredLease};
 /// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
 /// the file is used anyway.
 const EXPLICIT_FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for identifying the cluster before a renewal or return. It matches the timeout of the return itself.
+/// The timeout for checking that a stored lease belongs to the target cluster before it is renewed or returned. It
+/// matches the timeout of the return itself.
 const HOLDER_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The purpose for which a lease is looked up, which determines the leases that are considered.
@@ -38,8 +39,8 @@ pub(crate) enum LeaseUse {
 }
 
 impl LeaseUse {
-    /// Returns the timeout for identifying the cluster. A holder waits longer, because a failed return leaves the
-    /// worker unavailable until its lease expires.
+    /// Returns the timeouts for checking that a lease belongs to the target cluster. Renewals and returns wait longer,
+    /// because a failed return leaves the worker unavailable until its lease expires.
     fn timeouts(self) -> Patience {
         match self {
             Self::Work => Patience::default(),

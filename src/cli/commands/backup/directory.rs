@@ -12,7 +12,8 @@ use crate::output::streams::print_note;
 
 /// The file name suffix of an unfinished backup.
 pub(super) const PARTIAL_SUFFIX: &str = ".partial";
-/// A file whose name contains this is reported if it cannot be read, because it may be a compressed backup.
+/// The extension of backup archives. An unreadable file with this anywhere in its name is reported instead of skipped,
+/// because it may be a compressed backup.
 const ARCHIVE_EXTENSION: &str = ".tar";
 
 /// A backup file found in a directory.

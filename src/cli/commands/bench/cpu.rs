@@ -13,7 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::workload::SharedWorkload;
 
-/// Accumulates the CPU time used in the measured phases of a leg. Holds `None` once any sample is unusable.
+/// Accumulates the CPU time used during the timed parts of one benchmark measurement. Holds `None` once any sample is
+/// unusable.
 pub(super) struct CpuMeter(Option<ProcessorTime>);
 
 /// A snapshot of the CPU time used by each replica and by this process, in microseconds.

@@ -12,12 +12,13 @@ use remuda_wire::v1::{self, worker::State};
 use super::ledger::{EventKind, LeaseEvent};
 use crate::error::Failure;
 
-/// The interval between event reads during a measurement. A million events last about a minute at the highest lease
-/// rate observed, and measurements of typical length finish before the first read.
+/// The interval at which the pool's events are read during a measurement. The cluster retains a million events, which
+/// lasts about a minute at the highest lease rate observed. Measurements of typical length finish before the first
+/// read.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The interval between event reads while workers join. Nothing is being measured then, and joining can produce a
-/// million events within [`READ_INTERVAL`].
+/// The interval at which the pool's events are read while the simulated workers register. Nothing is being measured
+/// then, and registration can produce all the million events that the cluster retains within [`READ_INTERVAL`].
 pub(super) const JOIN_READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs `leg` while calling `read` periodically, with a pause of `every` between calls.
@@ -49,7 +50,7 @@ pub(super) struct EventReader {
     client: Client,
     pool: String,
     from: From,
-    /// The highest revision read so far.
+    /// The revision (Raft log index) of the latest event read so far.
     last_revision: u64,
     events: Vec<LeaseEvent>,
 }
@@ -104,7 +105,8 @@ impl EventReader {
     }
 }
 
-/// Converts an event for checking. Returns `None` unless it starts a lease, ends a lease or marks a worker clean.
+/// Reduces a cluster event to the fields that the consistency checks need. Returns `None` unless it starts a lease,
+/// ends a lease or marks a worker clean.
 fn lease_event(event: &v1::Event) -> Option<LeaseEvent> {
     let what = match (event.from(), event.to()) {
         (_, State::Busy) => EventKind::Begun,

@@ -34,9 +34,10 @@ use crate::error::Failure;
 pub(super) mod limits {
     use std::time::Duration;
 
-    /// The number of workers per agent session, which is bounded by the API.
+    /// The maximum number of workers that one simulated agent serves, which stays within the API's limit per agent.
     pub(crate) const WORKERS_PER_AGENT: usize = 1_000;
-    /// How long a watch may stay idle before it is reopened. Replicas send a bookmark every second.
+    /// How long an agent's stream of assignments may stay silent before it is reopened. Replicas send a progress
+    /// message every second.
     pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
     /// The timeout for opening an agent's first session. It allows for elections and for cleaning the workers of
     /// earlier agents.
@@ -52,7 +53,7 @@ pub(super) struct Fleet {
     _stop: DropGuard,
 }
 
-/// The size and behaviour of a fleet.
+/// The settings of the simulated agents and workers that a benchmark runs against.
 #[derive(Debug, Clone)]
 pub(super) struct FleetConfig {
     /// The number of replicas in the cluster.
@@ -80,11 +81,11 @@ struct FleetState {
     measures: v1::Measures,
     clean_time: Duration,
     streamed: bool,
-    /// The clients waiting for a return to finish, keyed by lease epoch.
+    /// The clients that are waiting for a returned worker to be cleaned, keyed by the fencing token of the ended lease.
     expected: Mutex<HashMap<u64, oneshot::Sender<Instant>>>,
     accepted: AtomicU64,
     last_revision: AtomicU64,
-    /// The number of reports that were refused or found unclean, by reason.
+    /// The number of cleaning reports that the cluster rejected or judged not clean, by reason.
     refused: Mutex<BTreeMap<String, u64>>,
     sessions: AtomicU64,
 }
@@ -103,13 +104,13 @@ struct SimulatedAgent {
 /// A simulated agent's view of its workers.
 #[derive(Default)]
 struct AgentState {
-    /// The latest cleaning run accepted for each worker.
+    /// The number of the latest cleaning run that this agent has taken on, for each worker.
     latest_runs: HashMap<String, u64>,
     /// The cleaning runs that have not been reported yet, by worker.
     open: BTreeMap<String, u64>,
     /// The retired workers to acknowledge in heartbeats.
     retired: BTreeSet<String>,
-    /// The latest revision and term seen on the assignment watch.
+    /// The latest Raft log index and term seen on the stream that delivers this agent's assignments.
     watch_position: (u64, u64),
 }
 
@@ -170,12 +171,13 @@ impl Fleet {
         self.shared.expected.lock().remove(&epoch);
     }
 
-    /// Returns the number of accepted reports and the highest revision among them.
+    /// Returns the number of cleaning reports that the cluster accepted, and the highest revision (Raft log index) at
+    /// which it accepted one.
     pub(super) fn accepted_reports(&self) -> (u64, u64) {
         (self.shared.accepted.load(Ordering::SeqCst), self.shared.last_revision.load(Ordering::SeqCst))
     }
 
-    /// Returns the number of rejected reports, by reason.
+    /// Returns the number of cleaning reports that the cluster rejected, by reason.
     pub(super) fn rejected_reports(&self) -> BTreeMap<String, u64> {
         self.shared.refused.lock().clone()
     }
@@ -294,7 +296,7 @@ impl SimulatedAgent {
         }
     }
 
-    /// Watches the agent's assignments until the session ends, switching replicas on failure.
+    /// Receives the work that the cluster assigns to this agent until its session ends, switching replicas on failure.
     async fn watch(&self, session: u64) {
         let mut backoff = link::BACKOFF;
         loop {

@@ -27,17 +27,17 @@ pub(super) struct HeldLease {
     pub(super) job: String,
     /// The lease's fencing token.
     pub(super) epoch: u64,
-    /// The revision at which the lease was granted.
+    /// The revision (Raft log index) at which the lease was granted.
     pub(super) granted: u64,
-    /// The time at which the grant arrived. The lease began no later than this.
+    /// The time at which the client received the lease. The lease began no later than this.
     pub(super) granted_at: Instant,
-    /// The time at which the return was first sent. The lease lasted at least until then.
+    /// The time at which the client first asked to return the worker. The lease lasted at least until then.
     pub(super) sent: Option<Instant>,
-    /// The revision at which the lease ended, if a response reported it.
+    /// The revision (Raft log index) at which the lease ended, if a response reported it.
     pub(super) ended: Option<u64>,
 }
 
-/// The kinds of events that the checks use.
+/// The kinds of cluster events that the benchmark's consistency checks use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EventKind {
     /// The worker was leased.
@@ -48,16 +48,17 @@ pub(super) enum EventKind {
     Cleaned,
 }
 
-/// An event, reduced to the fields that the checks need.
+/// A cluster event, reduced to the fields that the benchmark's consistency checks need.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct LeaseEvent {
-    /// The event's revision. Events are ordered by revision and then by ordinal.
+    /// The event's revision (Raft log index). Events are ordered by revision, and then by their position within that
+    /// log entry.
     pub(super) revision: u64,
     /// The kind of event.
     pub(super) what: EventKind,
     /// The worker's name.
     pub(super) worker: String,
-    /// The lease's epoch, or zero if the event does not concern a lease.
+    /// The lease's fencing token, or zero if the event does not concern a lease.
     pub(super) epoch: u64,
     /// The name of the job that holds the lease.
     pub(super) job: String,
@@ -72,11 +73,11 @@ pub(super) struct Ledger {
 #[derive(Debug, Default)]
 struct LedgerRecords {
     held: Vec<HeldLease>,
-    /// The jobs whose acquire got no response and may have been granted.
+    /// The names of the jobs whose lease request got no response, and so may have been granted.
     unknown: BTreeSet<String>,
 }
 
-/// The index of a lease in the ledger.
+/// The position of a lease in a [`Ledger`]'s list of granted leases.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LeaseIndex(usize);
 
@@ -103,7 +104,7 @@ impl Ledger {
         self.records().held[entry.0].ended = Some(revision);
     }
 
-    /// Returns the highest revision in any recorded response.
+    /// Returns the highest revision (Raft log index) in any recorded response.
     pub(super) fn last_revision(&self) -> u64 {
         self.records().held.iter().map(|held| held.ended.unwrap_or(held.granted)).max().unwrap_or(0)
     }
@@ -128,8 +129,8 @@ impl Ledger {
     }
 }
 
-/// Checks `single_holder` from the clients' view: no two clients held a worker at once, by either their clocks or the
-/// revisions.
+/// Checks that no two clients held a worker at the same time, judging by both their clocks and the revisions in their
+/// responses. Returns a description of each violation.
 fn check_responses(held: &[HeldLease]) -> Vec<String> {
     let mut by_worker: BTreeMap<&str, Vec<&HeldLease>> = BTreeMap::new();
     for lease in held {

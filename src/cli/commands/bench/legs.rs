@@ -21,10 +21,12 @@ use super::workload::{LeaseQueue, SharedWorkload, record_outcome};
 use crate::args::Benchmark;
 use crate::error::Failure;
 
-/// The time limit for the unmeasured part of a round. It is far longer than acquiring or returning every worker takes.
+/// The time limit for the untimed half of the `acquire` and `return` benchmarks, which returns or acquires every
+/// worker. It is far longer than that takes.
 const UNMEASURED_TIME_LIMIT: Duration = Duration::from_secs(600);
 
-/// Runs one leg. Returns its measurements and a description of each guarantee that was violated.
+/// Measures one operation with one number of clients. Returns the results and a description of each consistency
+/// guarantee that was violated.
 pub(super) async fn run_leg(
     work: &SharedWorkload,
     operation: Benchmark,

@@ -42,7 +42,8 @@ use ledger::{EventKind, Ledger};
 use report::{LegReport, Report, Verdict};
 use workload::{SharedWorkload, Workload};
 
-/// The maximum number of violations listed in the report. A single cause can produce one line per lease.
+/// The maximum number of consistency violations listed in the benchmark's report. A single cause can produce one line
+/// per lease.
 const MAX_VIOLATION_LINES: usize = 20;
 
 pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<(), Failure> {
@@ -102,8 +103,8 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
     }
 }
 
-/// Validates the arguments and builds the fleet configuration. The caller fills in the pool and the replica
-/// connections.
+/// Validates the arguments and builds the settings of the simulated agents. The caller fills in the pool and the
+/// replica connections.
 fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     let workers = usize::try_from(args.workers).unwrap_or(1);
     let min_agents = workers.div_ceil(fleet::limits::WORKERS_PER_AGENT);
@@ -133,7 +134,8 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     Ok(FleetConfig { replicas, client, pool, workers, agents, connections, clean_time, streamed, run })
 }
 
-/// Runs all legs in order, then checks the guarantees over the whole run.
+/// Measures each operation with each number of clients, then checks the cluster's consistency guarantees over the whole
+/// run.
 async fn run_legs(
     work: &SharedWorkload,
     args: &BenchArgs,

@@ -16,9 +16,11 @@ use crate::error::Failure;
 mod limits {
     use std::time::Duration;
 
-    /// The base timeout for all workers to become Available.
+    /// How long to wait for all simulated workers to become Available, before adding
+    /// [`AVAILABLE_TIMEOUT_PER_THOUSAND`].
     pub(super) const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
-    /// The additional timeout per thousand workers, which is far more than a release build needs.
+    /// The extra time allowed for every thousand workers to become Available, which is far more than a release build
+    /// needs.
     pub(super) const AVAILABLE_TIMEOUT_PER_THOUSAND: Duration = Duration::from_secs(1);
     /// The interval at which the pool's worker counts are polled.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);

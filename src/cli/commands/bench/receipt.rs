@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use remuda_wire::v1;
 
-/// Builds a successful receipt for a cleaning run of `plan`.
+/// Builds the receipt that an agent would send after completing every step of the cleaning `plan` successfully.
 pub(super) fn successful_receipt(
     plan: &v1::CleaningPlan,
     measures: v1::Measures,

@@ -21,9 +21,9 @@ pub(super) struct Report {
     pub(super) connections: usize,
     /// Whether lease calls and cleaning reports were sent over streams.
     pub(super) streamed: bool,
-    /// The results of each leg, in the order in which they ran.
+    /// The results for each combination of operation and client count, in the order in which they ran.
     pub(super) legs: Vec<LegReport>,
-    /// The result of checking the guarantees.
+    /// The result of checking the cluster's consistency guarantees.
     pub(super) verdict: Verdict,
 }
 
@@ -39,27 +39,28 @@ pub(super) struct LegReport {
     pub(super) rate: Option<f64>,
     /// The number of scheduled calls that could not start because the rate was too high for the cluster or the clients.
     pub(super) not_begun: u64,
-    /// Throughput and latency for each kind of call made during the leg.
+    /// The throughput and latency of each kind of call made during this measurement.
     pub(super) figures: Vec<Summary>,
     /// The average CPU time per call, if known.
     pub(super) processor: Option<ProcessorTime>,
 }
 
-/// The result of checking the guarantees, with the counts that were compared.
+/// The result of checking the cluster's consistency guarantees after a benchmark, with the counts from responses and
+/// events that were compared.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Verdict {
     /// The number of leases granted to the benchmark's clients.
     pub(super) leases: u64,
-    /// The number of leases that began according to the events.
+    /// The number of leases that began according to the cluster's event log.
     pub(super) leases_told: u64,
-    /// The number of acknowledged returns.
+    /// The number of worker returns that the cluster acknowledged.
     pub(super) returns: u64,
-    /// The number of leases that ended according to the events.
+    /// The number of leases that ended according to the cluster's event log.
     pub(super) returns_told: u64,
     /// The number of accepted cleaning reports.
     pub(super) reports: u64,
-    /// The number of successful cleanings according to the events.
+    /// The number of successful cleanings according to the cluster's event log.
     pub(super) reports_told: u64,
     /// The number of rejected cleaning reports, by reason.
     pub(super) reports_refused: BTreeMap<String, u64>,
@@ -70,7 +71,7 @@ pub(super) struct Verdict {
 }
 
 impl LegReport {
-    /// Summarizes the calls recorded in `tally` as the results of one leg.
+    /// Summarizes the calls recorded in `tally` as the results for one operation and client count.
     pub(super) fn from_tally(operation: &'static str, load: Load, result: LoadResult, tally: &Arc<Tally>) -> Self {
         let rate = match load.arrival {
             Arrival::Closed => None,
@@ -84,7 +85,7 @@ impl LegReport {
 }
 
 impl LegReport {
-    /// Formats the leg's CPU time per call as one line. Returns `None` if it is unknown.
+    /// Formats this measurement's CPU time per call as one line. Returns `None` if it is unknown.
     fn cpu_summary(&self) -> Option<String> {
         let used = self.processor?;
         let leader = used.leader_us;
@@ -139,7 +140,7 @@ impl Report {
 }
 
 impl Verdict {
-    /// Formats the verdict as a one-line summary.
+    /// Formats the result of the consistency checks as one line.
     fn summary_line(&self) -> String {
         let counts = format!(
             "{} leases, {} returns, {} reports; {}, {}, {} in the events",

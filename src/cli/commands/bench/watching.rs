@@ -26,7 +26,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the watchers' event counts are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A set of open watches on the benchmark's pool.
+/// The event subscriptions that the `watch` benchmark holds open on its pool.
 pub(super) struct Watchers {
     /// The time at which each job's acquire was sent.
     sent: Arc<RwLock<HashMap<String, Instant>>>,

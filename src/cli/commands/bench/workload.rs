@@ -1,5 +1,5 @@
-//! The calls that benchmark clients make: acquire, renew, return, get and list. Grants and returns are recorded in the
-//! ledger.
+//! The calls that benchmark clients make: acquire, renew, return, get and list. Every lease and return is recorded, so
+//! that it can be checked against the cluster's events.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::ledger::{HeldLease, LeaseIndex, Ledger};
 mod limits {
     use std::time::Duration;
 
-    /// The time allowed from a return until its worker is Available. A slower cycle counts as a failure.
+    /// How long a returned worker may take to become Available again before its lease cycle counts as a failure.
     pub(super) const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
     /// The number of workers per page in the `list` benchmark.
     pub(super) const LIST_PAGE_SIZE: i32 = 100;
@@ -30,7 +30,7 @@ mod limits {
 
 /// The state shared by all calls in a benchmark run.
 pub(super) struct Workload {
-    /// One client per connection. Callers are spread over them evenly.
+    /// One API client per connection. The simulated callers are spread over them evenly.
     pub(super) clients: Vec<Client>,
     /// The pool's resource name, `pools/{pool}`.
     pub(super) pool: String,
@@ -48,7 +48,7 @@ pub(super) struct Workload {
     pub(super) stale: bool,
     /// The leases that still have to be returned, for example because their return failed.
     pub(super) unreturned: Mutex<Vec<ClientLease>>,
-    /// The secrets of acquires that got no response and may have been granted, by job.
+    /// The lease secrets of the acquire requests that got no response and may have been granted, by job name.
     pub(super) unknown: Mutex<HashMap<String, Secret>>,
     /// The number of job names generated so far.
     pub(super) jobs: AtomicU64,
@@ -72,7 +72,7 @@ impl Workload {
         &self.clients[caller % self.clients.len()]
     }
 
-    /// Returns the highest revision that any client or agent has seen in a response.
+    /// Returns the highest revision (Raft log index) that any client or agent has seen in a response.
     pub(super) fn last_revision(&self) -> u64 {
         self.ledger.last_revision().max(self.fleet.accepted_reports().1)
     }
@@ -125,7 +125,7 @@ impl Workload {
         Err("BAD_ANSWER".to_owned())
     }
 
-    /// Records a granted lease in the ledger.
+    /// Records a granted lease for the final consistency check, and returns the client's handle to it.
     fn record_grant(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
         let entry = self.ledger.record_grant(HeldLease {
             worker: lease.worker.clone(),

@@ -16,8 +16,8 @@ use crate::error::Failure;
 use crate::output;
 use crate::output::streams::print_note;
 
-/// The timeout of one attempt at a membership change. It allows for a replica that has just started and for two log
-/// entries.
+/// The timeout of one attempt to add or remove replicas. It leaves time to reach a replica that has just started, and
+/// to commit two Raft log entries.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The total timeout of a membership change. Removing the leader takes a leadership transfer and a retry at its
 /// successor.

@@ -26,7 +26,7 @@ const PER_CHILD_SETTINGS: [(&str, &[&str]); 2] = [
     ),
     (AGENT.prefix, &["endpoints", "state_dir", "listen", "advertise", "admin"]),
 ];
-/// The number of user IDs that each agent reserves, starting at `uids_from`.
+/// The number of Unix user IDs that each agent reserves for its jobs, starting at its `uids_from` setting.
 const UIDS_PER_AGENT: u64 = 1 << 16;
 
 /// Returns the variables to override for child number `id`, given this process's environment. An empty value counts as

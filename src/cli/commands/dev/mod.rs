@@ -61,7 +61,7 @@ mod limits {
 /// The name of the pool that all workers join.
 const POOL_NAME: &str = "default";
 
-/// The fresh root settings for the pool's jobs, or the reason why they have no fresh root.
+/// The settings for giving each job a throwaway root file system, or the reason why jobs do not get one.
 type FreshRootChoice = Result<RootSettings, String>;
 
 /// The cluster's data directory: either one that the user chose, which is kept, or a temporary one.
@@ -250,8 +250,8 @@ async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> 
     Ok(())
 }
 
-/// Creates the pool and returns its effective root settings. A pool from an earlier start keeps its settings unless
-/// `--root` was given.
+/// Creates the pool and returns its settings for the jobs' root file systems. A pool from an earlier start keeps its
+/// settings unless `--root` was given.
 async fn create_pool(
     client: &Client,
     root: FreshRootChoice,
@@ -278,7 +278,8 @@ async fn create_pool(
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 
-/// Sets the source of the pool's fresh roots, or disables them if `from` is `None`.
+/// Sets the source from which each job's throwaway root file system is copied, or disables that feature if `from` is
+/// `None`.
 async fn set_fresh_root_source(client: &Client, from: Option<String>) -> Result<(), Failure> {
     let spec = PoolSpec { root: from.map(|from| RootSettings { from, ..Default::default() }), ..Default::default() };
     let pool = Some(Pool { name: format!("pools/{POOL_NAME}"), spec: Some(spec), ..Default::default() });
@@ -287,7 +288,8 @@ async fn set_fresh_root_source(client: &Client, from: Option<String>) -> Result<
     Ok(())
 }
 
-/// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up its fresh root.
+/// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up the root file system
+/// for its jobs.
 async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> Result<Option<String>, Failure> {
     let wanted: Vec<String> =
         (1..=workers).map(|id| format!("pools/{POOL_NAME}/workers/{}", config::worker_id(id))).collect();
@@ -327,7 +329,7 @@ async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> R
     }
 }
 
-/// Returns a message explaining the delay if `worker` is in Maintenance.
+/// Returns a message that explains why startup is delayed if `worker` is in Maintenance, and `None` otherwise.
 fn maintenance_notice(worker: &Worker) -> Option<String> {
     let maintenance = worker.maintenance.as_ref().filter(|_| worker.state() == State::Maintenance)?;
     let evidence = if maintenance.evidence.is_empty() { "" } else { ": " };

@@ -24,7 +24,7 @@ mod limits {
     pub(super) const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
     /// The distance between the first ports of consecutive replicas.
     pub(super) const REPLICA_STRIDE: u16 = 10;
-    /// The offset within the block after which agent ports begin.
+    /// The offset from a development cluster's base port after which the agents' ports begin.
     pub(super) const AGENT_OFFSET: u16 = 100;
     /// The number of ports in a block: the first hundred for up to nine replicas, and the rest for up to 64 agents.
     pub(super) const BLOCK_SIZE: u16 = 200;
@@ -32,7 +32,7 @@ mod limits {
     pub(super) const FIRST_PORT: u16 = 10_000;
     /// The start of the system's ephemeral port range.
     pub(super) const EPHEMERAL_RANGE_START: u16 = 32_768;
-    /// The number of blocks to try before giving up.
+    /// The number of port ranges to try when looking for a free one.
     pub(super) const MAX_ATTEMPTS: usize = 200;
 }
 
@@ -121,7 +121,7 @@ impl PortBlock {
         self.replica_address(id, 2)
     }
 
-    /// Returns the address on which agent `id` serves execution requests.
+    /// Returns the address on which agent `id` accepts requests to run commands.
     pub(super) fn execution_address(&self, id: u16) -> String {
         format!("127.0.0.1:{}", self.base + limits::AGENT_OFFSET + id)
     }

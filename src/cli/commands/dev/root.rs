@@ -1,4 +1,5 @@
-//! Decides whether the jobs of `remuda dev` get a fresh root, and describes that choice to the user.
+//! Decides whether each job of `remuda dev` gets a fresh root (a throwaway root file system), and describes that choice
+//! to the user.
 //!
 //! By default they only get one when the command runs in a terminal. Programs that start a cluster may rely on jobs
 //! seeing this machine's files and loopback interface. The agents attempt the actual setup and report anything that the
@@ -13,10 +14,10 @@ use remuda_wire::v1::{RootSettings, root_settings::Network};
 use super::FreshRootChoice;
 use crate::output::terminal;
 
-/// The value of `--root` that disables fresh roots.
+/// The value of `--root` that runs jobs without a throwaway root file system.
 const FRESH_ROOT_OFF: &str = "off";
 
-/// Returns the fresh root settings to try, or the reason for not using a fresh root.
+/// Returns the settings for giving each job a throwaway root file system, or the reason why jobs will not get one.
 pub(super) fn choose_fresh_root(requested: Option<&str>, directory: &Path) -> FreshRootChoice {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
     let from = match requested {
@@ -40,7 +41,8 @@ pub(super) fn choose_fresh_root(requested: Option<&str>, directory: &Path) -> Fr
     })
 }
 
-/// Makes the agents share one template directory, so that each template is built only once.
+/// Makes the agents share the directory of templates from which the jobs' root file systems are created, so that each
+/// template is built only once.
 pub(super) fn share_templates(directory: &Path, agents: u16) -> std::io::Result<()> {
     remuda_daemon::files::make_private_folder(&directory.join("templates"))?;
     for state in (1..=agents).map(|id| directory.join(format!("agent-{id}"))) {
@@ -52,7 +54,7 @@ pub(super) fn share_templates(directory: &Path, agents: u16) -> std::io::Result<
     Ok(())
 }
 
-/// Returns a line that tells the user whether jobs get a fresh root.
+/// Returns a line that tells the user whether each job gets a throwaway root file system.
 pub(super) fn describe_fresh_root(root: &FreshRootChoice) -> String {
     match root {
         Ok(root) => {

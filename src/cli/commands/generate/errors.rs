@@ -1,4 +1,4 @@
-//! Generates the error reference from the table of reasons that replicas use.
+//! Generates the error reference page from the table of error codes that replicas use.
 
 use remuda_wire::reasons::{self, Effect, Reason};
 use tonic::Code;

@@ -23,9 +23,9 @@ This page lists every pool setting. `remuda pool apply -f FILE` reads them from 
 `remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such as `\"45s\"` or \
 `\"2m 30s\"`. [Pools](../operations/pools.md) explains the settings with examples.";
 
-/// Minimal pools that together contain every kind of settings table, with only the required keys. Whatever a replica
-/// adds to them is a default. The first pool that has a setting determines its default, because some settings change
-/// the defaults of others.
+/// Sample pools from which the default settings are discovered. Together they contain every kind of settings table,
+/// with only the required keys, so whatever a replica adds to them is a default. The first pool that has a setting
+/// determines its default, because some settings change the defaults of others.
 const MINIMAL_POOLS: &str = r#"
 [[pool]]
 name = "plain"
@@ -102,7 +102,8 @@ pub(super) fn render_page() -> String {
     page.finish()
 }
 
-/// Returns the row for the pool's name, which the protocol keeps outside the pool's settings.
+/// Returns the reference table row for a pool's `name` key, which is not a field of the `PoolSpec` message and so needs
+/// a row of its own.
 fn pool_name_row() -> [String; 4] {
     let request = DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
     let field = request.get_field_by_name("pool_id").expect("a pool has an id");

@@ -1,5 +1,5 @@
-//! Obtains the key for accessing a job: its own lease if this user started it on this machine, or else a visit granted
-//! by the cluster.
+//! Obtains the credentials for accessing a job: its lease if this user started it on this machine, or else a visit,
+//! which is temporary, audited access granted by the cluster.
 
 use remuda_client::{Client, LeaseKey};
 use remuda_wire::v1::{GetTimeRequest, Job};
@@ -17,8 +17,8 @@ pub(crate) fn own_lease(job: &Job) -> Option<LeaseKey> {
     Some(LeaseKey { execution_endpoint: job.execution_endpoint.clone(), ..key })
 }
 
-/// Returns the job's own lease if available, and otherwise requests a visit. With `enter`, the visit also allows
-/// running commands.
+/// Returns the credentials for accessing a job: this user's lease if there is one, or else temporary access (a visit)
+/// granted by the cluster. With `enter`, the visit also allows running commands.
 pub(crate) async fn obtain_job_key(client: &Client, job: &Job, enter: bool) -> Result<LeaseKey, Failure> {
     match own_lease(job) {
         Some(key) => Ok(key),
@@ -26,7 +26,8 @@ pub(crate) async fn obtain_job_key(client: &Client, job: &Job, enter: bool) -> R
     }
 }
 
-/// Returns a key for running commands in the named job, or `None` if the caller cannot see a job with that name.
+/// Returns the credentials for running commands in the named job, or `None` if the caller cannot see a job with that
+/// name.
 pub(crate) async fn key_for_entering_job(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
     let found = match find::resolve_one(client, name).await {
         Err(Failure::NotFound(_)) => return Ok(None),

@@ -87,13 +87,14 @@ struct CopyContext<'a> {
     client: &'a Client,
     lease: &'a mut Lease,
     signals: &'a mut Signals,
-    /// Whether the job starts without caches. This matters because the copy may be the job's first command.
+    /// Whether the job should start with empty caches. The copy must pass this on, because it may be the first command
+    /// that runs under the lease.
     no_cache: bool,
 }
 
 impl CopyContext<'_> {
-    /// Runs a copy as its own execution under the lease. `work` receives a sender that its thread must hold while it
-    /// has local files to clean up.
+    /// Runs the file transfer `work` as a separate command on the leased worker. `work` receives a channel sender that
+    /// its thread must hold while it has partial local files to clean up.
     async fn run<T>(
         &mut self,
         work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
@@ -119,7 +120,8 @@ impl CopyContext<'_> {
     }
 }
 
-/// Converts the paths for the script-based copy that older agents need.
+/// Converts the source and destination for the `tar` script, which is the fallback for agents that are too old to copy
+/// files themselves.
 fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPath, script::ScriptPath), Failure> {
     let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
     let place = |path: &OsStr| script::ScriptPath::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
@@ -181,7 +183,8 @@ async fn upload(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failur
     errors.finish(sent.is_none_or(|((), missing)| missing > 0)).map(|()| true)
 }
 
-/// Waits for both sides of an upload. Returns the result of `fed`, or `None` if the worker's side failed.
+/// Waits until an upload has been both sent and received. Returns the sender's result, or `None` if the worker failed
+/// to receive the files.
 ///
 /// Either side may finish first. The worker exits on receiving the last chunk, and its exit status can arrive before
 /// the response to the call that carried that chunk.
@@ -258,8 +261,8 @@ async fn download(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<(
     }
 }
 
-/// Passes the output of the worker's side to `on_data` until it exits or `on_data` returns `false`. Returns `false` if
-/// the worker failed to copy some file.
+/// Passes the output of the copy command on the worker to `on_data`, until that command exits or `on_data` returns
+/// `false`. Returns `false` if the worker failed to copy some file.
 async fn read_remote_output(
     execution: &Execution,
     errors: &CopyErrors,

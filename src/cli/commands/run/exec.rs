@@ -25,7 +25,7 @@ use crate::state::lease_lookup::{self, LeaseUse};
 /// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
 /// up anyway.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(300);
-/// A lease that was renewed at most this long ago does not need another renewal when the command exits.
+/// How recently a lease must have been renewed for `remuda exec` to skip the final renewal when its command exits.
 const MAX_RENEWAL_AGE: Duration = Duration::from_secs(10);
 /// The signal number of SIGKILL.
 const SIGKILL: i32 = rustix::process::Signal::KILL.as_raw();
@@ -123,7 +123,7 @@ pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instan
     }
 }
 
-/// Generates a unique execution ID that starts with `kind`.
+/// Generates a unique ID, starting with `kind`, for a command that is to run on a worker.
 pub(super) fn new_execution_id(kind: &str) -> String {
     format!("{kind}-{}", uuid::Uuid::new_v4().simple())
 }

@@ -19,7 +19,8 @@ const SHELL_BUILTINS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset
 /// A job's exit status, and whether its output was delivered.
 pub(super) struct JobExit {
     pub(super) status: ExitStatus,
-    /// Whether our reader closed the output early, in which case the exit status does not reflect the job's success.
+    /// Whether the program that reads this process's output closed it early, as `| head` does. The exit status then
+    /// does not reflect the job's success.
     pub(super) output_closed: bool,
     /// The number of output bytes that were lost.
     pub(super) missing: u64,

@@ -23,12 +23,12 @@ use crate::signals::Signals;
 pub(super) enum JobEnd {
     /// The job exited.
     Exited(JobExit),
-    /// We stopped waiting after receiving this signal. The job may already have exited, with only its output left to
-    /// write.
+    /// This process stopped waiting for the job after receiving the given signal. The exit status is present if the job
+    /// had already exited, with only its output left to write.
     Signalled(i32, Option<ExitStatus>),
 }
 
-/// The command to run.
+/// A command to run on a leased worker.
 pub(super) struct JobCommand {
     pub(super) command: Vec<OsString>,
     pub(super) env: HashMap<String, String>,
@@ -36,7 +36,8 @@ pub(super) struct JobCommand {
     pub(super) input: bool,
 }
 
-/// Merges the command's stdout and stderr if ours go to the same destination.
+/// Makes the remote command merge its stdout and stderr if this process's two streams go to the same destination, which
+/// preserves their order.
 pub(super) fn merge_output_if_shared(execution: Execution) -> Execution {
     if output_writer::stdout_is_stderr() { execution.merging_output() } else { execution }
 }

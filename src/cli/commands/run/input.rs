@@ -35,7 +35,8 @@ const MAX_BATCH_BYTES: usize = MAX_QUEUED_CHUNKS * CHUNK_BYTES;
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum interval between checks of whether the job has read any input.
 const MAX_READ_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout for consuming from a pipe the bytes that the job read. Another reader may have taken them first.
+/// The timeout for removing from the stdin pipe the bytes that the job has read, which were only peeked at before.
+/// Another reader may have taken them first.
 const CONSUME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A message from the reader thread to the task that sends input to the job.
@@ -49,9 +50,9 @@ enum InputMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lookahead {
     Nothing,
-    /// A range of a file, given as start offset and length.
+    /// The unconsumed input is a range of a regular file, given as start offset and length.
     File(u64, u64),
-    /// This many bytes at the front of a pipe.
+    /// The unconsumed input is this many bytes at the front of a pipe.
     Pipe(u64),
     /// The job has ended, so no more input may be consumed.
     Over,
@@ -143,7 +144,8 @@ async fn wait_until_job_reads(execution: &Execution) -> Result<(), remuda_client
     Ok(())
 }
 
-/// Consumes from a file or pipe the part of the lookahead that the job has read.
+/// Advances standard input past the `read` bytes that the job has read. Those bytes were sent to the job without being
+/// consumed from the file or pipe.
 fn consume_lookahead(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
     match std::mem::replace(lookahead, Lookahead::Nothing) {
         Lookahead::Nothing | Lookahead::Over => {}

@@ -21,15 +21,16 @@ mod limits {
 
     /// The minimum time that a job gets to exit after a signal. The pool's `lease.stop_grace` applies if it is longer.
     pub(super) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
-    /// The delay before the pool's `lease.max` is fetched, so that short jobs never cause that call.
+    /// How long a job must run before the pool's maximum lease duration is fetched, so that short jobs never cause that
+    /// call.
     pub(super) const SHORT_JOB_DURATION: Duration = Duration::from_secs(2);
-    /// How long before `lease.max` the user is warned. Short leases are warned at the start of their last tenth
-    /// instead.
+    /// How long before the lease reaches its maximum duration (`lease.max`) the user is warned. For short leases, the
+    /// warning comes when a tenth of the time is left instead.
     pub(super) const EXPIRY_WARNING_LEAD: Duration = Duration::from_secs(15 * 60);
-    /// The tolerance for a lease ending earlier by the cluster's clock than by ours.
+    /// The allowance for clock differences when deciding whether a lease ended because it reached its maximum duration.
     pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
-    /// How long to wait for a worker with caches to be clean again. Without hooks, cleaning takes about a tenth of
-    /// this.
+    /// How long to wait for a returned worker to be cleaned, so that the next job can reuse its caches. Cleaning takes
+    /// about a tenth of this unless the pool runs custom hooks.
     pub(super) const CACHE_RETURN_TIMEOUT: Duration = Duration::from_secs(1);
     /// The timeout for one request to the cluster.
     pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,8 +59,8 @@ impl LeaseTerms {
         self.fetch_pool_spec().await?.lease
     }
 
-    /// Waits briefly for a return to finish if the pool keeps caches. Otherwise a script's next job would find the warm
-    /// worker still cleaning and get a cold one.
+    /// Waits briefly for the returned worker to be cleaned if the pool keeps caches. Otherwise a script's next job
+    /// would find that worker still being cleaned, and get one without the caches.
     pub(super) async fn wait_for_caches(self, name: &str) {
         let wait = async {
             if self.fetch_pool_spec().await.is_some_and(|spec| spec.cache_bytes > 0) {

@@ -46,7 +46,8 @@ const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 /// The time between SIGTERM and SIGKILL for a command whose lease has ended.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// The number of times to check whether the lease file has been removed.
+/// The number of times to check whether the local command has removed the lease file, which would mean that it returned
+/// the worker itself.
 const REMOVAL_POLL_ATTEMPTS: u32 = 20;
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

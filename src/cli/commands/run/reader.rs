@@ -1,4 +1,5 @@
-//! Reads a job's commands and output by job name, recovering from expired visits and agent restarts.
+//! Reads a job's commands and output by job name. Requests access again when it expires, and retries while the agent
+//! restarts.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use crate::signals::Signals;
 /// How long `--wait-clean` waits. This covers a pool's default number of cleaning attempts and the pauses between them.
 const WAIT_CLEAN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// How much of a return to wait for after it is committed.
+/// How long to wait for a worker's cleaning after the cluster has accepted its return.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ReturnWait {
     No,

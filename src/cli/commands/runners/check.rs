@@ -20,7 +20,7 @@ const MAX_OUTPUT_BYTES: usize = 64 << 10;
 pub(super) const LOOPBACK_ADVICE: &str = "jobs with their own network cannot reach the host's loopback interface: use a server \
     address that other machines can reach, or set the pool's root.network=host";
 
-/// The result of one check.
+/// The result of one test that `remuda runners check` performs, such as whether a required program is installed.
 struct CheckResult {
     name: String,
     passed: bool,
@@ -154,7 +154,7 @@ async fn inspect_worker(
     Ok(script_output.lines().filter_map(finding).collect())
 }
 
-/// Passes the output of `--version` through, or fails if it names a version older than `minimum`.
+/// Returns the runner program's `--version` output unchanged, or an error if it names a version older than `minimum`.
 fn check_version(output: &str, minimum: [u32; 3]) -> Result<String, String> {
     let parse = |word: &str| {
         let numbers: Option<Vec<u32>> = word.split('.').take(3).map(|number| number.parse().ok()).collect();

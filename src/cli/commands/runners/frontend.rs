@@ -1,4 +1,5 @@
-//! Gives the runner engine the same uploads, lease files and exit statuses that `remuda run` uses.
+//! Implements the `Frontend` trait of `remuda_runners`, so that CI runners use the same uploads, lease files and exit
+//! statuses as `remuda run`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -52,7 +53,7 @@ impl Frontend for CliFrontend {
     }
 }
 
-/// Uploads a runner's software to a worker as a project.
+/// Uploads a CI runner's program files to a worker, in the same way that `remuda run` uploads a project.
 pub(super) async fn upload_software(client: &Client, lease: &Lease, files: SoftwareFiles) -> Result<(), Failure> {
     let project = Project::from_entries(files.top, files.entries);
     let listed = tokio::task::spawn_blocking(move || project.list_files()).await;

@@ -29,7 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of jobs or hosts listed in one message.
 const MAX_LISTED: usize = 8;
 
-/// An operator action on a worker. `epoch` restricts the action to that lease, or is zero for any lease.
+/// An operator action on a worker, such as a drain. A nonzero `epoch` restricts the action to the lease with that
+/// fencing token.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum WorkerAction {
     Cordon,

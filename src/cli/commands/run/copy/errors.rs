@@ -39,8 +39,8 @@ impl CopyErrors {
         self.0.lock().lines == 0
     }
 
-    /// Prints any held-back message when the copy finishes. Returns an error if `has_failed`, which means that some
-    /// file was not copied.
+    /// Ends the reporting for a copy. Returns an error if `has_failed`, which means that some file was not copied. If
+    /// only one problem was reported, it becomes the error message or is printed as a warning.
     pub(super) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
         let first = self.0.lock().first.take();
         match first {

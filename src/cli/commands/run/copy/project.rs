@@ -112,7 +112,8 @@ impl JobFiles {
         Ok(Some(format_upload_summary(sent, took)))
     }
 
-    /// Downloads the results. A result that must not overwrite a local file is saved with the job's name as a suffix.
+    /// Downloads the files requested with `--fetch`. A file that must not overwrite its local counterpart is saved with
+    /// the job's name as a suffix.
     pub(in crate::commands::run) async fn fetch(
         &self,
         (client, lease): (&Client, &Lease),
@@ -135,7 +136,7 @@ impl JobFiles {
     }
 }
 
-/// Returns the file name suffix for a result that must not overwrite a local file.
+/// Returns the suffix that is added to the name of a downloaded file when it must not overwrite the local one.
 pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
     let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
     format!(".{}", key.job.as_str().replace(is_unsafe, "-"))
@@ -244,7 +245,8 @@ async fn upload_project(
     errors.finish(sent.is_none()).map(|()| sent)
 }
 
-/// Downloads the results and returns the paths written. Returns `None` if the agent is too old to support this.
+/// Downloads the files requested with `--fetch` and returns the paths written. Returns `None` if the agent is too old
+/// to support this.
 async fn download_results(
     execution: &Execution,
     wanted: Wanted,

@@ -99,7 +99,8 @@ async fn download_results(context: &Context, args: JobArgs, busy: mpsc::Sender<(
     fetched.iter().try_for_each(|path| output::print_line(&shown(path)))
 }
 
-/// Waits for the job to finish. Returns the command that collected its results, and the job's start time.
+/// Waits for a detached job to finish. Returns the command that collected its `--fetch` files on the worker, and the
+/// job's start time.
 async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, SystemTime), Failure> {
     let mut line = StatusLine::default();
     loop {

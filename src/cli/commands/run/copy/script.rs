@@ -158,7 +158,8 @@ struct Download {
     /// Whether the user named the directory that contains `to`, rather than `to` itself.
     into_directory: bool,
     name: String,
-    /// The stream's first line, `file` or `folder`. It also buffers the data until that line is complete.
+    /// The first line of the downloaded stream, which says whether a `file` or a `folder` follows. Incoming data is
+    /// buffered here until that line is complete.
     kind: Vec<u8>,
 }
 
