@@ -1,5 +1,5 @@
-//! The control loop, which polls the CI server, starts missing runners and dismisses surplus ones. `runner/` handles
-//! the lifecycle of each runner.
+//! The autoscaling engine's control loop, which polls the CI server, starts missing runners and shuts down surplus
+//! ones. `runner/` handles the lifecycle of each runner.
 //!
 //! # Invariants
 //!
@@ -36,17 +36,18 @@ use crate::settings::{EngineSettings, OnStop};
 use crate::source::{Job, JobDemand, PollRequest, Source};
 use crate::store::StateStore;
 
-/// The interval at which the engine reconciles when nothing has changed.
+/// The interval at which the number of runners is adjusted to the waiting jobs when nothing else triggers it.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum backoff after repeated failures.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// How long a runner may stay idle before it is replaced. An older runner would leave its job less of `lease.max`, and
-/// may have outdated software.
+/// How long a runner may stay idle before it is replaced. Idle time counts against the maximum lease duration and so
+/// leaves less for the job. An old runner may also have outdated software.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(10 * 60);
 /// How long a runner has to take a waiting job before it is replaced. When two runners ask Gitea 1.25 for the same job,
 /// the loser may not be offered another until a new job is queued. GitHub's runners are also known to miss jobs.
 const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a runner that worked counts as evidence that the software is fine. Running jobs are confirmed more often than this.
+/// How long after a runner was last seen running a job the runner software is still assumed to work. Running jobs are
+/// confirmed more often than this.
 const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
 /// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,13 +61,13 @@ pub(crate) struct Engine<S, F> {
     runners: RefCell<Vec<Rc<Runner>>>,
     /// The jobs that the server reported in the last poll, or `None` while it is unreachable.
     demand: RefCell<Option<JobDemand>>,
-    /// The backoff state of each group: its number of consecutive failures, and the time until which no runner is
-    /// started.
+    /// The backoff state of each group of interchangeable jobs: its number of consecutive failures, and the time until
+    /// which no runner is started for it.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
     /// The time at which a runner was last known to be running a job.
     last_success: Cell<Option<Instant>>,
     stopping: Cell<Option<Instant>>,
-    /// Wakes the control loop so that it reconciles immediately.
+    /// Wakes the control loop so that it adjusts the number of runners immediately.
     pub(crate) changed: Notify,
     frontend: PhantomData<F>,
 }
@@ -101,7 +102,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         })
     }
 
-    /// Runs the control loop until `stop` is cancelled. Fails if the server rejects the engine at startup.
+    /// Runs the control loop until `stop` is cancelled. Fails if the CI server rejects the URL or token at startup.
     pub(crate) async fn run(&self, stop: &CancellationToken) -> Result<(), Error> {
         let mut lifecycles = FuturesUnordered::new();
         for (key, registration) in self.store.load::<F>() {
@@ -171,7 +172,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
     }
 
-    /// Dismisses the runners that are not needed, and returns the jobs that need a new runner.
+    /// Asks the runners that are not needed to shut down, and returns the jobs that need a new runner.
     fn reconcile(&self) -> Vec<Job> {
         let all = self.runners.borrow();
         let demand = self.demand.borrow();
@@ -233,8 +234,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
     }
 
-    /// Pauses the starting of runners for a group, and returns the remaining delay. Failures during a pause do not
-    /// extend it.
+    /// Pauses the starting of runners for a group of interchangeable jobs after a failure, and returns the remaining
+    /// delay. Failures during a pause do not extend it.
     pub(crate) fn back_off(&self, group: &str, at_least: Option<Duration>) -> Duration {
         let now = Instant::now();
         let mut paused = self.paused.borrow_mut();
@@ -246,7 +247,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         *until - now
     }
 
-    /// Records that a runner of the group has really taken a job. Merely starting a process does not count.
+    /// Clears the failure count of a group of interchangeable jobs. Call this when one of its runners has taken a job,
+    /// not when it has merely started.
     pub(crate) fn reset_backoff(&self, group: &str) {
         self.paused.borrow_mut().remove(group);
         self.note_working_runner();
@@ -274,7 +276,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         self.changed.notify_one();
     }
 
-    /// Returns `true` if the source has a server that reports jobs. Otherwise nothing is known about a runner's job.
+    /// Returns `true` if there is a CI server that reports jobs. With `remuda runners command` there is none, and
+    /// nothing is known about a runner's job.
     pub(crate) fn has_server(&self) -> bool {
         !self.source.program().server.is_empty()
     }
@@ -289,8 +292,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         tracing::warn!("{}", line(&error.message));
     }
 
-    /// Polls the server forever. Returns only if the server rejects the engine before any poll has succeeded, when the
-    /// user is still there to fix the options.
+    /// Polls the CI server for jobs forever. Returns only if the server rejects a request before any poll has
+    /// succeeded, when the user is still there to fix the options.
     async fn poll(&self) -> ServerError {
         let mut failures = 0;
         let mut has_answered = false;

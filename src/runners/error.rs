@@ -1,4 +1,4 @@
-//! The error with which the engine or a provider fails to start.
+//! The error that is returned when `remuda runners` cannot start, for example because a setting is invalid.
 
 /// A problem that prevents runners from being started. It displays as a message for the user.
 #[derive(Debug, thiserror::Error)]

@@ -1,4 +1,5 @@
-//! The operations that the engine shares with other commands, and that the `remuda` command therefore supplies.
+//! The [`Frontend`] trait, through which the `remuda` command supplies this crate with the file uploads and lease
+//! storage that its other subcommands also use.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,9 +12,10 @@ use serde::de::DeserializeOwned;
 use crate::error::Error;
 use crate::software::SoftwareFiles;
 
-/// The program that runs the engine. It uploads files, stores leases and interprets the end of a job.
+/// The services that the calling program provides for running CI runners: uploading files, storing leases and
+/// interpreting how a job ended.
 pub trait Frontend {
-    /// How long the engine waits at shutdown, so that abandoned acquires can be cancelled in the background.
+    /// How long to wait at shutdown, so that pending requests for workers can be cancelled in the background.
     const CANCEL_GRACE_PERIOD: Duration;
 
     /// The form in which a lease is written to a runner's state file.
@@ -22,7 +24,7 @@ pub trait Frontend {
     /// A guard that keeps a lease available to the user's other commands until it is dropped.
     type LeaseGuard;
 
-    /// Returns the directory under which an engine keeps its state if its settings name no directory.
+    /// Returns the directory under which the runners' state files are kept if the settings name no directory.
     fn default_state_directory() -> Result<PathBuf, Error>;
 
     /// Converts a lease to its stored form.

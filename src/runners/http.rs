@@ -35,7 +35,7 @@ const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
 pub(crate) struct ServerError {
     pub(crate) message: String,
     pub(crate) status: Option<StatusCode>,
-    /// The server's name for the error type, or an empty string.
+    /// The error type that the CI server named in its response, or an empty string if it named none.
     pub(crate) kind: String,
     /// Whether the server rejected the request, for example over a wrong URL or token, so that retrying will not help.
     pub(crate) is_refusal: bool,

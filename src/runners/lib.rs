@@ -1,4 +1,5 @@
-//! The engine behind `remuda runners`, which runs the jobs of a CI system on leased workers, one job per lease.
+//! The autoscaling engine behind `remuda runners`, which runs the jobs of a CI system on leased workers, one job per
+//! lease.
 //!
 //! ```text
 //!   CI server <──poll── engine ──plan──> one runner for each waiting job:

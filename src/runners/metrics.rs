@@ -1,4 +1,4 @@
-//! The runner engine's metrics and the HTTP server that exposes them.
+//! The metrics of `remuda runners`, and the HTTP server that exposes them.
 //!
 //! Labels never contain repository or job names, so the number of series stays bounded.
 

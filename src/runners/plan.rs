@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, HashSet};
 
 use crate::source::Job;
 
-/// The maximum number of concurrent pending acquires. Each one keeps a call open.
+/// The maximum number of runners that may wait for a worker at the same time. Each one keeps a call to the cluster
+/// open.
 const MAX_PENDING_ACQUIRES: usize = 128;
 
-/// The part of a runner's state that planning needs.
+/// The part of a runner's state that is needed to decide which runners to start or shut down.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RunnerView<'a> {
     /// The job that the runner was started for.
@@ -27,7 +28,7 @@ pub(crate) enum RunnerState<'a> {
     Idle,
     /// The runner is running the job with this ID.
     Busy(&'a str),
-    /// The runner has a worker but will not take a job.
+    /// The runner has a worker but is shutting down, and will not take a job.
     Leaving,
 }
 
@@ -41,9 +42,9 @@ pub(crate) struct ScalingPlan<'a> {
 
 #[derive(Default)]
 struct RunnerGroup<'a> {
-    /// The group's waiting jobs, each with its position in the server's queue.
+    /// The waiting jobs that this group's runners can take, each with its position in the CI server's queue.
     jobs: Vec<(usize, &'a Job)>,
-    /// The indices of the group's runners that are leasing or idle.
+    /// The indices of this group's runners that have no job, because they are waiting for a worker or idle.
     free: Vec<usize>,
     busy: usize,
 }

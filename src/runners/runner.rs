@@ -1,4 +1,4 @@
-//! The state of one runner, which its lifecycle future shares with the control loop.
+//! The state of one CI runner, which is shared between the future that manages the runner and the autoscaling loop.
 //!
 //! `lifecycle` drives a runner through the phases in `start`, `monitor` and `finish`.
 
@@ -42,15 +42,15 @@ impl Stopwatch {
     }
 }
 
-/// The state of one runner, shared between its lifecycle future and the control loop.
+/// The state of one CI runner, shared between the future that manages the runner and the autoscaling loop.
 #[derive(Debug, Default)]
 pub(crate) struct Runner {
     pub(crate) registration: RefCell<RunnerRegistration>,
-    /// The lease of a runner that was taken over from an earlier run of the engine.
+    /// The lease of a runner that an earlier `remuda runners` process started and this one took over.
     adopted: Option<Lease>,
     stage: Cell<RunnerStage>,
     is_dismissed: Cell<bool>,
-    /// Whether the source refused to dismiss the runner because it may be busy.
+    /// Whether an attempt to remove the runner was refused because it may be running a job.
     is_removal_refused: Cell<bool>,
     /// Whether the server says that the runner's job is over, without having reported a result.
     has_job_ended: Cell<bool>,
@@ -58,7 +58,7 @@ pub(crate) struct Runner {
     is_agent_silent: Cell<bool>,
     /// The last bytes of the runner's output.
     tail: RefCell<Vec<u8>>,
-    /// Wakes the lifecycle future when the runner gets a job or a result, or is dismissed.
+    /// Wakes the future that manages this runner when it gets a job or a result, or is asked to shut down.
     wakeup: Notify,
     pub(crate) surplus: Stopwatch,
     pub(crate) idle: Stopwatch,
@@ -100,7 +100,7 @@ impl Runner {
         !self.has_job_ended.get() && self.registration.borrow().job.as_ref().is_some_and(|job| job.result.is_none())
     }
 
-    /// Returns `true` if the source considers the runner busy without having named a job.
+    /// Returns `true` if the CI system considers the runner busy but has not said which job it is running.
     pub(crate) fn may_have_job(&self) -> bool {
         self.is_removal_refused.get() && self.registration.borrow().job.is_none()
     }

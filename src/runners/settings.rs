@@ -1,5 +1,5 @@
-//! The settings of the engine and of each provider. Most fields correspond to a flag of `remuda runners`, and error
-//! messages refer to them by that flag.
+//! The settings for autoscaling runners and for each CI system. Most fields correspond to a flag of `remuda runners`,
+//! and error messages refer to them by that flag.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -14,7 +14,8 @@ use crate::software::RunnerSoftware;
 /// The settings that apply to every CI system. The caller must have validated them.
 #[derive(Debug)]
 pub struct EngineSettings {
-    /// The base acquire request for every runner. Each job adds its own name, labels and priority.
+    /// The template of the request with which each runner leases its worker. Each job adds its own name, labels and
+    /// priority.
     pub acquire: Acquire,
     /// The pool's resource name, `pools/{pool}`.
     pub pool: String,
@@ -26,22 +27,22 @@ pub struct EngineSettings {
     pub min_idle: usize,
     /// The maximum number of concurrent runners, or `None` if only the pool limits them.
     pub max: Option<usize>,
-    /// How long a surplus runner keeps its worker.
+    /// How long an idle runner that no job needs keeps its worker.
     pub idle_timeout: Duration,
-    /// What happens to running jobs when the engine is stopped.
+    /// The treatment of running jobs when `remuda runners` is stopped.
     pub on_stop: OnStop,
-    /// The engine's state directory, or `None` for the default one.
+    /// The directory that stores the runners' leases across restarts, or `None` for the default one.
     pub state_dir: Option<PathBuf>,
     /// The address on which to serve metrics and health checks, if any.
     pub admin: Option<SocketAddr>,
 }
 
-/// What happens to running jobs when the engine is stopped.
+/// The treatment of running jobs when `remuda runners` is stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnStop {
-    /// The jobs keep running, and a restarted engine takes them over.
+    /// The jobs keep running, and `remuda runners` takes them over when it is restarted.
     Leave,
-    /// The engine waits for the jobs to finish.
+    /// Shutdown waits for the jobs to finish.
     Finish,
 }
 
@@ -79,11 +80,13 @@ pub struct GithubSettings {
     pub labels: Vec<String>,
     /// The scale set's runner group, or `None` for the default group.
     pub group: Option<String>,
-    /// The `USER@HOST` that runs the engine, which GitHub records as the owner of the scale set's session.
+    /// The `USER@HOST` that runs this process, which GitHub records as the owner of the session that receives job
+    /// messages.
     pub owner: String,
 }
 
-/// The settings for Buildkite. The engine's stack key is derived from `owner`, `queue`, `pool` and `selector`.
+/// The settings for Buildkite. The key under which this process registers with Buildkite is derived from `owner`,
+/// `queue`, `pool` and `selector`.
 #[derive(Debug)]
 pub struct BuildkiteSettings {
     /// The URL of the agent API.
@@ -96,11 +99,11 @@ pub struct BuildkiteSettings {
     pub queue: String,
     /// The agent tags in addition to the queue, each as `KEY=VALUE`.
     pub tags: Vec<String>,
-    /// The `USER@HOST` that runs the engine.
+    /// The `USER@HOST` that runs this process.
     pub owner: String,
-    /// The pool as the user named it, if at all.
+    /// The value of `--pool`, or `None` if the flag was not given.
     pub pool: Option<String>,
-    /// The worker selector as the user wrote it.
+    /// The value of `--selector`, which selects workers by their labels.
     pub selector: String,
 }
 

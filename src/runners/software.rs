@@ -107,7 +107,8 @@ impl RunnerSoftware {
         self.command(LaunchSpec { script, env, ..LaunchSpec::default() }, user_env)
     }
 
-    /// Builds the command line and environment for a launch, merging in the user's `--env` variables.
+    /// Builds the command line and environment that start a runner on its worker, merging in the user's `--env`
+    /// variables.
     pub(crate) fn command(
         &self,
         launch: LaunchSpec,

@@ -1,5 +1,5 @@
-//! The interface between the runner engine and a CI system, and the types that they exchange. Nothing here is specific
-//! to one CI system.
+//! The interface that each CI system implements, and the types that it exchanges with the autoscaling loop. Nothing
+//! here is specific to one CI system.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,8 +13,8 @@ use crate::store::StateStore;
 
 /// A CI system that supplies jobs to single-use runners.
 pub(crate) trait Source {
-    /// Returns a string that distinguishes this source from others on the machine, such as its URL. It must not contain
-    /// secrets.
+    /// Returns a string that distinguishes this CI system's configuration from others on the machine, such as its URL.
+    /// It must not contain secrets.
     fn identity(&self) -> String;
 
     /// Describes the CI system's runner program.
@@ -23,7 +23,8 @@ pub(crate) trait Source {
     /// Verifies the URL and token, and returns a description of the jobs that will be run.
     async fn connect(&self) -> Result<String, ServerError>;
 
-    /// Waits for the poll interval or for an update, and returns the server's current demand. Calls never overlap.
+    /// Waits for the poll interval or for an update, and returns the jobs that the CI server wants to run. Calls never
+    /// overlap.
     async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError>;
 
     /// Registers a runner with the server and returns how to launch it, or `None` if its job is no longer available.
@@ -32,7 +33,8 @@ pub(crate) trait Source {
     /// Prevents an apparently idle runner from taking any further job.
     async fn dismiss(&self, runner: &RunnerRegistration) -> Result<Dismissal, ServerError>;
 
-    /// Asks the server about the job that a runner is believed to have. The default suits sources whose polls report every job.
+    /// Asks the CI server about the job that a runner is believed to have. The default implementation suits CI systems
+    /// whose polls report every job.
     async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
         Ok(JobStatus::Unknown)
     }
@@ -51,13 +53,14 @@ pub(crate) trait Source {
         Ok(())
     }
 
-    /// Handles a runner that was launched but never took its job. A source that can fail a job does so after a few attempts,
-    /// unless other runners are working: then the worker is at fault, and the job should wait for another one.
+    /// Handles a runner that was launched but never took its job. A CI system that can fail a job does so after a few
+    /// attempts, unless other runners are working: then the worker is at fault, and the job should wait for another
+    /// one.
     async fn start_failed(&self, _job: &Job, _why: &str, _others_work: bool) -> Result<(), ServerError> {
         Ok(())
     }
 
-    /// Releases any server-side resources when the engine shuts down.
+    /// Releases any resources held at the CI server when `remuda runners` shuts down.
     async fn close(&self, _store: &StateStore) -> Result<(), ServerError> {
         Ok(())
     }
@@ -75,7 +78,7 @@ pub struct RunnerProgram {
     pub server: String,
     /// The programs that most jobs need on the worker.
     pub needs: &'static [&'static str],
-    /// The oldest version that supports the flags that the engine passes.
+    /// The oldest version of the runner program that supports the flags with which it is started.
     pub min_version: [u32; 3],
 }
 
@@ -101,11 +104,12 @@ pub(crate) struct Job {
     pub(crate) id: String,
     /// The job's name at the server.
     pub(crate) name: String,
-    /// The job's group. A runner started for one job can take any job in the same group, but no others.
+    /// The name of the group of interchangeable jobs that this job belongs to. A runner started for one job can take
+    /// any job in the same group, but no others.
     pub(crate) group: String,
     /// The labels that the job gets in the Remuda cluster.
     pub(crate) labels: BTreeMap<String, String>,
-    /// The amount added to the engine's base priority for this job.
+    /// The amount added to the `--priority` value when a worker is leased for this job.
     pub(crate) priority: u32,
     /// The job's result, once it has finished.
     pub(crate) result: Option<JobResult>,
@@ -153,8 +157,8 @@ impl JobResult {
     }
 }
 
-/// The identity and job of a runner. It is passed to the source, and persisted so that a restarted engine can take the
-/// runner over.
+/// The name and job of a runner. It is passed to the CI system's integration, and saved so that `remuda runners` can
+/// take the runner over after a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunnerRegistration {
     /// The runner's name at the server: its worker's ID plus eight random hex digits. Empty until it has a worker.
@@ -165,7 +169,7 @@ pub(crate) struct RunnerRegistration {
     pub(crate) job: Option<Job>,
 }
 
-/// The engine's state that a source may need for a poll.
+/// The information about the current runners that is needed to poll a CI server for jobs.
 pub(crate) struct PollRequest<'a> {
     /// The maximum number of jobs that the server may assign at a time.
     pub(crate) capacity: usize,
@@ -179,7 +183,8 @@ pub(crate) struct PollRequest<'a> {
 pub(crate) struct JobDemand {
     /// The known jobs that are waiting for one of our runners, in queue order.
     pub(crate) waiting: Vec<Job>,
-    /// The number of further jobs that are known only as a count. It includes running jobs.
+    /// The number of further jobs that the CI server reports only as a count, without details. It includes running
+    /// jobs.
     pub(crate) counted: usize,
     /// The placeholder job for a runner that is not started for a specific job.
     pub(crate) any: Job,
@@ -200,7 +205,7 @@ pub(crate) struct LaunchSpec {
     pub(crate) job: Option<Job>,
 }
 
-/// The result of asking a source to dismiss a runner.
+/// The result of trying to stop an idle runner from taking jobs, so that it can be shut down.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Dismissal {
     /// The server removed the runner and will not give it a job.

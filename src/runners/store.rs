@@ -1,4 +1,5 @@
-//! The engine's state directory, which holds one file per runner so that a restarted engine can take it over.
+//! The state directory of `remuda runners`, which holds one file per runner so that the runners can be taken over after
+//! a restart.
 //!
 //! ```text
 //!   lock            held by the engine that is using the directory
@@ -32,7 +33,8 @@ struct RunnerFile<L> {
 }
 
 impl StateStore {
-    /// Opens and locks the given state directory, or the default one for engines with this identity.
+    /// Opens and locks the given state directory, or else the default one for `identity`, which identifies the CI
+    /// system's configuration.
     pub(crate) fn open<F: Frontend>(named: Option<&Path>, identity: &str) -> Result<Self, Error> {
         let directory = match named {
             Some(named) => named.to_owned(),
@@ -86,12 +88,14 @@ impl StateStore {
         self.directory.join(format!("{}.json", key.epoch))
     }
 
-    /// Returns the note stored under `name`, or an empty string if there is none.
+    /// Returns the text that a CI integration saved under `name` with [`Self::write_note`], or an empty string if there
+    /// is none.
     pub(crate) fn read_note(&self, name: &str) -> String {
         fs::read_to_string(self.directory.join(name).with_extension("note")).unwrap_or_default()
     }
 
-    /// Stores a note under `name`. Write errors are ignored, because notes are only an optimization.
+    /// Saves a short text under `name` for a CI integration to read after a restart. Write errors are ignored, because
+    /// these notes are only an optimization.
     pub(crate) fn write_note(&self, name: &str, text: &str) {
         let path = self.directory.join(name).with_extension("note");
         let _ = atomic_file::replace(&path, text.as_bytes(), 0o600, Durability::Nothing);

@@ -1,5 +1,5 @@
-//! The Buildkite integration, which acts as a Buildkite stack: it lists the jobs in a queue and starts an agent that
-//! acquires one job by ID.
+//! The Buildkite integration. It registers as a stack, Buildkite's term for an external scheduler, lists the jobs in a
+//! queue, and starts one Buildkite agent for each job.
 //!
 //! Each job is known before its worker is leased, so every pipeline gets its own caches. A job is only reserved once
 //! its worker is ready. Until then other agents of the queue may take it, and cancelling it costs nothing.
@@ -33,11 +33,12 @@ use crate::store::StateStore;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of pages of jobs to read in one poll.
 const MAX_PAGES: usize = 20;
-/// How long a reservation lasts. If no agent acquires the job in that time, Buildkite lists it again.
+/// How long Buildkite keeps a job reserved for this process. If no agent acquires the job in that time, Buildkite lists
+/// it again.
 const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// How long a job's failed starts are remembered once it is neither reserved nor listed.
 const ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
-/// The number of failed starts after which a job is failed.
+/// The number of times that a Buildkite agent may fail to start for a job before the job is marked as failed.
 const MAX_FAILED_STARTS: u32 = 3;
 /// The exit statuses of an agent that could not acquire its job, because the job is taken, cancelled or finished, or is
 /// waiting for other jobs.
@@ -54,11 +55,11 @@ pub(super) struct Buildkite {
     queue: String,
     /// The agent tags, including `queue`.
     tags: HashMap<String, String>,
-    /// The key under which this engine is registered as a Buildkite stack.
+    /// The key under which this process is registered with Buildkite as a stack (an external scheduler).
     stack: String,
     is_registered: Cell<bool>,
     next_poll: Cell<Instant>,
-    /// The jobs that this stack has recently reserved, by ID.
+    /// The attempts to start an agent for each job that this process has recently reserved, by job ID.
     attempts: RefCell<HashMap<String, StartAttempts>>,
 }
 
@@ -159,7 +160,8 @@ impl Buildkite {
             .with_label("branch", text("/build/branch"))
     }
 
-    /// Reserves a job, or confirms that this stack's reservation still holds. Returns `false` if the job is no longer available.
+    /// Reserves a job at Buildkite, or confirms that this process's reservation still holds. Returns `false` if the job
+    /// is no longer available.
     async fn reserve(&self, job: &Job) -> Result<bool, ServerError> {
         let now = Instant::now();
         let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
@@ -180,7 +182,8 @@ impl Buildkite {
         Ok(true)
     }
 
-    /// Adds the jobs that need another agent to the listed ones. Buildkite does not list a job while it is reserved.
+    /// Returns the `listed` jobs plus the reserved jobs whose agent failed to start and needs a retry. Buildkite does
+    /// not list a job while it is reserved.
     fn with_retries(&self, listed: Vec<Job>) -> Vec<Job> {
         let now = Instant::now();
         let listed_ids: HashSet<&str> = listed.iter().map(|job| job.id.as_str()).collect();

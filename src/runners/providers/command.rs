@@ -1,5 +1,5 @@
-//! A job source without a CI server. It keeps a fixed number of runners alive, each of which waits for one job on its
-//! own.
+//! The provider for `remuda runners command`, which talks to no CI server. It keeps a fixed number of runners alive,
+//! each of which waits for one job on its own.
 //!
 //! The engine never learns which job such a runner has.
 

@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const PAGE_SIZE: usize = 50;
 /// The maximum number of pages to read from one list.
 const MAX_PAGES: usize = 100;
-/// The maximum number of distinct unmatched label sets that are logged.
+/// The maximum number of distinct `runs-on` label sets that are logged as not matching these runners.
 const MAX_LOGGED_MISMATCHES: usize = 20;
 
 /// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
@@ -59,7 +59,7 @@ pub(super) struct Gitea {
     logged_mismatches: RefCell<HashSet<Vec<String>>>,
 }
 
-/// The Gitea server and API scope that the user's URL refers to.
+/// A Gitea server, and the repository, organization, user or whole instance on it whose jobs are run.
 struct GiteaScope {
     /// The server's base URL, without a trailing slash.
     server: String,
@@ -189,8 +189,8 @@ impl Gitea {
         self.list(&format!("{}/actions/jobs?status={status}&", self.resolve_scope().await?.scope)).await
     }
 
-    /// Converts a job from Gitea's API. Its ID is its API path, and its group is the scope in which its runner is
-    /// registered.
+    /// Converts a job from Gitea's API into a [`Job`]. The job's API path becomes its ID, and the repository,
+    /// organization or other scope in which its runner is registered becomes its group.
     fn job_from_listing(&self, place: &GiteaScope, listed: &ListedJob) -> Job {
         let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
         let repository =
@@ -242,8 +242,8 @@ impl Gitea {
     }
 }
 
-/// Returns the placeholder job for a runner in the scope `group`, with the repository's caches if the scope is one
-/// repository.
+/// Returns a placeholder job for a runner that can take any job in the Gitea scope `group`. If that scope is a single
+/// repository, the job gets the repository's caches.
 fn job_for_scope(place: &GiteaScope, group: String) -> Job {
     let job = match group.strip_prefix("repos/") {
         // Gitea's names are case-insensitive.

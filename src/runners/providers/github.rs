@@ -30,7 +30,8 @@ use service::ActionsService;
 
 /// The timeout for a long poll, which GitHub holds open for 50 seconds.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(120);
-/// The name of the stored note that holds the API path of the open session.
+/// The name of the file in the state directory that stores the API path of the open GitHub session, so that the next
+/// start can close it.
 const SESSION_NOTE_NAME: &str = "github-session";
 const SCALE_SETS_PATH: &str = "runtime/runnerscalesets";
 const RUNNERS_PATH: &str = "distributedtask/pools/0/agents";
@@ -49,9 +50,9 @@ pub(super) struct Github {
     /// The runner labels. The first is also the scale set's name.
     labels: Vec<String>,
     group: Option<String>,
-    /// The name under which the message session is opened.
+    /// The owner name that GitHub records for the session through which job messages are received.
     owner: String,
-    /// The ID of the scale set, or 0 until it is known.
+    /// The ID of the runner scale set at GitHub, or 0 until it is known.
     set: Cell<u64>,
     session: RefCell<Option<Session>>,
     last_message: Cell<u64>,
@@ -134,8 +135,8 @@ impl Github {
         set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub's response contains no scale set ID"))
     }
 
-    /// Opens the scale set's message session. Only one can exist, so a session left by a killed engine is closed first
-    /// instead of blocking for minutes.
+    /// Opens the session through which GitHub sends job messages for the runner scale set. Only one can exist, so a
+    /// session left by a killed process is closed first instead of blocking for minutes.
     async fn open_session(&self, store: &StateStore) -> Result<(), ServerError> {
         self.close(store).await?;
         self.set.set(self.ensure_scale_set().await?);
@@ -321,7 +322,8 @@ impl Source for Github {
         Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
     }
 
-    /// Returns the job that polling has reported, if any. A runner that exited with 0 is known to have run a job.
+    /// Returns the job that GitHub reported for a runner that has ended, if any. A runner that exited with 0 is known
+    /// to have run a job.
     async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
         Ok(runner.job.clone().or_else(|| (status == Some(0)).then(Job::default)))
     }

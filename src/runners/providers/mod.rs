@@ -1,5 +1,5 @@
-//! The supported CI systems. Each module implements `Source`, and [`Provider`] hides which one is in use, so that the
-//! trait and its types stay private to this crate.
+//! The supported CI systems. Each module implements the `CiSystem` trait, and [`Provider`] hides which one is in use,
+//! so that the trait and its types stay private to this crate.
 
 mod buildkite;
 mod command;

@@ -11,7 +11,8 @@ use crate::frontend::Frontend;
 use crate::source::{Job, RunnerRegistration, Source, ci_origin};
 
 impl<S: Source, F: Frontend> Engine<S, F> {
-    /// Returns the cluster labels for a job. Labels from `--job-label` override those from the CI system.
+    /// Returns the labels that a CI job gets in the Remuda cluster. Labels from `--job-label` override those from the
+    /// CI system.
     pub(super) fn cluster_labels(&self, job: &Job) -> HashMap<String, String> {
         job.labels.clone().into_iter().chain(self.settings.acquire.job_labels.clone()).collect()
     }

@@ -15,7 +15,8 @@ use crate::engine::{Engine, backoff_delay};
 use crate::frontend::Frontend;
 use crate::source::{Job, JobResult, RunnerRegistration, Source};
 
-/// If no server reports jobs, a runner that fails sooner than this counts as a failed start.
+/// The minimum time that a runner must run for its failure not to count as a failed start. This only applies if there
+/// is no CI server to say whether it took a job.
 const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
 /// How long to wait for the server to report a job's result after its runner has exited successfully.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -95,7 +96,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         self.changed.notify_one();
     }
 
-    /// Logs and counts how a runner ended, and backs off its group after a failure.
+    /// Logs how a runner ended and updates the metrics. After a failure, delays the start of further runners for the
+    /// same group of jobs.
     fn record_runner_end(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
         let RunnerRegistration { name, wanted, job } = runner.snapshot();
         let worker = short_name(lease.worker().as_str());

@@ -23,8 +23,8 @@ use crate::frontend::Frontend;
 use crate::http::ServerError;
 use crate::source::Source;
 
-/// The TTL of a runner's lease, which bounds how long the engine may be down. A job may also run this long without its
-/// agent.
+/// The time to live of a runner's lease. It bounds how long `remuda runners` may be down without losing its jobs, and
+/// how long a job may run while its worker's agent is unreachable.
 pub(super) const LEASE_TTL: Duration = Duration::from_secs(5 * 60);
 /// The interval between checks of a runner's lease. Also the timeout for the first response from its agent.
 pub(super) const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -36,18 +36,19 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) enum RunnerEnd {
     /// The runner exited with this status after running for this long.
     Exited(u8, Duration),
-    /// The runner was dismissed because it was not needed.
+    /// The runner was shut down because no job needed it.
     Dismissed,
     /// The runner could not be started on its worker.
     NotStarted(String),
     /// The CI server did not register the runner.
     NotRegistered(ServerError),
-    /// The runner's lease ended, or the engine abandoned the runner.
+    /// The runner's lease ended, or the runner was given up on, for the given reason.
     Lost(String),
 }
 
 impl<S: Source, F: Frontend> Engine<S, F> {
-    /// Takes a runner through its whole lifecycle, and then removes it from the engine.
+    /// Takes a runner through its whole lifecycle, from leasing a worker to unregistering, and then removes it from the
+    /// list of runners.
     pub(crate) async fn run_runner(&self, runner: Rc<Runner>) {
         let adopted = &runner.adopted;
         let lease = match adopted {

@@ -1,4 +1,5 @@
-//! Supervises a started runner: reads its output, checks its lease and its job, and dismisses it when asked to.
+//! Supervises a started runner: reads its output, checks its lease and its job, and shuts it down when it is no longer
+//! needed.
 
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use crate::engine::Engine;
 use crate::frontend::Frontend;
 use crate::source::{Dismissal, JobStatus, Source};
 
-/// How long a runner has to exit once its job is over or it is dismissed. An idle runner's agent may also be
-/// unresponsive this long.
+/// How long a runner has to exit once its job is over or it is asked to shut down. This is also how long an idle runner
+/// is kept while its worker's agent is unresponsive.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delay before a refused removal is retried, and before a new job is first checked against the server.
+/// The delay before retrying a runner removal that the CI server refused, and before first asking that server about a
+/// runner's new job.
 const RECHECK_DELAY: Duration = Duration::from_secs(5);
 /// The maximum interval between queries to the server about a busy runner.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -62,8 +64,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
     }
 
-    /// Keeps the cluster and the state file up to date, and carries out dismissals. Returns once the runner is removed
-    /// or has to be abandoned.
+    /// Records the runner's job in the cluster and in its state file, and shuts the runner down when asked to. Returns
+    /// once the runner is removed or has to be given up on.
     async fn monitor(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> RunnerEnd {
         let mut described = None;
         let mut is_signalled = false;
@@ -144,7 +146,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
     }
 
-    /// Checks a runner's job against the server. Returns the runner's end if it has to be abandoned immediately.
+    /// Asks the CI server about a runner's job. Returns `Some` with the reason if the runner has to be given up on
+    /// immediately.
     async fn check_job(&self, runner: &Runner) -> Option<RunnerEnd> {
         let status =
             self.source.job_status(&runner.snapshot()).await.inspect_err(|error| self.log_server_error(error)).ok()?;

@@ -15,8 +15,8 @@ use crate::engine::Engine;
 use crate::frontend::Frontend;
 use crate::source::Source;
 
-/// How long an acquire waits for a worker. This is the maximum, because a new acquire would start at the back of the
-/// queue.
+/// How long a runner waits for a free worker. This is the longest that the cluster allows, because a new request would
+/// start at the back of the queue.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 impl<S: Source, F: Frontend> Engine<S, F> {
