@@ -49,7 +49,7 @@ const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long after a runner was last seen running a job the runner software is still assumed to work. Running jobs are
 /// confirmed more often than this.
 const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
-/// How long shutdown waits for idle runners to exit, and then again for the server to be notified.
+/// How long shutdown waits for idle runners to exit, and then again for the CI server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Engine<S, F> {
@@ -59,7 +59,7 @@ pub(crate) struct Engine<S, F> {
     pub(crate) store: StateStore,
     pub(crate) metrics: Metrics,
     runners: RefCell<Vec<Rc<Runner>>>,
-    /// The jobs that the server reported in the last poll, or `None` while it is unreachable.
+    /// The jobs that the CI server reported in the last poll, or `None` while it is unreachable.
     demand: RefCell<Option<JobDemand>>,
     /// The backoff state of each group of interchangeable jobs: its number of consecutive failures, and the time until
     /// which no runner is started for it.
@@ -282,7 +282,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         !self.source.program().server.is_empty()
     }
 
-    /// Returns `true` if the last poll of the server succeeded.
+    /// Returns `true` if the last poll of the CI server succeeded.
     pub(crate) fn is_server_reachable(&self) -> bool {
         self.demand.borrow().is_some()
     }

@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a response body in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// The default and maximum delay in seconds after a rate limit. The default applies if the server gives no
+/// The default and maximum delay in seconds after a rate limit. The default applies if the CI server gives no
 /// `Retry-After`.
 const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
 
@@ -37,7 +37,8 @@ pub(crate) struct ServerError {
     pub(crate) status: Option<StatusCode>,
     /// The error type that the CI server named in its response, or an empty string if it named none.
     pub(crate) kind: String,
-    /// Whether the server rejected the request, for example over a wrong URL or token, so that retrying will not help.
+    /// Whether the CI server rejected the request, for example over a wrong URL or token, so that retrying will not
+    /// help.
     pub(crate) is_refusal: bool,
     pub(crate) retry_after: Option<Duration>,
 }
@@ -51,7 +52,7 @@ impl ServerError {
         self.status == Some(status)
     }
 
-    /// Appends `advice` to the message if the server rejected the request.
+    /// Appends `advice` to the message if the CI server rejected the request.
     pub(crate) fn with_advice(mut self, advice: &str) -> Self {
         if self.is_refusal {
             self.message = format!("{}. {advice}", self.message.trim_end_matches('.'));

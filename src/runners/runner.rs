@@ -52,7 +52,7 @@ pub(crate) struct Runner {
     is_dismissed: Cell<bool>,
     /// Whether an attempt to remove the runner was refused because it may be running a job.
     is_removal_refused: Cell<bool>,
-    /// Whether the server says that the runner's job is over, without having reported a result.
+    /// Whether the CI server says that the runner's job is over, without having reported a result.
     has_job_ended: Cell<bool>,
     /// Whether the worker's agent has stopped responding to the cluster.
     is_agent_silent: Cell<bool>,

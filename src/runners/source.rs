@@ -27,7 +27,7 @@ pub(crate) trait Source {
     /// overlap.
     async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError>;
 
-    /// Registers a runner with the server and returns how to launch it, or `None` if its job is no longer available.
+    /// Registers a runner with the CI server and returns how to launch it, or `None` if its job is no longer available.
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError>;
 
     /// Prevents an apparently idle runner from taking any further job.
@@ -43,12 +43,12 @@ pub(crate) trait Source {
     /// may be filled in by a later call or poll.
     async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
 
-    /// Removes a runner's registration from the server, if it still exists.
+    /// Removes a runner's registration from the CI server, if it still exists.
     async fn unregister(&self, _runner: &RunnerRegistration) -> Result<(), ServerError> {
         Ok(())
     }
 
-    /// Tells the server that a job will not get a worker, if the server supports that.
+    /// Tells the CI server that a job will not get a worker, if the server supports that.
     async fn refuse(&self, _job: &Job, _why: &str) -> Result<(), ServerError> {
         Ok(())
     }
@@ -74,7 +74,7 @@ pub struct RunnerProgram {
     pub(crate) relative_paths: &'static [&'static str],
     /// The names or paths under which the program may be installed on a worker.
     pub(crate) installed: Vec<String>,
-    /// The URL of the server that the runner connects to, or empty if there is none.
+    /// The URL of the CI server that the runner connects to, or empty if there is none.
     pub server: String,
     /// The programs that most jobs need on the worker.
     pub needs: &'static [&'static str],
@@ -83,12 +83,12 @@ pub struct RunnerProgram {
 }
 
 impl RunnerProgram {
-    /// Returns `true` if the server's URL refers to the local machine.
+    /// Returns `true` if the CI server's URL refers to the local machine.
     pub fn has_loopback_server(&self) -> bool {
         self.server.parse().is_ok_and(|url| is_loopback(&url))
     }
 
-    /// Returns the server's host, without brackets, and its port. They are empty and zero if there is no server.
+    /// Returns the CI server's host, without brackets, and its port. They are empty and zero if there is no server.
     pub fn server_address(&self) -> (String, u16) {
         let url = Url::parse(&self.server).ok();
         let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
@@ -100,9 +100,9 @@ impl RunnerProgram {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Job {
-    /// The job's ID at the server, or empty if the job is not known yet.
+    /// The job's ID at the CI server, or empty if the job is not known yet.
     pub(crate) id: String,
-    /// The job's name at the server.
+    /// The job's name at the CI server.
     pub(crate) name: String,
     /// The name of the group of interchangeable jobs that this job belongs to. A runner started for one job can take
     /// any job in the same group, but no others.
@@ -161,7 +161,7 @@ impl JobResult {
 /// take the runner over after a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunnerRegistration {
-    /// The runner's name at the server: its worker's ID plus eight random hex digits. Empty until it has a worker.
+    /// The runner's name at the CI server: its worker's ID plus eight random hex digits. Empty until it has a worker.
     pub(crate) name: String,
     /// The job that the runner was started for.
     pub(crate) wanted: Job,
@@ -171,7 +171,7 @@ pub(crate) struct RunnerRegistration {
 
 /// The information about the current runners that is needed to poll a CI server for jobs.
 pub(crate) struct PollRequest<'a> {
-    /// The maximum number of jobs that the server may assign at a time.
+    /// The maximum number of jobs that the CI server may assign at a time.
     pub(crate) capacity: usize,
     /// The runners that have been started on workers.
     pub(crate) runners: Vec<RunnerRegistration>,
@@ -208,7 +208,7 @@ pub(crate) struct LaunchSpec {
 /// The result of trying to stop an idle runner from taking jobs, so that it can be shut down.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Dismissal {
-    /// The server removed the runner and will not give it a job.
+    /// The CI server removed the runner and will not give it a job.
     Removed,
     /// The runner exits on this signal, after finishing any job that it has received in the meantime.
     Signal(rustix::process::Signal),
@@ -219,12 +219,12 @@ pub(crate) enum Dismissal {
 /// The status of a runner's job according to the CI server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum JobStatus {
-    /// The server does not say, or the runner still has time to take the job.
+    /// The CI server does not say, or the runner still has time to take the job.
     Unknown,
     Running,
     /// The job is over, so the runner should exit by itself.
     Ended,
-    /// The runner never took the job, which is back in the server's queue.
+    /// The runner never took the job, which is back in the CI server's queue.
     Requeued,
 }
 

@@ -56,7 +56,7 @@ impl Provider {
         }
     }
 
-    /// Verifies the server's URL and token, and returns a description of the jobs that would be run.
+    /// Verifies the CI server's URL and token, and returns a description of the jobs that would be run.
     pub async fn connect(&self) -> Result<String, Error> {
         let connected = match &self.0 {
             AnySource::Gitea(source) => source.connect().await,

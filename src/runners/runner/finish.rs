@@ -18,7 +18,7 @@ use crate::source::{Job, JobResult, RunnerRegistration, Source};
 /// The minimum time that a runner must run for its failure not to count as a failed start. This only applies if there
 /// is no CI server to say whether it took a job.
 const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
-/// How long to wait for the server to report a job's result after its runner has exited successfully.
+/// How long to wait for the CI server to report a job's result after its runner has exited successfully.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to hold a worker after a failed start, so that the retry gets a different worker.
 const FAILED_START_RETURN_DELAY: Duration = Duration::from_secs(3);
@@ -161,7 +161,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
     }
 
-    /// Unregisters the runner, retrying indefinitely. The server may be unreachable, or may still consider a dead
+    /// Unregisters the runner, retrying indefinitely. The CI server may be unreachable, or may still consider a dead
     /// runner busy.
     pub(super) async fn unregister(&self, runner: &Runner) {
         for failures in 1.. {

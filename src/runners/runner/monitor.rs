@@ -22,12 +22,12 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before retrying a runner removal that the CI server refused, and before first asking that server about a
 /// runner's new job.
 const RECHECK_DELAY: Duration = Duration::from_secs(5);
-/// The maximum interval between queries to the server about a busy runner.
+/// The maximum interval between queries to the CI server about a busy runner.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of bytes at the end of a runner's output that are kept for log messages.
 const OUTPUT_TAIL_BYTES: usize = 600;
 
-/// Schedules a repeated query to the server: once after a short delay, and then at the regular interval.
+/// Schedules a repeated query to the CI server: once after a short delay, and then at the regular interval.
 #[derive(Debug, Default)]
 struct RecheckTimer {
     next: Option<Instant>,
