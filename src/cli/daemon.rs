@@ -45,7 +45,7 @@ pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
 
 /// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.
 pub(crate) fn init_subscriber(is_long_running: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
-    log::start(is_long_running).map_err(|e| Failure::other(format!("cannot start the log: {e}")))?;
+    log::start(is_long_running).map_err(|e| Failure::other(format!("cannot start logging: {e}")))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::Lines).with_ansi(false);
     // The subscriber could panic while reporting its own errors.
     let builder = builder.log_internal_errors(false);

@@ -66,7 +66,7 @@ pub fn main() -> ExitCode {
     }
     let runtime = match threads.enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return Failure::other(format!("cannot start threads: {error}")).report(),
+        Err(error) => return Failure::other(format!("cannot start the async runtime: {error}")).report(),
     };
     let code = runtime.block_on(run_subcommand(cli));
     if is_replica {

@@ -59,7 +59,7 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
             ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| parser.parse_pool(p))),
             ("pool", _) => parser.add_problem(value.span().start, "pool", "must be [[pool]] tables"),
             (other, _) => {
-                parser.add_problem(key.span().start, other, "is not a setting; a pools file has [[pool]] tables")
+                parser.add_problem(key.span().start, other, "is not a setting; a pool file may only contain [[pool]] tables")
             }
         }
     }

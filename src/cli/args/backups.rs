@@ -22,7 +22,7 @@ Example:
 
 pub(super) const RECOVER_HELP_FOOTER: &str = "\
 Stop all replicas first, and run this command as the user that the replica runs as. If several replicas survive, inspect each of
-them and recover the one with the highest term. If the terms are equal, choose the highest index.
+them and recover the one with the highest Raft term. If the terms are equal, choose the highest log index.
 
 Example:
   sudo -u remuda remuda recover --config /etc/remuda/server.toml --inspect";

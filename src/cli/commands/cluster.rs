@@ -35,7 +35,7 @@ pub(crate) const CACHES_FEATURE_LEVEL: u32 = 3;
 pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed: u32) -> Result<(), Failure> {
     match client.ask(GetClusterStatusRequest {}).await {
         Ok(status) if status.feature_level < needed => {
-            let why = format!("{feature} needs feature level {needed}, and the cluster has {}", status.feature_level);
+            let why = format!("{feature} needs feature level {needed}, but the cluster is at level {}: upgrade all replicas and run `remuda cluster finish-upgrade`", status.feature_level);
             Err(Error::own(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
                 .into())
         }

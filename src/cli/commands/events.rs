@@ -39,7 +39,7 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
         Some(since) => match since.parse() {
             Ok(revision) => remuda_client::From::Revision(revision),
             Err(_) if since.bytes().all(|digit| digit.is_ascii_digit()) => {
-                return Err(Failure::usage(format!("--since {since}: a revision is at most {}", u64::MAX)));
+                return Err(Failure::usage(format!("--since {since}: the revision number must be at most {}", u64::MAX)));
             }
             Err(_) => remuda_client::From::Token(since.clone()),
         },

@@ -205,7 +205,7 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
     let client = context.client()?;
     let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
     if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
-        return Err(Failure::usage(format!("{} is the lease of job {}", files::name(&path).display(), key.job)));
+        return Err(Failure::usage(format!("the lease in {} belongs to another job, {}", files::name(&path).display(), key.job)));
     }
     let outcome = match args.outcome {
         OutcomeArg::Success => JobOutcome::Success,

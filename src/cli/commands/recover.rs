@@ -92,7 +92,7 @@ fn prompt_for_cluster_id(summary: &SurvivorSummary) -> Result<String, Failure> {
         "any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:",
     );
     let mut typed = String::new();
-    io::stdin().read_line(&mut typed).map_err(|error| Failure::other(format!("cannot read the answer: {error}")))?;
+    io::stdin().read_line(&mut typed).map_err(|error| Failure::other(format!("cannot read the cluster ID from standard input: {error}")))?;
     Ok(typed.trim().to_owned())
 }
 

@@ -233,7 +233,7 @@ async fn upload_and_run(
         }
         let worker = lease.worker();
         crate::output::streams::print_note(format_args!(
-            "remuda: the agent of {worker} runs an earlier release, so the job stays attached"
+            "remuda: the agent of {worker} is too old for --detach, so this command waits for the job"
         ));
     }
     start_and_forward(&execution, (client, lease), job, signals).await.map(Some)

@@ -122,9 +122,9 @@ pub(crate) fn explain_wait(waiter: &Waiter) -> String {
         0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
         0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
         0 => "the pool has no workers".to_owned(),
-        _ if all < count => format!("only {all} would fit, and the job wants {count} at once"),
-        _ if waiter.stuck && count == 1 => format!("none that fits is in service: {}", format_state_counts(&fits)),
-        _ if waiter.stuck => format!("fewer than {count} that fit are in service: {}", format_state_counts(&fits)),
+        _ if all < count => format!("the job needs {count} workers at once, but only {all} can match"),
+        _ if waiter.stuck && count == 1 => format!("no matching worker is in service: {}", format_state_counts(&fits)),
+        _ if waiter.stuck => format!("fewer than {count} matching workers are in service: {}", format_state_counts(&fits)),
         _ if waiter.place == 0 => format_state_counts(&fits),
         _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
         _ => {
@@ -299,8 +299,8 @@ mod tests {
             (waiter(fits(0, 0)), "the pool has no workers"),
             (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
             (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),
-            (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "none that fits is in service: 2 in Maintenance"),
-            (Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) }, "only 2 would fit, and the job wants 3 at once"),
+            (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "no matching worker is in service: 2 in Maintenance"),
+            (Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) }, "the job needs 3 workers at once, but only 2 can match"),
         ] {
             assert_eq!(explain_wait(&waiter), sentence);
         }

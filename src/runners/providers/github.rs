@@ -166,7 +166,7 @@ impl Github {
         let once = async |session: &Session| {
             self.service.http.send(request(session).await?, ("Bearer", &session.message_queue_access_token)).await
         };
-        let session = self.session.borrow().clone().ok_or_else(|| ServerError::refusal("the session is closed"))?;
+        let session = self.session.borrow().clone().ok_or_else(|| ServerError::refusal("the message session with GitHub is closed"))?;
         match once(&session).await {
             Err(error) if error.has_status(StatusCode::UNAUTHORIZED) => {
                 let path = format!("{SCALE_SETS_PATH}/{}/sessions/{}", self.set.get(), session.session_id);

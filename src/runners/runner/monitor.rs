@@ -122,7 +122,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
                 return RunnerEnd::Lost("its host does not answer".to_owned());
             }
             if over.held_for(is_over || (is_signalled && is_known_idle)).is_some_and(|time| time > EXIT_TIMEOUT) {
-                return RunnerEnd::Lost("it has no work left but did not exit".to_owned());
+                return RunnerEnd::Lost("the runner has no work left but did not exit".to_owned());
             }
             let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;
         }

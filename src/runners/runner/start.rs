@@ -41,7 +41,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
             },
         };
         self.back_off(&wanted.group, None);
-        tracing::warn!("no worker for {}: {}", job_title(&wanted), line(error.message()));
+        tracing::warn!("cannot lease a worker for {}: {}", job_title(&wanted), line(error.message()));
         if error.is(reasons::JOB_KEY_FENCED.name)
             && let Err(error) = self.source.refuse(&wanted, error.message()).await
         {

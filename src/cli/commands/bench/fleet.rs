@@ -118,7 +118,7 @@ impl Fleet {
     /// Connects all agents to the cluster and keeps their sessions alive until the fleet is dropped.
     pub(super) async fn join(config: &FleetConfig) -> Result<Self, Failure> {
         let measured = remuda_agent::health::measure(&std::env::temp_dir());
-        let measures = measured.map_err(|error| Failure::other(format!("cannot measure this host: {error}")))?;
+        let measures = measured.map_err(|error| Failure::other(format!("cannot read this host's health metrics: {error}")))?;
         let shared = Arc::new(FleetState {
             measures,
             clean_time: config.clean_time,
@@ -144,8 +144,8 @@ impl Fleet {
             };
             let opened = tokio::time::timeout(limits::JOIN_TIMEOUT, agent.open_session(1)).await;
             let (session, interval, revision) = opened
-                .map_err(|_| Failure::other(format!("no session was opened within {:?}", limits::JOIN_TIMEOUT)))?
-                .map_err(|why| Failure::other(format!("a simulated agent was refused: {why}")))?;
+                .map_err(|_| Failure::other(format!("a simulated agent did not connect within {:?}", limits::JOIN_TIMEOUT)))?
+                .map_err(|why| Failure::other(format!("the cluster rejected a simulated agent: {why}")))?;
             agent.state.lock().watch_position = (revision, 0);
             let stopped = stop.clone();
             tokio::spawn(async move {

@@ -153,11 +153,11 @@ fn check_responses(held: &[HeldLease]) -> Vec<String> {
             if a.epoch == b.epoch {
                 violations.push(describe("was leased twice under one epoch"));
             } else if b.granted <= a.granted {
-                violations.push(describe("was leased by epochs that do not grow"));
+                violations.push(describe("was leased with epochs that do not increase"));
             } else if a.ended.is_some_and(|ended| b.granted <= ended) {
                 violations.push(describe("was leased before its earlier lease had ended"));
             } else if a.sent.is_some_and(|sent| b.granted_at < sent) {
-                violations.push(describe("was held by two at once"));
+                violations.push(describe("was held by two jobs at once"));
             }
         }
     }

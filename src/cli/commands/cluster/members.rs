@@ -74,7 +74,7 @@ async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> 
             return Ok(());
         }
         if let Some(id) = find_removed_member(&status, &members) {
-            return Err(Failure::other(format!("replica {id} was removed again before it became a voter")));
+            return Err(Failure::other(format!("replica {id} was removed from the cluster before it became a voter")));
         }
         members.extend(status.replicas.iter().map(|replica| replica.id).filter(|id| ids.contains(id)));
         if !notified {

@@ -180,7 +180,7 @@ async fn start_cluster(
         create_pool(&client, root::choose_fresh_root(args.root.as_deref(), directory), args.root.is_some(), deadline)
             .await?;
     if is_interactive && root.is_ok() {
-        log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
+        log::say("preparing the jobs' root file systems, which is slow the first time; `--root off` skips this");
     }
     root::share_templates(directory, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
@@ -318,7 +318,7 @@ async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> R
                     let late: Vec<_> = wanted.into_iter().filter(|name| !available(name)).collect();
                     let late = late.join(", ");
                     return Err(Failure::Unhealthy(format!(
-                        "not available after {:?}: {late}",
+                        "workers not available after {:?}: {late}",
                         limits::STARTUP_TIMEOUT
                     )));
                 }

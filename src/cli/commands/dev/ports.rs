@@ -50,7 +50,7 @@ impl PortBlock {
             return Self::reserve_free(&std::env::temp_dir());
         }
         if base.checked_add(limits::BLOCK_SIZE).is_none() {
-            return Err(Failure::usage(format!("--base-port {base} leaves no room for {} ports", limits::BLOCK_SIZE)));
+            return Err(Failure::usage(format!("--base-port {base} is too high: the cluster needs {} consecutive ports", limits::BLOCK_SIZE)));
         }
         Ok(Self { base, _lock: None })
     }

@@ -22,11 +22,11 @@ pub(crate) fn parse_env_args(sets: &[String]) -> Result<HashMap<String, String>,
             None => match std::env::var(set) {
                 Ok(value) => (set.as_str(), value),
                 Err(VarError::NotPresent) => {
-                    streams::print_note(format_args!("remuda: --env {set} has no effect: it is not set here"));
+                    streams::print_note(format_args!("remuda: --env {set} has no effect: it is not set locally"));
                     continue;
                 }
                 Err(VarError::NotUnicode(_)) => {
-                    streams::print_note(format_args!("remuda: --env {set} has no effect: its value here is not UTF-8"));
+                    streams::print_note(format_args!("remuda: --env {set} has no effect: its local value is not UTF-8"));
                     continue;
                 }
             },

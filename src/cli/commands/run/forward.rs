@@ -111,7 +111,7 @@ pub(super) async fn forward_io(
                     return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
                 }
                 (None, Some(status)) => return Ok(JobEnd::Exited(JobExit { status, output_closed, missing })),
-                (None, None) => return Err(Failure::other("the job's output cannot be written any more")),
+                (None, None) => return Err(Failure::other("the job's output writer stopped unexpectedly")),
             },
             signal = next_signal(&mut signals) => {
                 if received != 0 {

@@ -74,7 +74,7 @@ pub(super) async fn return_worker(
         biased;
         ended = waited => Ok(ended.map(|()| None)?),
         signal = signals.next() => {
-            crate::output::streams::print_note(format_args!("remuda: no longer waiting for {name}; it continues"));
+            crate::output::streams::print_note(format_args!("remuda: no longer waiting for {name}; the worker's cleaning continues"));
             Ok(Some(signal))
         }
     }

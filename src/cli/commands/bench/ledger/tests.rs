@@ -97,7 +97,7 @@ fn detects_grant_before_previous_lease_ended() {
 fn detects_overlapping_holders_by_clock() {
     let mut history = History::valid();
     history.held[1].granted_at = history.began + Duration::from_millis(4);
-    history.assert_violates("single_holder", "held by two at once");
+    history.assert_violates("single_holder", "held by two jobs at once");
 }
 
 #[test]
@@ -106,7 +106,7 @@ fn detects_non_increasing_epochs() {
     history.held[1].epoch = 50;
     history.events[3].epoch = 50;
     history.events[4].epoch = 50;
-    history.assert_violates("single_holder", "epochs that do not grow");
+    history.assert_violates("single_holder", "epochs that do not increase");
     history.assert_violates("single_holder", "is not new");
 }
 

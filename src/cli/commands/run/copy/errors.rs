@@ -48,6 +48,6 @@ impl CopyErrors {
             Some(line) => print_note(format_args!("warning: {line}")),
             None => {}
         }
-        if has_failed { Err(Failure::other("not everything was copied: see above")) } else { Ok(()) }
+        if has_failed { Err(Failure::other("some files were not copied: see the messages above")) } else { Ok(()) }
     }
 }
