@@ -30,18 +30,18 @@ pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
 pub(crate) use complete::print_completion_script;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
-pub(crate) use jobs::{JobArgs, JobsArgs, LogsArgs, StopArgs};
+pub(crate) use jobs::{JobNameArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use leases::{
-    AcquireArgs, CopyArgs, ExecArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs,
-    ReturnArgs, RunArgs, ShellArgs, TerminalArgs,
+    AcquireArgs, CopyArgs, DockerCompatArgs, ExecArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg,
+    RenewArgs, ReturnArgs, RunArgs, ShellArgs,
 };
 pub(crate) use operators::{
-    AddReplicaArgs, AfterDrainArg, ApplyArgs, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs,
+    AddReplicaArgs, AfterDrainArg, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs, PoolApplyArgs,
     PoolCommand, PoolUpdateArgs, PoolWriteArgs, RemoveReplicaArgs, RetireArgs, ReturnGetArgs, ReturnsCommand,
     WorkerCommand, WorkerListArgs, WorkerOperationArgs, WorkerStateArg,
 };
 pub(crate) use parse::parse;
-pub(crate) use runners::{CiSystemCommand, OnStopArg, RunnersArgs, RunnersCommand, SignalArg};
+pub(crate) use runners::{CiSystemCommand, CommonRunnerArgs, OnStopArg, RunnersCommand, SignalArg};
 
 /// The client endpoints on which `remuda dev` listens by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
@@ -148,7 +148,7 @@ Example:
 
 /// Remuda leases reusable workers to jobs, and cleans and checks each worker before leasing it again
 #[derive(Debug, Parser)]
-#[command(name = "remuda", version, after_help = MAIN_HELP_FOOTER, max_term_width = help::MAX_WIDTH)]
+#[command(name = "remuda", version, after_help = MAIN_HELP_FOOTER, max_term_width = help::MAX_HELP_WIDTH)]
 pub(crate) struct Cli {
     /// Client endpoints of the replicas as host:port, separated by commas or spaces. One reachable replica is enough
     #[arg(long, global = true, env = "REMUDA_ENDPOINTS", value_delimiter = ',', default_value = DEFAULT_ENDPOINTS)]
@@ -205,7 +205,7 @@ pub(crate) enum Command {
     #[command(aliases = ["cancel", "kill"])]
     Stop(StopArgs),
     /// Download the files that a finished `remuda run --detach --fetch` job collected
-    Fetch(JobArgs),
+    Fetch(JobNameArgs),
     /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker
     #[command(subcommand, after_help = runners::RUNNERS_HELP_FOOTER)]
     Runners(Box<RunnersCommand>),

@@ -17,7 +17,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::args::{AgentArgs, Command, ReplicaSettingsArgs, RunnersCommand, ServerArgs};
 use crate::error::{self, Failure};
-use crate::signals::{SIGHUP, Signals};
+use crate::signals::{SIGHUP, TerminationSignals};
 
 /// The default log filter for daemons. openraft is limited to warnings because it logs every election step at `info`,
 /// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
@@ -64,7 +64,7 @@ fn log_filter(requested: Option<OsString>, default: &str) -> Result<EnvFilter, F
     match unquote(requested.to_str().ok_or_else(|| invalid("must be UTF-8".to_owned()))?) {
         "" => Ok(EnvFilter::new(default)),
         requested => EnvFilter::builder()
-            .parse(log_targets::with_moved_targets(requested))
+            .parse(log_targets::add_moved_log_targets(requested))
             .map_err(|error| invalid(error.to_string())),
     }
 }
@@ -113,17 +113,17 @@ pub(crate) fn set_close_on_exec_for_inherited_fds() -> Result<(), Failure> {
     remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot list open file descriptors: {e}")))
 }
 
-fn parse_set_flags(sets: &[String]) -> Result<Vec<(String, String)>, Failure> {
+fn parse_set_flags(assignments: &[String]) -> Result<Vec<(String, String)>, Failure> {
     let split = |set: &String| {
         let (key, value) =
             set.split_once('=').ok_or_else(|| Failure::usage(format!("--set {set}: must be KEY=VALUE")))?;
         Ok((key.to_owned(), value.to_owned()))
     };
-    sets.iter().map(split).collect()
+    assignments.iter().map(split).collect()
 }
 
 pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let shutdown = shutdown.clone();
     let has_terminal = File::open("/dev/tty").is_ok();
     for other in [SignalKind::user_defined1(), SignalKind::user_defined2()] {

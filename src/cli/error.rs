@@ -238,7 +238,7 @@ pub(crate) const REPLICA_LOST: ReasonInfo = (
 );
 
 /// The error codes with which restoring or recovering a cluster can be refused.
-pub(crate) const NEW_CLUSTER_REASONS: [ReasonInfo; 2] = [
+pub(crate) const RESTORE_REFUSAL_REASONS: [ReasonInfo; 2] = [
     (
         "CLUSTER_ALIVE",
         "A replica of the cluster that you are replacing is still running and has data. Clients and agents would see two \
@@ -260,7 +260,7 @@ const CORRUPT_DATA_ADVICE: &str = "\
     `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
 /// The error codes that the client library generates itself, each as name, meaning and remedy.
-pub(crate) const CLIENT_REASONS: [(&str, &str, &str); 4] = [
+pub(crate) const CLIENT_ERROR_REASONS: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",
         "No replica could be reached.",
@@ -297,7 +297,7 @@ fn hint_for_error(error: &Error) -> Option<&'static str> {
             "the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer",
         );
     }
-    let own = CLIENT_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
+    let own = CLIENT_ERROR_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.
     match exit_status_for_call(error) {
         EXIT_OUTCOME_UNKNOWN => Some("the command may have taken effect: check the result before you repeat it"),
@@ -343,7 +343,7 @@ fn exit_status_for_new_cluster(error: &NewClusterError) -> u8 {
 
 /// Returns the reason code and remedy for a failed restore or recovery, if it has them.
 fn new_cluster_reason(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
-    let [alive, behind] = NEW_CLUSTER_REASONS;
+    let [alive, behind] = RESTORE_REFUSAL_REASONS;
     match error {
         NewClusterError::Alive { .. } | NewClusterError::Unknown { .. } => Some((alive.0, alive.2)),
         NewClusterError::ClockBehind(_) => Some((behind.0, behind.2)),

@@ -114,7 +114,7 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         Command::Returns(command) => run_until_signal(commands::returns::run_returns_command(&context, command)).await,
         Command::Cluster(command) => run_until_signal(commands::cluster::run_cluster_command(&context, command)).await,
         Command::Account(command) => run_until_signal(commands::account::run_account_command(&context, command)).await,
-        Command::Needs => run_until_signal(commands::needs::list_operator_needs(&context)).await,
+        Command::Needs => run_until_signal(commands::needs::list_problems_needing_attention(&context)).await,
         Command::Console => run_until_signal(commands::console::open_console(&context)).await,
         Command::Backup(command) => commands::backup::run_backup_command(&context, command).await,
         Command::Recover(args) => commands::recover::recover_cluster(&context, args).await,
@@ -132,7 +132,7 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
 
 /// Runs `command` until it finishes or a termination signal arrives. Dropping the command cancels its pending requests.
 async fn run_until_signal(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let mut signals = signals::Signals::new()?;
+    let mut signals = signals::TerminationSignals::new()?;
     tokio::select! {
         done = command => done,
         _ = signals.next() => {

@@ -13,7 +13,7 @@ use crate::error::Failure;
 use crate::output::formatting;
 
 /// The environment variable that selects the pool if `--pool` is not given.
-pub(crate) const POOL_VARIABLE: &str = "REMUDA_POOL";
+pub(crate) const POOL_ENV_VAR: &str = "REMUDA_POOL";
 /// The maximum number of pools listed in an error message.
 const MAX_POOLS_LISTED: usize = 12;
 /// The maximum number of characters of a program's name used in a generated job name.
@@ -33,8 +33,8 @@ pub(crate) fn full_pool_or_worker_name(text: &str) -> String {
 }
 
 /// Returns the pool or worker to lease from: the `--pool` value, else `REMUDA_POOL`, else the cluster's only pool.
-pub(crate) async fn resolve_pool_or_worker(client: &Client, typed: Option<&str>) -> Result<String, Failure> {
-    if let Some(named) = typed.map(str::to_owned).or_else(pool_from_env) {
+pub(crate) async fn resolve_pool_or_worker(client: &Client, pool_arg: Option<&str>) -> Result<String, Failure> {
+    if let Some(named) = pool_arg.map(str::to_owned).or_else(pool_from_env) {
         return Ok(full_pool_or_worker_name(&named));
     }
     let mut pools = list_pool_names(client).await?;
@@ -42,21 +42,21 @@ pub(crate) async fn resolve_pool_or_worker(client: &Client, typed: Option<&str>)
         0 => Err(Failure::NotFound("there is no pool: create one with `remuda pool create NAME`".to_owned())),
         1 => Ok(full_pool_name(&pools.pop_first().unwrap_or_default())),
         _ => Err(Failure::usage(format!(
-            "name a pool with --pool or {POOL_VARIABLE}: {}",
-            formatting::join_limited(pools, MAX_POOLS_LISTED)
+            "name a pool with --pool or {POOL_ENV_VAR}: {}",
+            formatting::join_names_with_limit(pools, MAX_POOLS_LISTED)
         ))),
     }
 }
 
 fn pool_from_env() -> Option<String> {
-    std::env::var(POOL_VARIABLE).ok().filter(|pool| !pool.is_empty())
+    std::env::var(POOL_ENV_VAR).ok().filter(|pool| !pool.is_empty())
 }
 
 /// Builds a hint for a pool that does not exist, saying where the name came from and which pools do exist.
 pub(crate) async fn missing_pool_hint(client: &Client, missing: &str) -> Option<String> {
     let is_from_env = pool_from_env().is_some_and(|named| full_pool_or_worker_name(&named).starts_with(missing));
-    let origin = if is_from_env { format!("{POOL_VARIABLE} names it; ") } else { String::new() };
-    let pools = formatting::join_limited(list_pool_names(client).await.ok()?, MAX_POOLS_LISTED);
+    let origin = if is_from_env { format!("{POOL_ENV_VAR} names it; ") } else { String::new() };
+    let pools = formatting::join_names_with_limit(list_pool_names(client).await.ok()?, MAX_POOLS_LISTED);
     Some(format!("{origin}the cluster has {}", if pools.is_empty() { "none" } else { &pools }))
 }
 
@@ -137,12 +137,15 @@ pub(crate) fn parse_qualified_worker(text: &str) -> Result<Option<WorkerId>, Fai
 }
 
 /// Returns the worker in `names` whose ID is `bare`. Fails unless there is exactly one.
-pub(crate) fn find_unique_worker<'a>(bare: &str, names: impl Iterator<Item = &'a str>) -> Result<WorkerId, Failure> {
-    let found: Vec<&str> = names.filter(|name| name.rsplit('/').next() == Some(bare)).collect();
+pub(crate) fn find_unique_worker<'a>(
+    worker_id: &str,
+    names: impl Iterator<Item = &'a str>,
+) -> Result<WorkerId, Failure> {
+    let found: Vec<&str> = names.filter(|name| name.rsplit('/').next() == Some(worker_id)).collect();
     match found.as_slice() {
-        [] => Err(Failure::NotFound(format!("no worker has the id {bare}"))),
+        [] => Err(Failure::NotFound(format!("no worker has the id {worker_id}"))),
         [one] => Ok(one.parse()?),
-        several => Err(Failure::usage(format!("several workers have the id {bare}: {}", several.join(", ")))),
+        several => Err(Failure::usage(format!("several workers have the id {worker_id}: {}", several.join(", ")))),
     }
 }
 
@@ -183,8 +186,8 @@ mod tests {
 
     #[test]
     fn expands_short_names() {
-        for (typed, full) in [("ci", "pools/ci"), ("pools/ci", "pools/ci"), ("ci/w", "pools/ci/workers/w")] {
-            assert_eq!(full_pool_or_worker_name(typed), full);
+        for (pool_arg, full) in [("ci", "pools/ci"), ("pools/ci", "pools/ci"), ("ci/w", "pools/ci/workers/w")] {
+            assert_eq!(full_pool_or_worker_name(pool_arg), full);
         }
         assert_eq!(full_pool_or_worker_name("pools/ci/workers/w"), "pools/ci/workers/w");
         assert_eq!(full_pool_name("ci"), "pools/ci");

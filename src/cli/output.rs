@@ -45,14 +45,14 @@ pub(crate) trait NamedMessage: Message {
     /// The message's fully qualified protobuf name.
     const NAME: &'static str;
     /// The JSON name of the field that holds the items, if the message is a list response.
-    const ITEMS: Option<&'static str> = None;
+    const ITEMS_FIELD: Option<&'static str> = None;
 }
 
 macro_rules! named {
     ($($message:ident $(= $items:literal)?),+ $(,)?) => {$(
         impl NamedMessage for v1::$message {
             const NAME: &'static str = concat!("remuda.v1.", stringify!($message));
-            $(const ITEMS: Option<&'static str> = Some($items);)?
+            $(const ITEMS_FIELD: Option<&'static str> = Some($items);)?
         }
     )+};
 }
@@ -82,14 +82,14 @@ named! {
 }
 
 /// The protobuf descriptors of the public API.
-pub(crate) static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+pub(crate) static API_DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(remuda_wire::FILE_DESCRIPTOR_SET)
         .expect("the descriptors are generated together with the code")
 });
 
 /// Converts a message to canonical protobuf JSON, including empty lists.
 pub(crate) fn to_json<M: NamedMessage>(message: &M) -> Value {
-    let descriptor = DESCRIPTORS.get_message_by_name(M::NAME).expect("each named message is in the descriptors");
+    let descriptor = API_DESCRIPTORS.get_message_by_name(M::NAME).expect("each named message is in the descriptors");
     let dynamic = DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
         .expect("what was encoded by the code is decoded by its own descriptors");
     let options = SerializeOptions::new();
@@ -121,7 +121,7 @@ pub(crate) fn print<M: NamedMessage + Tabular>(format: Format, message: &M) -> R
     match format {
         _ if is_interactive(format) => print_line(&message.format_for_terminal()),
         Format::Table => print_line(&message.table()),
-        _ => print_value(format, &to_json(message), M::ITEMS),
+        _ => print_value(format, &to_json(message), M::ITEMS_FIELD),
     }
 }
 

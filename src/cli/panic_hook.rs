@@ -17,7 +17,7 @@ use remuda_daemon::catch_panic::is_caught;
 use remuda_daemon::log;
 
 /// How long to wait for the panic message to be logged. Logging may need a lock that the panicking thread holds.
-const LOG_TIMEOUT: Duration = Duration::from_secs(1);
+const PANIC_LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Installs a panic hook that aborts the process on any panic outside a request handler.
 pub(crate) fn abort_on_panic() {
@@ -40,7 +40,7 @@ pub(crate) fn abort_on_panic() {
             drop(written);
         });
         // Nothing is ever sent. This returns when the thread drops the sender or the timeout passes.
-        let _: Result<(), _> = waits.recv_timeout(LOG_TIMEOUT);
+        let _: Result<(), _> = waits.recv_timeout(PANIC_LOG_TIMEOUT);
         std::process::abort();
     }));
 }

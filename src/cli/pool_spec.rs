@@ -28,7 +28,7 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use crate::args::value_parsers;
-use crate::output::{DESCRIPTORS, NamedMessage as _};
+use crate::output::{API_DESCRIPTORS, NamedMessage as _};
 
 /// The name of the protobuf duration type, whose values are written as strings in a pool file.
 pub(crate) const DURATION_TYPE_NAME: &str = "google.protobuf.Duration";
@@ -58,9 +58,11 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
         match (key.get_ref().as_ref(), value.get_ref()) {
             ("pool", DeValue::Array(pools)) => wanted.extend(pools.iter().filter_map(|p| parser.parse_pool(p))),
             ("pool", _) => parser.add_problem(value.span().start, "pool", "must be [[pool]] tables"),
-            (other, _) => {
-                parser.add_problem(key.span().start, other, "is not a setting; a pool file may only contain [[pool]] tables")
-            }
+            (other, _) => parser.add_problem(
+                key.span().start,
+                other,
+                "is not a setting; a pool file may only contain [[pool]] tables",
+            ),
         }
     }
     for (i, pool) in wanted.iter().enumerate() {
@@ -74,11 +76,11 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
 }
 
 /// Parses `--set KEY=VALUE` arguments. Returns the spec and the list of keys, which serves as an update mask.
-pub(crate) fn parse_settings(sets: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
+pub(crate) fn parse_settings(assignments: &[String]) -> Result<(PoolSpec, Vec<String>), Vec<Problem>> {
     let mut message = empty_spec();
     let mut mask = Vec::new();
     let mut parser = SpecParser { origin: &|_| Origin::Flag, problems: Vec::new() };
-    for set in sets {
+    for set in assignments {
         let Some((key, value)) = set.split_once('=') else {
             parser.add_problem(0, set, "must be KEY=VALUE");
             continue;
@@ -124,7 +126,7 @@ fn is_string_value(table: &DeTable<'_>) -> bool {
 }
 
 fn empty_spec() -> DynamicMessage {
-    let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
+    let spec = API_DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     DynamicMessage::new(spec)
 }
 
@@ -373,8 +375,9 @@ name = "pools/gpu"
 
     #[test]
     fn settings_make_a_spec_and_its_mask() {
-        let sets = ["lease.ttl=45s", "cleaning.attempts=5", "description=two words", "cleaning.folders=[\"/a\"]"];
-        let (spec, mask) = parse_settings(&sets.map(str::to_owned)).expect("good settings");
+        let assignments =
+            ["lease.ttl=45s", "cleaning.attempts=5", "description=two words", "cleaning.folders=[\"/a\"]"];
+        let (spec, mask) = parse_settings(&assignments.map(str::to_owned)).expect("good settings");
         assert_eq!(mask, ["lease.ttl", "cleaning.attempts", "description", "cleaning.folders"]);
         assert_eq!(spec.lease.and_then(|l| l.ttl).map(|d| d.seconds), Some(45));
         assert_eq!(spec.description, "two words");

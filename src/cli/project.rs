@@ -31,7 +31,7 @@ use crate::state::atomic_file;
 const IGNORE_FILE: &str = ".remudaignore";
 /// The maximum total size in bytes of all `.remudaignore` files and git's local exclude patterns. They are sent to the
 /// worker in one message.
-const MAX_PATTERN_BYTES: usize = 1 << 20;
+const MAX_IGNORE_PATTERN_BYTES: usize = 1 << 20;
 
 /// The project that contains a directory given on the command line.
 #[derive(Debug, Clone)]
@@ -49,9 +49,9 @@ pub(crate) struct Project {
 }
 
 impl Project {
-    pub(crate) fn find(named: &Path) -> Result<Self, Failure> {
-        let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(named)));
-        let directory = files::locate(named).map_err(|why| invalid(&why))?;
+    pub(crate) fn find(given_path: &Path) -> Result<Self, Failure> {
+        let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", shown(given_path)));
+        let directory = files::locate(given_path).map_err(|why| invalid(&why))?;
         let directory = fs::canonicalize(directory).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => invalid(&"no such directory; put the command after `--`"),
             _ => invalid(&error),
@@ -91,7 +91,7 @@ impl Project {
         directories.extend(listed.filter_map(|path| Some(path.parent()?.to_owned())));
         let mut rules = Rules::default();
         for directory in directories {
-            self.read_rules(&directory, &mut rules, &mut ignored)?;
+            self.read_ignore_rules(&directory, &mut rules, &mut ignored)?;
         }
         if !self.has_git || rules.bring_any() {
             paths.extend(self.walk(&mut rules, &mut ignored)?);
@@ -101,10 +101,10 @@ impl Project {
         paths.sort_unstable();
         paths.dedup();
         if paths.len() > FILES_MAX {
-            return Err(self.too_many_files());
+            return Err(self.too_many_files_error());
         }
         if ignored.excludes.len() + ignored.ignore_files.iter().map(|file| file.text.len()).sum::<usize>()
-            > MAX_PATTERN_BYTES
+            > MAX_IGNORE_PATTERN_BYTES
         {
             return Err(Failure::usage(format!("the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB")));
         }
@@ -121,13 +121,13 @@ impl Project {
         })
     }
 
-    fn too_many_files(&self) -> Failure {
+    fn too_many_files_error(&self) -> Failure {
         Failure::usage(format!("{} has more than {FILES_MAX} files: exclude some with {IGNORE_FILE}", shown(&self.top)))
     }
 
     /// Reads a directory's `.remudaignore`, unless it was already read. An invalid file is an error, because it may be
     /// meant to exclude secrets.
-    fn read_rules(&self, directory: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
+    fn read_ignore_rules(&self, directory: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
         let name = directory.join(IGNORE_FILE);
         let bytes = directory.as_os_str().as_bytes();
         let file = self.top.join(&name);
@@ -161,7 +161,7 @@ impl Project {
                     Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(directory))))),
                 };
             if is_wanted && entries.iter().any(|entry| entry.file_name() == IGNORE_FILE) {
-                self.read_rules(&directory, rules, ignored)?;
+                self.read_ignore_rules(&directory, rules, ignored)?;
             }
             if is_wanted && entries.is_empty() && !directory.as_os_str().is_empty() {
                 found.push(directory.as_os_str().as_bytes().to_vec());
@@ -177,7 +177,7 @@ impl Project {
                 }
             }
             if found.len() > FILES_MAX {
-                return Err(self.too_many_files());
+                return Err(self.too_many_files_error());
             }
         }
         Ok(found)
@@ -186,10 +186,10 @@ impl Project {
 
 /// Converts a `--fetch` path, given relative to the command's working directory, into a path relative to the project
 /// root.
-pub(crate) fn result_path(directory: &str, typed: &Path) -> Result<PathBuf, Failure> {
-    let invalid = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(typed)));
+pub(crate) fn resolve_fetch_path(directory: &str, fetch_path: &Path) -> Result<PathBuf, Failure> {
+    let invalid = |why: &str| Failure::usage(format!("--fetch {}: {why}", shown(fetch_path)));
     let mut path = PathBuf::from(directory);
-    for part in typed.components() {
+    for part in fetch_path.components() {
         match part {
             Component::Normal(name) if name.eq_ignore_ascii_case(".git") => {
                 return Err(invalid("cannot fetch files into .git"));
@@ -242,13 +242,13 @@ mod tests {
 
     #[test]
     fn fetch_paths_are_relative_to_the_working_directory() {
-        for (directory, typed, path) in
+        for (directory, fetch_path, path) in
             [("", "out/", "out"), ("", ".", ""), ("a/b", "../../target/*.so", "target/*.so"), ("a", "./x", "a/x")]
         {
-            assert_eq!(result_path(directory, Path::new(typed)).ok(), Some(PathBuf::from(path)));
+            assert_eq!(resolve_fetch_path(directory, Path::new(fetch_path)).ok(), Some(PathBuf::from(path)));
         }
-        for typed in ["/etc/passwd", "../../x", "~/x", ".git/config", "b/.GIT"] {
-            assert!(result_path("a", Path::new(typed)).is_err(), "{typed}");
+        for fetch_path in ["/etc/passwd", "../../x", "~/x", ".git/config", "b/.GIT"] {
+            assert!(resolve_fetch_path("a", Path::new(fetch_path)).is_err(), "{fetch_path}");
         }
     }
 }

@@ -71,7 +71,7 @@ pub(crate) fn is_in_foreground() -> bool {
 }
 
 /// A stream of termination signals. Their default actions stay disabled for the life of the process.
-pub(crate) struct Signals {
+pub(crate) struct TerminationSignals {
     interrupt: Signal,
     terminate: Signal,
     /// The SIGHUP listener, or `None` if SIGHUP is ignored. SIGINT is handled even if it was ignored, because shells
@@ -81,7 +81,7 @@ pub(crate) struct Signals {
     first: Option<(i32, Instant)>,
 }
 
-impl Signals {
+impl TerminationSignals {
     pub(crate) fn new() -> Result<Self, Failure> {
         let cannot_listen = |error: std::io::Error| Failure::other(format!("cannot listen for signals: {error}"));
         let listen = |kind| signal(kind).map_err(cannot_listen);

@@ -28,12 +28,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::Error;
 use crate::frontend::Frontend;
-use crate::http::ServerError;
-use crate::metrics::Metrics;
-use crate::plan::{RunnerState, RunnerView, plan_scaling};
+use crate::http::CiServerError;
+use crate::metrics::RunnerMetrics;
+use crate::plan::{RunnerState, RunnerSummary, plan_scaling};
 use crate::runner::{Runner, RunnerStage};
 use crate::settings::{EngineSettings, OnStop};
-use crate::source::{Job, JobDemand, PollRequest, Source};
+use crate::source::{CiJob, CiSystem, PollRequest, PolledJobs};
 use crate::store::StateStore;
 
 /// The interval at which the number of runners is adjusted to the waiting jobs when nothing else triggers it.
@@ -52,15 +52,15 @@ const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
 /// How long shutdown waits for idle runners to exit, and then again for the CI server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) struct Engine<S, F> {
+pub(crate) struct AutoscalingEngine<S, F> {
     pub(crate) client: Client,
     pub(crate) source: S,
     pub(crate) settings: EngineSettings,
     pub(crate) store: StateStore,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: RunnerMetrics,
     runners: RefCell<Vec<Rc<Runner>>>,
     /// The jobs that the CI server reported in the last poll, or `None` while it is unreachable.
-    demand: RefCell<Option<JobDemand>>,
+    demand: RefCell<Option<PolledJobs>>,
     /// The backoff state of each group of interchangeable jobs: its number of consecutive failures, and the time until
     /// which no runner is started for it.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
@@ -77,11 +77,11 @@ pub(crate) fn backoff_delay(failures: u32) -> Duration {
     Duration::from_secs(1 << failures.saturating_sub(1).min(8)).min(MAX_BACKOFF)
 }
 
-impl<S: Source, F: Frontend> Engine<S, F> {
+impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     pub(crate) async fn new(client: Client, source: S, settings: EngineSettings) -> Result<Self, Error> {
         let identity = format!("{}\n{}\n{}", source.identity(), settings.acquire.pool, settings.acquire.selector);
         let store = StateStore::open::<F>(settings.state_dir.as_deref(), &identity)?;
-        let metrics = Metrics::default();
+        let metrics = RunnerMetrics::default();
         if let Some(address) = settings.admin {
             metrics.serve(address).await?;
         }
@@ -110,7 +110,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
             lifecycles.push(self.run_runner(self.add_runner(runner)));
         }
         let mut polling = pin!(self.poll());
-        while !self.is_done() {
+        while !self.is_shutdown_complete() {
             lifecycles
                 .extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add_runner(Runner::new(job)))));
             tokio::select! {
@@ -146,8 +146,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         self.runners.borrow_mut().retain(|other| !Rc::ptr_eq(other, runner));
     }
 
-    fn count_runners(&self, counts: impl Fn(&Runner) -> bool) -> usize {
-        self.runners.borrow().iter().filter(|runner| counts(runner)).count()
+    fn count_runners(&self, predicate: impl Fn(&Runner) -> bool) -> usize {
+        self.runners.borrow().iter().filter(|runner| predicate(runner)).count()
     }
 
     fn begin_shutdown(&self) {
@@ -160,7 +160,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
     }
 
-    fn is_done(&self) -> bool {
+    fn is_shutdown_complete(&self) -> bool {
         let Some(since) = self.stopping.get() else { return false };
         match (self.settings.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
             (OnStop::Leave, true) => true,
@@ -173,19 +173,19 @@ impl<S: Source, F: Frontend> Engine<S, F> {
     }
 
     /// Asks the runners that are not needed to shut down, and returns the jobs that need a new runner.
-    fn reconcile(&self) -> Vec<Job> {
+    fn reconcile(&self) -> Vec<CiJob> {
         let all = self.runners.borrow();
         let demand = self.demand.borrow();
         let runners: Vec<_> = all.iter().filter(|runner| runner.stage() != RunnerStage::Returned).collect();
         let registrations: Vec<_> = runners.iter().map(|runner| runner.registration.borrow()).collect();
-        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| RunnerView {
+        let seen = runners.iter().zip(&registrations).map(|(runner, registration)| RunnerSummary {
             wanted: &registration.wanted,
             state: registration
                 .job
                 .as_ref()
                 .map_or_else(|| runner.state_without_job(), |job| RunnerState::Busy(&job.id)),
         });
-        let seen: Vec<RunnerView> = seen.collect();
+        let seen: Vec<RunnerSummary> = seen.collect();
         let is_stopping = self.stopping.get().is_some();
         self.metrics.update(&seen, demand.is_some() && !is_stopping);
         if is_stopping {
@@ -193,11 +193,12 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
         let Some(demand) = demand.as_ref().filter(|_| !is_stopping) else { return Vec::new() };
         // Without a server, the count is the desired number of runners, whether or not they have a job.
-        let running = runners.iter().filter(|one| one.has_running_job() || (!self.has_server() && one.may_have_job()));
+        let running =
+            runners.iter().filter(|one| one.has_running_job() || (!self.has_ci_server() && one.may_have_job()));
         let unknown = demand.counted.saturating_sub(running.count());
         self.metrics.set_waiting_jobs(demand.waiting.len() + unknown);
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
-        let waiting: Vec<&Job> = demand.waiting.iter().chain(any).collect();
+        let waiting: Vec<&CiJob> = demand.waiting.iter().chain(any).collect();
         let now = Instant::now();
         let mut paused = self.paused.borrow_mut();
         paused.retain(|_, (_, until)| now < *until + 5 * MAX_BACKOFF);
@@ -205,7 +206,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         let plan = plan_scaling(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
         let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
         // Without a server, there is no evidence that any job is waiting.
-        let is_known = unknown > 0 && self.has_server();
+        let is_known = unknown > 0 && self.has_ci_server();
         let needed: HashSet<&str> = demand.waiting.iter().map(|job| &*job.group).collect();
         for (index, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
             let is_surplus = surplus.contains(&index);
@@ -217,15 +218,15 @@ impl<S: Source, F: Frontend> Engine<S, F> {
 
     fn dismiss_if_unneeded(&self, runner: &Runner, state: RunnerState, (is_surplus, has_work): (bool, bool)) {
         let is_idle = state == RunnerState::Idle;
-        let surplus_for = runner.surplus.held_for(is_surplus);
+        let surplus_for = runner.surplus.update_and_get_duration(is_surplus);
         let is_over =
             surplus_for.is_some_and(|time| state == RunnerState::Leasing || time >= self.settings.idle_timeout);
-        if is_over || runner.idle.held_for(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
+        if is_over || runner.idle.update_and_get_duration(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
         if runner
             .needed
-            .held_for(is_idle && has_work && runner.stage() == RunnerStage::Started)
+            .update_and_get_duration(is_idle && has_work && runner.stage() == RunnerStage::Started)
             .is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
         {
             let (name, output) = (&runner.registration.borrow().name, runner.output_tail());
@@ -251,10 +252,10 @@ impl<S: Source, F: Frontend> Engine<S, F> {
     /// not when it has merely started.
     pub(crate) fn reset_backoff(&self, group: &str) {
         self.paused.borrow_mut().remove(group);
-        self.note_working_runner();
+        self.record_working_runner();
     }
 
-    pub(crate) fn note_working_runner(&self) {
+    pub(crate) fn record_working_runner(&self) {
         self.last_success.set(Some(Instant::now()));
     }
 
@@ -264,13 +265,13 @@ impl<S: Source, F: Frontend> Engine<S, F> {
     }
 
     /// Removes a job from the waiting list, in case the last poll still included it.
-    pub(crate) fn remove_waiting_job(&self, job: &Job) {
+    pub(crate) fn remove_waiting_job(&self, job: &CiJob) {
         if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
             demand.waiting.retain(|other| other.id != job.id);
         }
     }
 
-    pub(crate) fn record_job(&self, runner: &Runner, job: Job) {
+    pub(crate) fn record_job(&self, runner: &Runner, job: CiJob) {
         self.remove_waiting_job(&job);
         runner.set_job(job);
         self.changed.notify_one();
@@ -278,7 +279,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
 
     /// Returns `true` if there is a CI server that reports jobs. With `remuda runners command` there is none, and
     /// nothing is known about a runner's job.
-    pub(crate) fn has_server(&self) -> bool {
+    pub(crate) fn has_ci_server(&self) -> bool {
         !self.source.program().server.is_empty()
     }
 
@@ -287,14 +288,14 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         self.demand.borrow().is_some()
     }
 
-    pub(crate) fn log_server_error(&self, error: &ServerError) {
+    pub(crate) fn log_server_error(&self, error: &CiServerError) {
         self.metrics.record_server_error(error);
         tracing::warn!("{}", line(&error.message));
     }
 
     /// Polls the CI server for jobs forever. Returns only if the server rejects a request before any poll has
     /// succeeded, when the user is still there to fix the options.
-    async fn poll(&self) -> ServerError {
+    async fn poll(&self) -> CiServerError {
         let mut failures = 0;
         let mut has_answered = false;
         let mut workers = 1;
@@ -316,7 +317,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
                         tracing::info!("ready: {} run in pool {pool}", line(jobs));
                     }
                     failures = 0;
-                    self.apply_demand(demand);
+                    self.apply_polled_jobs(demand);
                 }
                 Err(error) if error.is_refusal && !has_answered => return error,
                 Err(error) => {
@@ -338,7 +339,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         started.map(|runner| runner.registration.borrow().clone()).collect()
     }
 
-    fn apply_demand(&self, mut demand: JobDemand) {
+    fn apply_polled_jobs(&self, mut demand: PolledJobs) {
         let taken = std::mem::take(&mut demand.taken);
         self.demand.replace(Some(demand));
         let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
@@ -357,8 +358,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
     /// visibly in the pool.
     async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
-        let counts =
+        let predicate =
             self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
-        usize::try_from((counts.available + counts.ready + counts.busy + counts.cleaning).max(1)).ok()
+        usize::try_from((predicate.available + predicate.ready + predicate.busy + predicate.cleaning).max(1)).ok()
     }
 }

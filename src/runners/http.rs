@@ -32,7 +32,7 @@ const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
 
 /// A failed request to the CI server.
 #[derive(Debug, Default)]
-pub(crate) struct ServerError {
+pub(crate) struct CiServerError {
     pub(crate) message: String,
     pub(crate) status: Option<StatusCode>,
     /// The error type that the CI server named in its response, or an empty string if it named none.
@@ -43,7 +43,7 @@ pub(crate) struct ServerError {
     pub(crate) retry_after: Option<Duration>,
 }
 
-impl ServerError {
+impl CiServerError {
     pub(crate) fn refusal(message: impl Into<String>) -> Self {
         Self { message: message.into(), is_refusal: true, ..Self::default() }
     }
@@ -61,27 +61,27 @@ impl ServerError {
     }
 }
 
-impl From<ServerError> for Error {
-    fn from(error: ServerError) -> Self {
+impl From<CiServerError> for Error {
+    fn from(error: CiServerError) -> Self {
         if error.is_refusal { Self::usage(error.message) } else { Self::other(error.message) }
     }
 }
 
 /// Converts a 404 error into `Ok(None)`.
-pub(crate) fn none_if_not_found<T>(answer: Result<T, ServerError>) -> Result<Option<T>, ServerError> {
-    match answer {
+pub(crate) fn none_if_not_found<T>(response: Result<T, CiServerError>) -> Result<Option<T>, CiServerError> {
+    match response {
         Err(error) if error.has_status(StatusCode::NOT_FOUND) => Ok(None),
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 
 /// A secret for the CI server. A file is reread on every use, so that the secret can be rotated.
-pub(crate) enum Token {
+pub(crate) enum CiToken {
     File(PathBuf),
     Text(String),
 }
 
-impl Token {
+impl CiToken {
     /// Loads the token from the file given by `flag`, or else from the environment variable.
     pub(crate) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Error> {
         let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
@@ -106,15 +106,19 @@ impl Token {
         Ok(if file.is_file() && !files::is_stream(&file) { Self::File(file) } else { Self::Text(text) })
     }
 
-    pub(crate) fn read(&self) -> Result<String, ServerError> {
+    pub(crate) fn read(&self) -> Result<String, CiServerError> {
         let text = match self {
             Self::File(file) => {
-                files::read(file).map_err(|error| ServerError::refusal(format!("{}: {error}", file.display())))?
+                files::read(file).map_err(|error| CiServerError::refusal(format!("{}: {error}", file.display())))?
             }
             Self::Text(text) => text.clone(),
         };
         let text = text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
-        if text.is_empty() { Err(ServerError::refusal("the CI server's token is empty")) } else { Ok(text.to_owned()) }
+        if text.is_empty() {
+            Err(CiServerError::refusal("the CI server's token is empty"))
+        } else {
+            Ok(text.to_owned())
+        }
     }
 }
 
@@ -127,13 +131,14 @@ pub(crate) struct HttpClient {
 impl HttpClient {
     /// Creates a client for the URL that the user gave, and returns that URL without its query, fragment or `.git`
     /// suffix.
-    pub(crate) fn for_url(typed: &str, insecure: bool) -> Result<(Self, Url), Error> {
-        let typed = typed.trim();
-        let url = Url::parse(&if typed.contains("://") { typed.to_owned() } else { format!("https://{typed}") });
+    pub(crate) fn for_url(given_url: &str, insecure: bool) -> Result<(Self, Url), Error> {
+        let given_url = given_url.trim();
+        let url =
+            Url::parse(&if given_url.contains("://") { given_url.to_owned() } else { format!("https://{given_url}") });
         let mut url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
             let message =
                 "the CI server's address must be the URL of its web interface, such as https://git.example/web";
-            Error::usage(with_bracket_hint(message.to_owned(), typed))
+            Error::usage(with_bracket_hint(message.to_owned(), given_url))
         })?;
         if !url.username().is_empty() || url.password().is_some() {
             return Err(Error::usage("the CI server's address must not contain a user name or password"));
@@ -159,16 +164,16 @@ impl HttpClient {
         let client =
             builder.build().map_err(|error| Error::other(format!("cannot use TLS: {}", root_cause(&error))))?;
         let http = Self { client, insecure };
-        http.check_transport(&url)?;
+        http.check_url_is_secure(&url)?;
         Ok((http, url))
     }
 
-    fn check_transport(&self, url: &Url) -> Result<(), ServerError> {
+    fn check_url_is_secure(&self, url: &Url) -> Result<(), CiServerError> {
         if url.scheme() == "https" || is_loopback(url) || self.insecure {
             return Ok(());
         }
         let server = url.origin().ascii_serialization();
-        Err(ServerError::refusal(format!(
+        Err(CiServerError::refusal(format!(
             "the token would be sent to {server} unencrypted: use https://, or pass --insecure"
         )))
     }
@@ -183,19 +188,19 @@ impl HttpClient {
         &self,
         request: RequestBuilder,
         (scheme, secret): (&str, &str),
-    ) -> Result<T, ServerError> {
-        let mut request = request.build().map_err(|error| ServerError::refusal(root_cause(&error.without_url())))?;
-        self.check_transport(request.url())?;
+    ) -> Result<T, CiServerError> {
+        let mut request = request.build().map_err(|error| CiServerError::refusal(root_cause(&error.without_url())))?;
+        self.check_url_is_secure(request.url())?;
         if !scheme.is_empty() {
             let value = HeaderValue::try_from(format!("{scheme} {secret}"));
             let mut value =
-                value.map_err(|_| ServerError::refusal("the CI server's token contains invalid characters"))?;
+                value.map_err(|_| CiServerError::refusal("the CI server's token contains invalid characters"))?;
             value.set_sensitive(true);
             request.headers_mut().insert(AUTHORIZATION, value);
         }
         let url = request.url();
         let call = format!("{} {}{}", request.method(), url.origin().ascii_serialization(), url.path());
-        let unavailable = |why: String| ServerError { message: format!("{call}: {why}"), ..ServerError::default() };
+        let unavailable = |why: String| CiServerError { message: format!("{call}: {why}"), ..CiServerError::default() };
         let mut response =
             self.client.execute(request).await.map_err(|error| unavailable(root_cause(&error.without_url())))?;
         let mut body = Vec::new();
@@ -210,12 +215,13 @@ impl HttpClient {
             return Err(error_from_response(&call, &response, body, secret));
         }
         // Discard the parser's error, because it may quote a response that contains a token.
-        let unexpected = |_| ServerError::refusal(format!("{call}: the response does not match this CI system's API"));
+        let unexpected =
+            |_| CiServerError::refusal(format!("{call}: the response does not match this CI system's API"));
         serde_json::from_slice(if body.is_empty() { b"null" } else { body }).map_err(unexpected)
     }
 }
 
-fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &str) -> ServerError {
+fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &str) -> CiServerError {
     let status = response.status();
     let json = serde_json::from_slice::<Value>(body).unwrap_or_default();
     let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
@@ -234,7 +240,7 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
         .map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
     let is_transient =
         status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
-    ServerError {
+    CiServerError {
         message: if detail.is_empty() { format!("{call}: {status}") } else { format!("{call}: {status}: {detail}") },
         status: Some(status),
         kind: json["typeName"].as_str().unwrap_or_default().to_owned(),

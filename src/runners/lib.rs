@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The engine is an ordinary client of the cluster. `engine.rs` keeps as many runners as `plan.rs` asks for,
-//! `runner/` handles the lifecycle of one runner, and each CI system in `providers/` implements `Source`. Workflows are
+//! `runner/` handles the lifecycle of one runner, and each CI system in `providers/` implements `CiSystem`. Workflows are
 //! interpreted by the CI system's own runner program. All runners are futures in a single task, so their shared state
 //! needs no locks.
 //!

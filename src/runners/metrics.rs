@@ -14,28 +14,28 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use crate::error::Error;
-use crate::http::ServerError;
-use crate::plan::{RunnerState, RunnerView};
+use crate::http::CiServerError;
+use crate::plan::{RunnerState, RunnerSummary};
 
-type Label = [(&'static str, &'static str); 1];
+type MetricLabel = [(&'static str, &'static str); 1];
 
 const RUNNER_STATES: [&str; 4] = ["leasing", "idle", "busy", "leaving"];
 
 /// Returns every metric with its help text in the OpenMetrics text format, for generating and checking documentation.
 pub fn metrics_catalogue() -> String {
-    Metrics::default().encode()
+    RunnerMetrics::default().encode()
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Metrics {
-    runners: Family<Label, Gauge>,
+pub(crate) struct RunnerMetrics {
+    runners: Family<MetricLabel, Gauge>,
     waiting: Gauge,
-    ended: Family<Label, Counter>,
-    errors: Family<Label, Counter>,
+    ended: Family<MetricLabel, Counter>,
+    errors: Family<MetricLabel, Counter>,
     is_ready: Arc<AtomicBool>,
 }
 
-impl Metrics {
+impl RunnerMetrics {
     /// Encodes all metrics in the OpenMetrics text format, including series that are still zero.
     fn encode(&self) -> String {
         RUNNER_STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
@@ -60,7 +60,7 @@ impl Metrics {
         text
     }
 
-    pub(crate) fn update(&self, runners: &[RunnerView], is_ready: bool) {
+    pub(crate) fn update(&self, runners: &[RunnerSummary], is_ready: bool) {
         self.is_ready.store(is_ready, Ordering::Relaxed);
         let mut counts = [0; RUNNER_STATES.len()];
         for runner in runners {
@@ -89,7 +89,7 @@ impl Metrics {
         self.ended.get_or_create(&[("result", result)]).inc();
     }
 
-    pub(crate) fn record_server_error(&self, error: &ServerError) {
+    pub(crate) fn record_server_error(&self, error: &CiServerError) {
         self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
     }
 

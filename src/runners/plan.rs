@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::source::Job;
+use crate::source::CiJob;
 
 /// The maximum number of runners that may wait for a worker at the same time. Each one keeps a call to the cluster
 /// open.
@@ -14,9 +14,9 @@ const MAX_PENDING_ACQUIRES: usize = 128;
 
 /// The part of a runner's state that is needed to decide which runners to start or shut down.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RunnerView<'a> {
+pub(crate) struct RunnerSummary<'a> {
     /// The job that the runner was started for.
-    pub(crate) wanted: &'a Job,
+    pub(crate) wanted: &'a CiJob,
     pub(crate) state: RunnerState<'a>,
 }
 
@@ -35,7 +35,7 @@ pub(crate) enum RunnerState<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct ScalingPlan<'a> {
     /// The jobs that need a new runner, in the order in which to start them.
-    pub(crate) missing: Vec<&'a Job>,
+    pub(crate) missing: Vec<&'a CiJob>,
     /// The indices of the runners that no job needs.
     pub(crate) surplus: Vec<usize>,
 }
@@ -43,7 +43,7 @@ pub(crate) struct ScalingPlan<'a> {
 #[derive(Default)]
 struct RunnerGroup<'a> {
     /// The waiting jobs that this group's runners can take, each with its position in the CI server's queue.
-    jobs: Vec<(usize, &'a Job)>,
+    jobs: Vec<(usize, &'a CiJob)>,
     /// The indices of this group's runners that have no job, because they are waiting for a worker or idle.
     free: Vec<usize>,
     busy: usize,
@@ -54,8 +54,8 @@ struct RunnerGroup<'a> {
 /// No runner is started for a group for which `is_paused` returns `true`. If `max` does not leave room for all missing
 /// runners, groups with the fewest runners go first.
 pub(crate) fn plan_scaling<'a>(
-    waiting: &[&'a Job],
-    runners: &[RunnerView<'a>],
+    waiting: &[&'a CiJob],
+    runners: &[RunnerSummary<'a>],
     max: usize,
     is_paused: impl Fn(&str) -> bool,
 ) -> ScalingPlan<'a> {
@@ -106,8 +106,8 @@ mod tests {
 
     use super::*;
 
-    fn job(group: &str, id: usize) -> Job {
-        Job { group: group.to_owned(), id: id.to_string(), ..Job::default() }
+    fn job(group: &str, id: usize) -> CiJob {
+        CiJob { group: group.to_owned(), id: id.to_string(), ..CiJob::default() }
     }
 
     fn ids<'a>(plan: &ScalingPlan<'a>) -> Vec<&'a str> {
@@ -116,8 +116,8 @@ mod tests {
 
     #[test]
     fn shares_capacity_between_groups_and_skips_paused_ones() {
-        let jobs: Vec<Job> = (0..500).map(|id| job(if id < 499 { "flood" } else { "small" }, id)).collect();
-        let waiting: Vec<&Job> = jobs.iter().collect();
+        let jobs: Vec<CiJob> = (0..500).map(|id| job(if id < 499 { "flood" } else { "small" }, id)).collect();
+        let waiting: Vec<&CiJob> = jobs.iter().collect();
         assert_eq!(ids(&plan_scaling(&waiting, &[], 3, |_| false)), ["0", "1", "499"]);
         assert_eq!(ids(&plan_scaling(&waiting, &[], 3, |group| group == "flood")), ["499"]);
         assert_eq!(plan_scaling(&waiting, &[], usize::MAX, |_| false).missing.len(), MAX_PENDING_ACQUIRES);
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn drops_pending_acquires_before_started_runners() {
         let jobs = [job("a", 0), job("a", 1), job("a", 2)];
-        let seen = |at: usize, state| RunnerView { wanted: &jobs[at], state };
+        let seen = |at: usize, state| RunnerSummary { wanted: &jobs[at], state };
         let runners = [seen(1, RunnerState::Leasing), seen(2, RunnerState::Leasing), seen(0, RunnerState::Idle)];
         assert_eq!(plan_scaling(&[&jobs[0], &jobs[2]], &runners, 9, |_| false).surplus, [0]);
         assert_eq!(plan_scaling(&[&jobs[2]], &runners, 9, |_| false).surplus, [1, 0]);
@@ -136,22 +136,23 @@ mod tests {
     fn plan_gives_each_waiting_job_one_runner_in_its_group() {
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
         for _ in 0..2_000 {
-            let mut jobs: Vec<Job> = (0..12).map(|id| job(["a", "b", "c"][rng.random_range(0..3)], id)).collect();
-            jobs.extend([Job::default(), Job::default()]);
-            let waiting: Vec<&Job> = jobs.iter().filter(|_| rng.random()).collect();
+            let mut jobs: Vec<CiJob> = (0..12).map(|id| job(["a", "b", "c"][rng.random_range(0..3)], id)).collect();
+            jobs.extend([CiJob::default(), CiJob::default()]);
+            let waiting: Vec<&CiJob> = jobs.iter().filter(|_| rng.random()).collect();
             let mut runners = Vec::new();
             for wanted in &jobs {
                 let states =
                     [RunnerState::Leasing, RunnerState::Idle, RunnerState::Busy(&wanted.id), RunnerState::Leaving];
-                runners.extend(states.get(rng.random_range(0..9)).map(|state| RunnerView { wanted, state: *state }));
+                runners.extend(states.get(rng.random_range(0..9)).map(|state| RunnerSummary { wanted, state: *state }));
             }
             let ScalingPlan { missing, surplus } = plan_scaling(&waiting, &runners, usize::MAX, |_| false);
             assert!(surplus.iter().all(|at| matches!(runners[*at].state, RunnerState::Leasing | RunnerState::Idle)));
             surplus.iter().for_each(|at| runners[*at].state = RunnerState::Leaving);
-            runners.extend(missing.iter().map(|wanted| RunnerView { wanted, state: RunnerState::Leasing }));
+            runners.extend(missing.iter().map(|wanted| RunnerSummary { wanted, state: RunnerState::Leasing }));
             for group in ["a", "b", "c", ""] {
-                let runs =
-                    |job: &Job| !job.id.is_empty() && runners.iter().any(|one| one.state == RunnerState::Busy(&job.id));
+                let runs = |job: &CiJob| {
+                    !job.id.is_empty() && runners.iter().any(|one| one.state == RunnerState::Busy(&job.id))
+                };
                 let free =
                     runners.iter().filter(|runner| matches!(runner.state, RunnerState::Leasing | RunnerState::Idle));
                 let jobs = waiting.iter().filter(|job| job.group == group && !runs(job));

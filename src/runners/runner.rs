@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::plan::RunnerState;
-use crate::source::{Job, RunnerRegistration};
+use crate::source::{CiJob, RunnerRegistration};
 
 /// A runner's position in its lifecycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,11 +32,11 @@ pub(crate) enum RunnerStage {
 
 /// Measures how long a condition has held continuously across repeated checks.
 #[derive(Debug, Default)]
-pub(crate) struct Stopwatch(Cell<Option<Instant>>);
+pub(crate) struct ConditionTimer(Cell<Option<Instant>>);
 
-impl Stopwatch {
+impl ConditionTimer {
     /// Records whether the condition holds now. Returns how long it has held, or `None` if it does not.
-    pub(crate) fn held_for(&self, holds: bool) -> Option<Duration> {
+    pub(crate) fn update_and_get_duration(&self, holds: bool) -> Option<Duration> {
         self.0.set(holds.then(|| self.0.get().unwrap_or_else(Instant::now)));
         self.0.get().map(|since| since.elapsed())
     }
@@ -60,13 +60,13 @@ pub(crate) struct Runner {
     tail: RefCell<Vec<u8>>,
     /// Wakes the future that manages this runner when it gets a job or a result, or is asked to shut down.
     wakeup: Notify,
-    pub(crate) surplus: Stopwatch,
-    pub(crate) idle: Stopwatch,
-    pub(crate) needed: Stopwatch,
+    pub(crate) surplus: ConditionTimer,
+    pub(crate) idle: ConditionTimer,
+    pub(crate) needed: ConditionTimer,
 }
 
 impl Runner {
-    pub(crate) fn new(wanted: Job) -> Self {
+    pub(crate) fn new(wanted: CiJob) -> Self {
         Self {
             registration: RefCell::new(RunnerRegistration { wanted, ..RunnerRegistration::default() }),
             ..Self::default()
@@ -75,7 +75,7 @@ impl Runner {
 
     pub(crate) fn adopted(mut registration: RunnerRegistration, lease: Lease) -> Self {
         // Earlier releases recorded a refused removal as an empty job.
-        let is_removal_refused = registration.job.take_if(|job| *job == Job::default()).is_some();
+        let is_removal_refused = registration.job.take_if(|job| *job == CiJob::default()).is_some();
         Self {
             is_dismissed: Cell::new(is_removal_refused),
             is_removal_refused: Cell::new(is_removal_refused),
@@ -124,7 +124,7 @@ impl Runner {
     }
 
     /// Records the runner's job. A known result is never overwritten, because a poll may return older data.
-    pub(crate) fn set_job(&self, job: Job) {
+    pub(crate) fn set_job(&self, job: CiJob) {
         if self.job().is_none_or(|known| known != job && known.result.is_none()) {
             self.registration.borrow_mut().job = Some(job);
             self.wakeup.notify_one();
@@ -136,7 +136,7 @@ impl Runner {
         if tail.is_empty() { "nothing".to_owned() } else { line(&tail).into_owned() }
     }
 
-    fn job(&self) -> Option<Job> {
+    fn job(&self) -> Option<CiJob> {
         self.registration.borrow().job.clone()
     }
 

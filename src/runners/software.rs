@@ -18,7 +18,7 @@ use crate::source::{LaunchSpec, RunnerProgram};
 
 /// The start of every launch script. It sets `$program` to the first argument that exists on the worker, and changes to
 /// the runner's directory.
-const SCRIPT_PRELUDE: &str = r#"unset RUNNER_SCRIPT
+const LAUNCH_SCRIPT_PRELUDE: &str = r#"unset RUNNER_SCRIPT
 for program; do program=$(command -v "$program") && break; done
 [ -n "$program" ] || { echo "the worker has no $1: install it there, or upload it with --software"; exit 127; }
 case $program in /*) ;; *) program=$PWD/${program#./} ;; esac
@@ -45,8 +45,8 @@ pub struct RunnerSoftware {
 
 impl RunnerSoftware {
     /// Resolves the `--software` path and checks that it contains a usable runner.
-    pub fn find(named: Option<&Path>, program: &RunnerProgram) -> Result<Self, Error> {
-        let path = named.map(files::locate).transpose().map_err(Error::usage)?;
+    pub fn find(given_path: Option<&Path>, program: &RunnerProgram) -> Result<Self, Error> {
+        let path = given_path.map(files::locate).transpose().map_err(Error::usage)?;
         let software = Self { path, relative_paths: program.relative_paths, installed: program.installed.clone() };
         software.resolve().map(|_| software)
     }
@@ -54,9 +54,9 @@ impl RunnerSoftware {
     /// Returns the files to upload and the program's path among them. This is resolved on every use, so that upgrading
     /// needs no restart.
     fn resolve(&self) -> Result<Option<(SoftwareFiles, Option<PathBuf>)>, Error> {
-        let Some(named) = &self.path else { return Ok(None) };
-        let invalid = |why: &dyn std::fmt::Display| Error::usage(format!("--software {}: {why}", named.display()));
-        let path = fs::canonicalize(named).map_err(|error| invalid(&error))?;
+        let Some(given_path) = &self.path else { return Ok(None) };
+        let invalid = |why: &dyn std::fmt::Display| Error::usage(format!("--software {}: {why}", given_path.display()));
+        let path = fs::canonicalize(given_path).map_err(|error| invalid(&error))?;
         let (top, entries, program) = match (path.is_dir(), path.parent(), path.file_name()) {
             (false, Some(top), Some(name)) => (top.to_owned(), vec![name.to_owned()], Some(PathBuf::from(name))),
             _ => {
@@ -72,7 +72,7 @@ impl RunnerSoftware {
             let file = top.join(
                 program.as_ref().ok_or_else(|| invalid(&format_args!("the directory does not contain {wanted}")))?,
             );
-            if wanted.contains('/') && !named.is_dir() {
+            if wanted.contains('/') && !given_path.is_dir() {
                 return Err(invalid(&format_args!("unpack it, and give the directory that contains {wanted}")));
             }
             if !is_executable(&file) {
@@ -120,7 +120,7 @@ impl RunnerSoftware {
             return (launch.command, env);
         }
         // Pass the script in a variable, to keep the command short in job and process listings.
-        env.insert("RUNNER_SCRIPT".to_owned(), format!("{SCRIPT_PRELUDE}{}", launch.script));
+        env.insert("RUNNER_SCRIPT".to_owned(), format!("{LAUNCH_SCRIPT_PRELUDE}{}", launch.script));
         let sent =
             self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
         let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);

@@ -8,11 +8,11 @@ use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::http::{ServerError, is_loopback};
+use crate::http::{CiServerError, is_loopback};
 use crate::store::StateStore;
 
 /// A CI system that supplies jobs to single-use runners.
-pub(crate) trait Source {
+pub(crate) trait CiSystem {
     /// Returns a string that distinguishes this CI system's configuration from others on the machine, such as its URL.
     /// It must not contain secrets.
     fn identity(&self) -> String;
@@ -21,47 +21,52 @@ pub(crate) trait Source {
     fn program(&self) -> RunnerProgram;
 
     /// Verifies the URL and token, and returns a description of the jobs that will be run.
-    async fn connect(&self) -> Result<String, ServerError>;
+    async fn connect(&self) -> Result<String, CiServerError>;
 
     /// Waits for the poll interval or for an update, and returns the jobs that the CI server wants to run. Calls never
     /// overlap.
-    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError>;
+    async fn poll(&self, request: PollRequest<'_>) -> Result<PolledJobs, CiServerError>;
 
     /// Registers a runner with the CI server and returns how to launch it, or `None` if its job is no longer available.
-    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError>;
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError>;
 
     /// Prevents an apparently idle runner from taking any further job.
-    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<Dismissal, ServerError>;
+    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<DismissalResult, CiServerError>;
 
     /// Asks the CI server about the job that a runner is believed to have. The default implementation suits CI systems
     /// whose polls report every job.
-    async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+    async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, CiServerError> {
         Ok(JobStatus::Unknown)
     }
 
     /// Returns the job of a runner that exited with `status` or was lost, or `None` if it had no job. A missing result
     /// may be filled in by a later call or poll.
-    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<CiJob>, CiServerError>;
 
     /// Removes a runner's registration from the CI server, if it still exists.
-    async fn unregister(&self, _runner: &RunnerRegistration) -> Result<(), ServerError> {
+    async fn unregister(&self, _runner: &RunnerRegistration) -> Result<(), CiServerError> {
         Ok(())
     }
 
     /// Tells the CI server that a job will not get a worker, if the server supports that.
-    async fn refuse(&self, _job: &Job, _why: &str) -> Result<(), ServerError> {
+    async fn refuse(&self, _job: &CiJob, _why: &str) -> Result<(), CiServerError> {
         Ok(())
     }
 
     /// Handles a runner that was launched but never took its job. A CI system that can fail a job does so after a few
     /// attempts, unless other runners are working: then the worker is at fault, and the job should wait for another
     /// one.
-    async fn start_failed(&self, _job: &Job, _why: &str, _others_work: bool) -> Result<(), ServerError> {
+    async fn report_failed_start(
+        &self,
+        _job: &CiJob,
+        _why: &str,
+        _other_runners_work: bool,
+    ) -> Result<(), CiServerError> {
         Ok(())
     }
 
     /// Releases any resources held at the CI server when `remuda runners` shuts down.
-    async fn close(&self, _store: &StateStore) -> Result<(), ServerError> {
+    async fn close(&self, _store: &StateStore) -> Result<(), CiServerError> {
         Ok(())
     }
 }
@@ -99,7 +104,7 @@ impl RunnerProgram {
 /// A job in the CI system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Job {
+pub(crate) struct CiJob {
     /// The job's ID at the CI server, or empty if the job is not known yet.
     pub(crate) id: String,
     /// The job's name at the CI server.
@@ -115,7 +120,7 @@ pub(crate) struct Job {
     pub(crate) result: Option<JobResult>,
 }
 
-impl Job {
+impl CiJob {
     /// Adds a label, converting `text` into a valid label value. An empty value is skipped.
     pub(crate) fn with_label(mut self, key: &str, text: &str) -> Self {
         let value = to_label_value(text);
@@ -125,7 +130,7 @@ impl Job {
 
     /// Gives the job the caches of a repository or pipeline. Use this only if the runner cannot take jobs from
     /// elsewhere, because jobs can leave anything in caches.
-    pub(crate) fn with_caches_of(self, server: &str, name: &str) -> Self {
+    pub(crate) fn with_repository_caches(self, server: &str, name: &str) -> Self {
         self.with_label(
             "job-key",
             &build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes()).to_hex()),
@@ -164,9 +169,9 @@ pub(crate) struct RunnerRegistration {
     /// The runner's name at the CI server: its worker's ID plus eight random hex digits. Empty until it has a worker.
     pub(crate) name: String,
     /// The job that the runner was started for.
-    pub(crate) wanted: Job,
+    pub(crate) wanted: CiJob,
     /// The job that the runner actually took, if any.
-    pub(crate) job: Option<Job>,
+    pub(crate) job: Option<CiJob>,
 }
 
 /// The information about the current runners that is needed to poll a CI server for jobs.
@@ -180,16 +185,16 @@ pub(crate) struct PollRequest<'a> {
 
 /// The jobs that a CI server currently wants to run.
 #[derive(Debug, Default)]
-pub(crate) struct JobDemand {
+pub(crate) struct PolledJobs {
     /// The known jobs that are waiting for one of our runners, in queue order.
-    pub(crate) waiting: Vec<Job>,
+    pub(crate) waiting: Vec<CiJob>,
     /// The number of further jobs that the CI server reports only as a count, without details. It includes running
     /// jobs.
     pub(crate) counted: usize,
     /// The placeholder job for a runner that is not started for a specific job.
-    pub(crate) any: Job,
+    pub(crate) any: CiJob,
     /// The jobs that have started or finished, each with the name of its runner.
-    pub(crate) taken: Vec<(String, Job)>,
+    pub(crate) taken: Vec<(String, CiJob)>,
 }
 
 /// The instructions for starting a runner on a worker.
@@ -202,12 +207,12 @@ pub(crate) struct LaunchSpec {
     /// The runner's environment variables. Secrets must be passed here.
     pub(crate) env: HashMap<String, String>,
     /// The runner's job, if it can only take that one.
-    pub(crate) job: Option<Job>,
+    pub(crate) job: Option<CiJob>,
 }
 
 /// The result of trying to stop an idle runner from taking jobs, so that it can be shut down.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Dismissal {
+pub(crate) enum DismissalResult {
     /// The CI server removed the runner and will not give it a job.
     Removed,
     /// The runner exits on this signal, after finishing any job that it has received in the meantime.

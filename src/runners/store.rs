@@ -35,9 +35,9 @@ struct RunnerFile<L> {
 impl StateStore {
     /// Opens and locks the given state directory, or else the default one for `identity`, which identifies the CI
     /// system's configuration.
-    pub(crate) fn open<F: Frontend>(named: Option<&Path>, identity: &str) -> Result<Self, Error> {
-        let directory = match named {
-            Some(named) => named.to_owned(),
+    pub(crate) fn open<F: Frontend>(given_directory: Option<&Path>, identity: &str) -> Result<Self, Error> {
+        let directory = match given_directory {
+            Some(given_directory) => given_directory.to_owned(),
             None => F::default_state_directory()?.join(&blake3::hash(identity.as_bytes()).to_hex()[..16]),
         };
         let unusable =

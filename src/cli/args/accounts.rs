@@ -26,11 +26,11 @@ pub(crate) enum AccountCommand {
     Whoami,
     /// Remove an account and revoke its access token on all replicas
     #[command(alias = "rm")]
-    Remove(AccountArgs),
+    Remove(AccountRemoveArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AccountArgs {
+pub(crate) struct AccountRemoveArgs {
     /// Name of the account. For an agent's account, use `agents/AGENT`
     pub(crate) name: String,
     /// Also stop the account's jobs. Otherwise jobs that it started with --detach keep running

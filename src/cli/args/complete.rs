@@ -25,7 +25,7 @@ use crate::state::lease_file;
 /// The environment variable that the completion script sets to request completions.
 const COMPLETE_ENV_VAR: &str = "_REMUDA_COMPLETE";
 /// How long a completion waits for the cluster to respond.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+const COMPLETION_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The flags that select a cluster and authenticate to it.
 const CONNECTION_FLAGS: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
 
@@ -85,10 +85,10 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
 
 /// Queries the cluster selected by the command line being completed, or by the environment. Returns no names on
 /// failure.
-fn query_cluster(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -> Vec<String> {
+fn query_cluster(query: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -> Vec<String> {
     let asked = async {
         let (context, _) = Context::from_cli(Cli::try_parse_from(connection_args(std::env::args())).ok()?);
-        tokio::time::timeout(QUERY_TIMEOUT, question(&context.quiet_client().ok()?)).await.ok()?.ok()
+        tokio::time::timeout(COMPLETION_QUERY_TIMEOUT, query(&context.client_without_warning().ok()?)).await.ok()?.ok()
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return Vec::new() };
     let names = runtime.block_on(asked);
@@ -98,11 +98,11 @@ fn query_cluster(question: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>,
 }
 
 /// Builds a command line that keeps only the connection flags from `words`. Bash passes `=` and `:` as separate words.
-fn connection_args(words: impl Iterator<Item = String>) -> Vec<OsString> {
-    let line = words.collect::<Vec<_>>().join(" ").replace(" = ", " ").replace('=', " ").replace(" : ", ":");
-    let words: Vec<&str> = line.split(' ').collect();
+fn connection_args(argv: impl Iterator<Item = String>) -> Vec<OsString> {
+    let line = argv.collect::<Vec<_>>().join(" ").replace(" = ", " ").replace('=', " ").replace(" : ", ":");
+    let argv: Vec<&str> = line.split(' ').collect();
     // Skip flags whose value is `-`, because standard input is the user's terminal.
-    let flags = words.windows(2).filter(|pair| CONNECTION_FLAGS.contains(&pair[0]) && pair[1] != "-").flatten();
+    let flags = argv.windows(2).filter(|pair| CONNECTION_FLAGS.contains(&pair[0]) && pair[1] != "-").flatten();
     ["remuda", "needs"].iter().chain(flags).map(OsString::from).collect()
 }
 
@@ -112,7 +112,7 @@ fn worker_aliases(name: &str) -> [String; 2] {
 }
 
 fn leased_worker_names() -> Vec<String> {
-    let stored = lease_file::list_stored(None).unwrap_or_default();
+    let stored = lease_file::list_stored_leases(None).unwrap_or_default();
     stored
         .iter()
         .flat_map(|lease| worker_aliases(lease.key.worker.as_str()))
@@ -130,8 +130,8 @@ async fn list_worker_names(client: &Client) -> Result<BTreeSet<String>, Error> {
 }
 
 /// Returns the names of all waiting and running jobs, and of up to `ended` finished jobs.
-async fn list_job_names(client: &Client, ended: usize) -> Result<BTreeSet<String>, Error> {
-    let jobs = find::list_jobs(client, &JobQuery { ended, ..JobQuery::default() }).await?;
+async fn list_job_names(client: &Client, max_finished: usize) -> Result<BTreeSet<String>, Error> {
+    let jobs = find::list_jobs(client, &JobQuery { ended: max_finished, ..JobQuery::default() }).await?;
     Ok(jobs.iter().map(|job| job.name().to_owned()).collect())
 }
 
@@ -142,8 +142,8 @@ mod tests {
     #[test]
     fn extracts_connection_flags_from_command_line() {
         for line in ["--endpoints a:1", "--endpoints=a:1", "--endpoints = a : 1"] {
-            let words = format!("remuda -- remuda {line} --ca - worker get w");
-            assert_eq!(connection_args(words.split(' ').map(str::to_owned)), ["remuda", "needs", "--endpoints", "a:1"]);
+            let argv = format!("remuda -- remuda {line} --ca - worker get w");
+            assert_eq!(connection_args(argv.split(' ').map(str::to_owned)), ["remuda", "needs", "--endpoints", "a:1"]);
         }
     }
 }

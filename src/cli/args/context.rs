@@ -40,24 +40,24 @@ impl Context {
     /// Builds a client for the cluster. Calls retry for ten seconds, so an interactive user gets an early warning if no
     /// replica responds.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        static PROBE_STARTED: Once = Once::new();
-        let client = self.quiet_client()?;
+        static RESPONSIVENESS_CHECK_STARTED: Once = Once::new();
+        let client = self.client_without_warning()?;
         if terminal::stderr_is_terminal() {
-            PROBE_STARTED
+            RESPONSIVENESS_CHECK_STARTED
                 .call_once(|| drop(tokio::spawn(warn_if_unresponsive(client.clone(), self.endpoints.join(",")))));
         }
         Ok(client)
     }
 
-    pub(super) fn quiet_client(&self) -> Result<Client, Failure> {
+    pub(super) fn client_without_warning(&self) -> Result<Client, Failure> {
         self.client_builder(&self.endpoints)?.build().map_err(|error| {
-            let hint = self.setup_hint(error.message());
+            let hint = self.client_setup_hint(error.message());
             Failure::ClientSetup { error, hint }
         })
     }
 
     /// Returns a hint about which option to correct when the client could not be built.
-    fn setup_hint(&self, message: &str) -> String {
+    fn client_setup_hint(&self, message: &str) -> String {
         let is_about = |file: &Option<PathBuf>| {
             file.as_ref().is_some_and(|file| message.contains(&format!("{}: ", file.display())))
         };
@@ -78,7 +78,7 @@ impl Context {
     pub(crate) fn client_builder(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder(endpoints);
         // A replica's local socket needs no CA. Operators use it for recovery, so a broken CA file must not block them.
-        if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_socket(endpoint)) {
+        if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_unix_socket(endpoint)) {
             return Ok(builder);
         }
         let builder = match &self.ca {
@@ -87,7 +87,7 @@ impl Context {
             None => builder,
         };
         // A replica's local socket needs no token, and this command may be the one that creates the token file.
-        if endpoints.iter().any(|endpoint| is_socket(endpoint)) {
+        if endpoints.iter().any(|endpoint| is_unix_socket(endpoint)) {
             return Ok(builder);
         }
         let (name, text) = match &self.token_file {
@@ -119,7 +119,7 @@ impl Context {
 
 /// Returns `true` if `endpoint` names a replica's Unix socket. Leading spaces and quotes are ignored, as they are by
 /// the client library.
-fn is_socket(endpoint: &str) -> bool {
+fn is_unix_socket(endpoint: &str) -> bool {
     endpoint.split_once("unix:").is_some_and(|(before, _)| names_none(before))
 }
 

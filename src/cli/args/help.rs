@@ -11,7 +11,7 @@ use clap::Command;
 use super::GLOBAL_OPTIONS_HEADING;
 
 /// The maximum width of help output, in columns.
-pub(super) const MAX_WIDTH: usize = 110;
+pub(super) const MAX_HELP_WIDTH: usize = 110;
 
 /// The headings of the top-level help, each with the commands listed under it.
 const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
@@ -28,8 +28,8 @@ const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
 const GLOBAL_OPTIONS_NOTE: &str = "For --endpoints, --ca, --token-file and --output see `remuda --help`.";
 
 /// Adapts the help and usage text of `command` to the command-line arguments in `words`.
-pub(super) fn adapt_to_args(command: Command, words: &[OsString]) -> Command {
-    let own_args = || words.iter().skip(1).take_while(|word| *word != "--");
+pub(super) fn adapt_help_to_args(command: Command, argv: &[OsString]) -> Command {
+    let own_args = || argv.iter().skip(1).take_while(|word| *word != "--");
     let is_subcommand = own_args().any(|word| command.find_subcommand(word).is_some());
     // If the global options were not hidden, usage lines would show those set by environment variables as required.
     let command = command.mut_args(|arg| if is_subcommand && arg.is_global_set() { arg.hide(true) } else { arg });
@@ -55,7 +55,7 @@ fn group_commands(command: Command) -> Command {
         let mut group = Command::new("group")
             .disable_help_subcommand(true)
             .subcommands(entries)
-            .max_term_width(MAX_WIDTH)
+            .max_term_width(MAX_HELP_WIDTH)
             .help_template("{subcommands}");
         format!("{style}{heading}:{style:#}\n{}\n", group.render_help().ansi())
     };
@@ -106,8 +106,9 @@ mod tests {
     #[test]
     fn top_level_help_lists_commands_under_their_headings() {
         for line in ["remuda --help", "remuda -h", "remuda help"] {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            let help = adapt_to_args(Cli::command(), &words).try_get_matches_from(&words).expect_err(line).to_string();
+            let argv: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let help =
+                adapt_help_to_args(Cli::command(), &argv).try_get_matches_from(&argv).expect_err(line).to_string();
             for (heading, names) in COMMAND_GROUPS {
                 let (_, rest) = help.split_once(&format!("\n{heading}:\n")).expect(heading);
                 let section = rest.split("\n\n").next().unwrap_or_default();

@@ -46,7 +46,7 @@ pub(crate) struct JobsArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct JobArgs {
+pub(crate) struct JobNameArgs {
     /// Name of the job. Defaults to the last job that you started on this machine
     #[arg(value_name = "NAME")]
     pub(crate) job: Option<String>,

@@ -14,7 +14,7 @@ const MAX_PRIORITY: u64 = u32::MAX as u64;
 // Accepts the `-it` flags familiar from `docker exec` and `kubectl exec`. This is not a doc comment, because clap would
 // use it as the command's description.
 #[derive(Debug, Args)]
-pub(crate) struct TerminalArgs {
+pub(crate) struct DockerCompatArgs {
     /// Accepted for compatibility with `docker run -i`. Has no effect, because standard input is always forwarded
     #[arg(short = 'i', long = "interactive", hide = true)]
     pub(crate) _interactive: bool,
@@ -57,7 +57,7 @@ pub(crate) struct FetchArgs {
 
 // The worker that `exec` or `shell` runs on, and the project to upload to it first.
 #[derive(Debug, Args)]
-pub(crate) struct TargetArgs {
+pub(crate) struct WorkerAndProjectArgs {
     #[command(flatten)]
     held: HeldWorkerArgs,
     /// Project directory to sync to the worker first, as for `remuda run`. If WORKER is omitted, the path must start
@@ -66,7 +66,7 @@ pub(crate) struct TargetArgs {
     directory: Option<PathBuf>,
 }
 
-impl TargetArgs {
+impl WorkerAndProjectArgs {
     /// Returns the worker and the project directory that the positional arguments name. A single argument that looks
     /// like a path is taken as the directory.
     pub(crate) fn split(self) -> (HeldWorkerArgs, Option<PathBuf>) {
@@ -79,7 +79,7 @@ impl TargetArgs {
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
     #[command(flatten)]
-    pub(crate) terminal: TerminalArgs,
+    pub(crate) terminal: DockerCompatArgs,
     /// Project directory to upload: the files that git sees in its work tree, including uncommitted changes. If
     /// omitted, the job starts in an empty directory
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
@@ -141,11 +141,11 @@ pub(crate) struct HeldWorkerArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ExecArgs {
     #[command(flatten)]
-    pub(crate) place: TargetArgs,
+    pub(crate) place: WorkerAndProjectArgs,
     #[command(flatten)]
     pub(crate) fetch: FetchArgs,
     #[command(flatten)]
-    pub(crate) terminal: TerminalArgs,
+    pub(crate) terminal: DockerCompatArgs,
     /// Set an environment variable for the command. NAME without a value forwards the local value. Can be repeated
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<String>,
@@ -164,7 +164,7 @@ pub(crate) struct ExecArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ShellArgs {
     #[command(flatten)]
-    pub(crate) place: TargetArgs,
+    pub(crate) place: WorkerAndProjectArgs,
     /// Lease a worker from this pool (or a specific POOL/WORKER) for the shell, and return it afterward. If you hold no
     /// worker, one is leased even without this flag
     #[arg(long)]

@@ -25,7 +25,7 @@ pub(crate) enum PoolCommand {
     Create(PoolWriteArgs),
     /// Create or update pools to match a file, leaving other pools unchanged
     #[command(after_help = APPLY_HELP_FOOTER)]
-    Apply(ApplyArgs),
+    Apply(PoolApplyArgs),
     /// List all pools with the number of workers in each state
     #[command(alias = "ls")]
     List,
@@ -38,15 +38,15 @@ pub(crate) enum PoolCommand {
     #[command(alias = "rm")]
     Delete(PoolDeleteArgs),
     /// Show how often a pool's leases and worker cleanups succeed, and how long cleanups take
-    Stats(PoolArgs),
+    Stats(PoolNameArgs),
     /// List the jobs waiting for a worker in queue order, and why each is waiting
-    Waiting(WaitingArgs),
+    Waiting(PoolWaitingArgs),
     /// Show a pool's last hour, minute by minute: free workers, waiting jobs, wait times and returns
-    Minutes(PoolArgs),
+    Minutes(PoolNameArgs),
     /// List the groups of jobs (by `job-key` label) that left workers dirty, and show which are blocked from leasing
     JobKeys(JobKeysArgs),
     /// Let a group of jobs that was blocked for leaving workers dirty lease workers again
-    Unfence(UnfenceArgs),
+    Unfence(UnblockJobKeyArgs),
     /// Resume a health probe that was suspended because it failed on too many workers at once
     ResumeProbe(ResumeProbeArgs),
 }
@@ -61,13 +61,13 @@ pub(crate) struct JobKeysArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct WaitingArgs {
+pub(crate) struct PoolWaitingArgs {
     /// Name of the pool. Defaults to all pools
     pub(crate) pool: Option<String>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UnfenceArgs {
+pub(crate) struct UnblockJobKeyArgs {
     /// Name of the pool
     pub(crate) pool: String,
     /// Value of the `job-key` label to unblock: TEAM/KEY for one team, or KEY for every team
@@ -95,7 +95,7 @@ pub(crate) struct ResumeProbeArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct PoolArgs {
+pub(crate) struct PoolNameArgs {
     /// Name of the pool
     pub(crate) pool: String,
 }
@@ -143,7 +143,7 @@ pub(crate) struct PoolDeleteArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct ApplyArgs {
+pub(crate) struct PoolApplyArgs {
     /// TOML file with the pools and their settings, or `-` for standard input
     #[arg(short, long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
@@ -158,9 +158,9 @@ pub(crate) enum WorkerCommand {
     #[command(alias = "ls")]
     List(WorkerListArgs),
     /// Show a worker and its lease, or the reason it is out of service
-    Get(WorkerArgs),
+    Get(WorkerNameArgs),
     /// Show a worker's past state changes
-    History(WorkerArgs),
+    History(WorkerNameArgs),
     /// Exclude a worker from new leases, without affecting its running job
     Cordon(WorkerOperationArgs),
     /// Undo a cordon or drain so that the worker can be leased again
@@ -179,7 +179,7 @@ pub(crate) enum WorkerCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct WorkerArgs {
+pub(crate) struct WorkerNameArgs {
     /// Worker as POOL/WORKER, or just its ID if that is unique across pools
     pub(crate) worker: String,
 }
@@ -273,7 +273,7 @@ pub(crate) struct DrainArgs {
     #[arg(long)]
     pub(crate) no_wait: bool,
     #[command(flatten)]
-    pub(crate) lease: LeaseArgs,
+    pub(crate) lease: LeaseEpochArgs,
 }
 
 #[derive(Debug, Args)]
@@ -288,7 +288,7 @@ pub(crate) struct MaintenanceArgs {
     #[arg(long)]
     pub(crate) hold: bool,
     #[command(flatten)]
-    pub(crate) lease: LeaseArgs,
+    pub(crate) lease: LeaseEpochArgs,
 }
 
 #[derive(Debug, Args)]
@@ -299,11 +299,11 @@ pub(crate) struct RetireArgs {
     #[arg(long)]
     pub(crate) now: bool,
     #[command(flatten)]
-    pub(crate) lease: LeaseArgs,
+    pub(crate) lease: LeaseEpochArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct LeaseArgs {
+pub(crate) struct LeaseEpochArgs {
     /// Act only on the lease with this epoch (the lease number shown by `remuda worker get`). Fails if a different job
     /// holds the worker by then
     #[arg(long, value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
@@ -366,7 +366,7 @@ pub(crate) struct ReturnGetArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the replicas, the current leader, and each replica's replication progress
-    Status(StatusArgs),
+    Status(ClusterStatusArgs),
     /// Transfer leadership to another replica, for example before rebooting the leader's machine
     Transfer(TransferLeadershipArgs),
     /// Add running replicas that have no data yet. To replace a machine, add the new replica before removing the old
@@ -379,7 +379,7 @@ pub(crate) enum ClusterCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct StatusArgs {
+pub(crate) struct ClusterStatusArgs {
     /// Exit with 10 unless there is a leader, it reaches every replica, and all health checks pass. Intended for
     /// monitoring
     #[arg(long)]

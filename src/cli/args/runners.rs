@@ -46,7 +46,7 @@ pub(crate) enum CiSystemCommand {
     /// Run the jobs in a Buildkite queue
     Buildkite(BuildkiteArgs),
     /// Use any runner that waits for one job, runs it and exits, such as `gitlab-runner run-single`
-    Command(CommandArgs),
+    Command(CustomRunnerArgs),
 }
 
 #[derive(Debug, Args)]
@@ -66,7 +66,7 @@ pub(crate) struct GiteaArgs {
     #[command(flatten)]
     pub(crate) server: CiServerArgs,
     #[command(flatten)]
-    pub(crate) runners: RunnersArgs,
+    pub(crate) runners: CommonRunnerArgs,
 }
 
 #[derive(Debug, Args)]
@@ -97,7 +97,7 @@ pub(crate) struct GithubArgs {
     #[command(flatten)]
     pub(crate) server: CiServerArgs,
     #[command(flatten)]
-    pub(crate) runners: RunnersArgs,
+    pub(crate) runners: CommonRunnerArgs,
 }
 
 #[derive(Debug, Args)]
@@ -118,11 +118,11 @@ pub(crate) struct BuildkiteArgs {
     #[command(flatten)]
     pub(crate) server: CiServerArgs,
     #[command(flatten)]
-    pub(crate) runners: RunnersArgs,
+    pub(crate) runners: CommonRunnerArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CommandArgs {
+pub(crate) struct CustomRunnerArgs {
     /// Number of runners to keep running, whether busy or idle
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = value_parsers::integer_parser::<usize>(1, MAX_RUNNERS))]
     pub(crate) count: usize,
@@ -131,7 +131,7 @@ pub(crate) struct CommandArgs {
     #[arg(long, value_name = "SIGNAL", ignore_case = true)]
     pub(crate) stop_signal: Option<SignalArg>,
     #[command(flatten)]
-    pub(crate) runners: RunnersArgs,
+    pub(crate) runners: CommonRunnerArgs,
     /// Runner command, with its arguments. Each runner gets a unique name in RUNNER_NAME
     #[arg(last = true, required = true, value_name = "CMD")]
     pub(crate) command: Vec<String>,
@@ -173,7 +173,7 @@ pub(crate) struct CiServerArgs {
 
 // Options shared by all CI systems.
 #[derive(Debug, Args)]
-pub(crate) struct RunnersArgs {
+pub(crate) struct CommonRunnerArgs {
     /// Runner executable, or a directory that contains it, to upload to each worker. By default the runner must already
     /// be installed there
     #[arg(long, value_name = "PATH", value_parser = value_parsers::path_parser(), value_hint = ValueHint::AnyPath)]

@@ -37,7 +37,7 @@ async fn remove_account(client: &Client, name: String, stop: bool) -> Result<Rem
     let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
     let answered =
         client.ask_with(Patience::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
-    crate::commands::jobs::handle_account_jobs(client, &name, stop).await?;
+    crate::commands::jobs::stop_or_report_account_jobs(client, &name, stop).await?;
     Ok(answered.answer)
 }
 
@@ -76,8 +76,8 @@ async fn run_create_command(client: &Client, format: Format, args: AccountCreate
     output::print_value(format, &json!({"name": name, "token": token.text()}), None)
 }
 
-fn role_to_proto(word: RoleArg) -> Role {
-    match word {
+fn role_to_proto(role: RoleArg) -> Role {
+    match role {
         RoleArg::Viewer => Role::Viewer,
         RoleArg::Client => Role::Client,
         RoleArg::Operator => Role::Operator,

@@ -25,19 +25,19 @@ use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use crate::args::{BackupCommand, Context, RestoreArgs};
-use crate::commands::recover::{load_first_replica, report_new_cluster};
+use crate::commands::recover::{load_first_replica_config, report_new_cluster};
 use crate::error::Failure;
 use crate::output::formatting::{format_time, key_value_list};
 use crate::output::streams;
 use crate::output::{self, Format};
 use crate::run_until_signal;
-use crate::signals::Signals;
+use crate::signals::TerminationSignals;
 use crate::state::atomic_file;
 use crate::state::scratch::{ScratchDir, remove_abandoned};
 
 mod directory;
 
-use directory::PARTIAL_SUFFIX;
+use directory::PARTIAL_BACKUP_SUFFIX;
 
 /// The name prefix of the scratch directory into which a backup is unpacked for checking.
 const CHECK_DIR_PREFIX: &str = ".remuda-check-";
@@ -45,7 +45,7 @@ const CHECK_DIR_PREFIX: &str = ".remuda-check-";
 /// bytes.
 const MAX_TEMP_PREFIX_CHARS: usize = 60;
 /// How long to wait for a backup verification to stop after a signal interrupts it.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+const CHECK_CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run_backup_command(context: &Context, command: BackupCommand) -> Result<(), Failure> {
     match command {
@@ -75,7 +75,7 @@ async fn save_backup(context: &Context, path: &Path) -> Result<(), Failure> {
     let directory = folder_of(&destination);
     remove_abandoned(directory, |found| is_partial_backup_name(&name, found));
     // The temporary file is deleted on drop unless it is persisted.
-    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_SUFFIX).tempfile_in(directory);
+    let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_BACKUP_SUFFIX).tempfile_in(directory);
     let mut partial = partial.map_err(|error| to_failure(&error))?;
     // The lock marks the file as in use. Ignore errors, because some file systems do not support locks.
     let _ = partial.as_file().try_lock();
@@ -119,7 +119,7 @@ async fn download_backup(
 
 /// Returns `true` if `found` is the name of a temporary file created by `backup save` for the backup `name`.
 fn is_partial_backup_name(name: &str, found: &str) -> bool {
-    let random_part = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL_SUFFIX));
+    let random_part = found.strip_prefix(name).and_then(|rest| rest.strip_suffix(PARTIAL_BACKUP_SUFFIX));
     random_part.is_some_and(|random_part| {
         random_part.len() == 6 && random_part.bytes().all(|byte| byte.is_ascii_alphanumeric())
     })
@@ -127,7 +127,7 @@ fn is_partial_backup_name(name: &str, found: &str) -> bool {
 
 async fn check_backup(context: &Context, path: &Path) -> Result<(), Failure> {
     if path.is_dir() {
-        return check_directory(context, path).await;
+        return check_backup_directory(context, path).await;
     }
     let summary = verify_backup(path).await?;
     if context.output == Format::Table {
@@ -138,7 +138,7 @@ async fn check_backup(context: &Context, path: &Path) -> Result<(), Failure> {
 }
 
 /// Verifies and prints the newest backup of each cluster in a directory, most recently changed first.
-async fn check_directory(context: &Context, path: &Path) -> Result<(), Failure> {
+async fn check_backup_directory(context: &Context, path: &Path) -> Result<(), Failure> {
     let mut newest = Vec::<(PathBuf, BackupSummary)>::new();
     let mut damaged = Vec::new();
     for found in directory::list_backups(path)? {
@@ -192,10 +192,10 @@ fn summary_to_json(summary: &BackupSummary) -> Value {
 async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure> {
     let is_stream = files::is_stream(path);
     if !is_stream {
-        File::open(path).map_err(|error| read_failure(path, &error))?;
+        File::open(path).map_err(|error| backup_read_failure(path, &error))?;
     }
     // Install the signal handlers before creating anything that would need cleaning up.
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let to_failure = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
     let parent = if is_stream { std::env::temp_dir() } else { folder_of(path).to_owned() };
     // The backup's directory may be read-only, so fall back to the temporary directory.
@@ -207,7 +207,7 @@ async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure> {
     fs::create_dir(&state).map_err(to_failure)?;
     let mut examined = tokio::task::spawn_blocking(move || {
         let (archive, _) = open_backup(&backup)?;
-        new_cluster::examine(archive, &state).map_err(|error| read_failure(&backup, &error))
+        new_cluster::examine(archive, &state).map_err(|error| backup_read_failure(&backup, &error))
     });
     tokio::select! {
         examined = &mut examined => examined.map_err(|error| Failure::other(error.to_string()))?,
@@ -215,7 +215,7 @@ async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure> {
             drop(copy);
             // The check stops soon once its files are gone. Wait for it, because RocksDB may abort a process that exits
             // while it is in use.
-            let _ = tokio::time::timeout(CANCEL_TIMEOUT, examined).await;
+            let _ = tokio::time::timeout(CHECK_CANCEL_TIMEOUT, examined).await;
             Err(Failure::Interrupted)
         }
     }
@@ -225,7 +225,7 @@ async fn restore_backup(context: &Context, args: &RestoreArgs) -> Result<(), Fai
     if files::is_stream(&args.file) && args.settings.config.as_deref().is_some_and(files::is_stream) {
         return Err(Failure::usage("only one of the backup and the configuration can be standard input"));
     }
-    let first = load_first_replica(&args.settings)?;
+    let first = load_first_replica_config(&args.settings)?;
     let file = if args.file.is_dir() { directory::find_newest_backup(&args.file)? } else { args.file.clone() };
     let (archive, _) = open_backup(&file)?;
     let successor = new_cluster::restore(&first, archive).await?;
@@ -236,14 +236,14 @@ async fn restore_backup(context: &Context, args: &RestoreArgs) -> Result<(), Fai
 fn open_backup(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
     if files::is_stream(path) {
         let input: Box<dyn Read> = Box::new(io::stdin().lock());
-        let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
+        let archive = Archive::open(input).map_err(|error| backup_read_failure(path, &error))?;
         let length = archive.length();
         return Ok((archive, length));
     }
-    let file = File::open(path).map_err(|error| read_failure(path, &error))?;
+    let file = File::open(path).map_err(|error| backup_read_failure(path, &error))?;
     let found = fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.len());
     let input: Box<dyn Read> = Box::new(file);
-    let archive = Archive::open(input).map_err(|error| read_failure(path, &error))?;
+    let archive = Archive::open(input).map_err(|error| backup_read_failure(path, &error))?;
     let length = archive.length();
     match found.filter(|found| *found != length) {
         Some(found) => Err(Failure::File(format!(
@@ -255,7 +255,7 @@ fn open_backup(path: &Path) -> Result<(Archive<Box<dyn Read>>, u64), Failure> {
 }
 
 /// Converts an error from reading a backup into a failure for the user.
-fn read_failure(path: &Path, error: &io::Error) -> Failure {
+fn backup_read_failure(path: &Path, error: &io::Error) -> Failure {
     let message = format!("{}: {error}", files::name(path).display());
     match error.kind() {
         ErrorKind::InvalidData => Failure::File(message),

@@ -19,12 +19,12 @@ use crate::output::formatting::enum_label;
 use crate::output::{self, streams};
 
 /// The timeout for a leadership transfer, which is twice the longest that a replica spends on one.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for finishing an upgrade, which is three times the longest that a replica spends polling its peers.
 const FINISH_UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long `cluster status` waits for each endpoint to report its cluster ID. A host that is down delays the command
 /// by this much.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
+const CLUSTER_ID_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced caches and
 /// teams.
@@ -35,7 +35,10 @@ pub(crate) const CACHES_FEATURE_LEVEL: u32 = 3;
 pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed: u32) -> Result<(), Failure> {
     match client.ask(GetClusterStatusRequest {}).await {
         Ok(status) if status.feature_level < needed => {
-            let why = format!("{feature} needs feature level {needed}, but the cluster is at level {}: upgrade all replicas and run `remuda cluster finish-upgrade`", status.feature_level);
+            let why = format!(
+                "{feature} needs feature level {needed}, but the cluster is at level {}: upgrade all replicas and run `remuda cluster finish-upgrade`",
+                status.feature_level
+            );
             Err(Error::own(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
                 .into())
         }
@@ -70,8 +73,12 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
             check_health(&status, args.check)
         }
         ClusterCommand::Transfer(args) => {
-            let timeouts = Patience { total: TRANSFER_TIMEOUT, attempt: TRANSFER_TIMEOUT / 2, ..Patience::default() }
-                .with_effect();
+            let timeouts = Patience {
+                total: LEADERSHIP_TRANSFER_TIMEOUT,
+                attempt: LEADERSHIP_TRANSFER_TIMEOUT / 2,
+                ..Patience::default()
+            }
+            .with_effect();
             let answered = client.ask_with(timeouts, TransferLeaderRequest { to: args.to }).await?;
             output::print(context.output, &answered.answer)
         }
@@ -92,7 +99,7 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
     for url in urls.iter().filter(|_| urls.len() > 1).cloned() {
         let client = context.client_builder(std::slice::from_ref(&url)).ok()?.fixed().build().ok()?;
         requests.spawn(async move {
-            let cluster = match client.ask_with(Patience::once(IDENTIFY_TIMEOUT), WhoAmIRequest {}).await {
+            let cluster = match client.ask_with(Patience::once(CLUSTER_ID_QUERY_TIMEOUT), WhoAmIRequest {}).await {
                 Ok(response) => response.answer.header?.cluster_id,
                 Err(error) => error.fact("cluster_id")?.to_owned(),
             };

@@ -21,7 +21,7 @@ use crate::output::{streams, tables};
 const OLDEST_REVISION_KEYS: [&str; 3] = ["oldest_revision", "compact_revision", "oldest"];
 
 /// How long to retry an unreachable cluster without `--follow`. This matches the timeout of other commands.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLUSTER_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     let client = context.client()?;
@@ -39,7 +39,10 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
         Some(since) => match since.parse() {
             Ok(revision) => remuda_client::From::Revision(revision),
             Err(_) if since.bytes().all(|digit| digit.is_ascii_digit()) => {
-                return Err(Failure::usage(format!("--since {since}: the revision number must be at most {}", u64::MAX)));
+                return Err(Failure::usage(format!(
+                    "--since {since}: the revision number must be at most {}",
+                    u64::MAX
+                )));
             }
             Err(_) => remuda_client::From::Token(since.clone()),
         },
@@ -51,7 +54,7 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
         selector: args.selector,
         from,
         no_follow: !args.follow,
-        give_up: (!args.follow).then_some(UNREACHABLE_TIMEOUT),
+        give_up: (!args.follow).then_some(CLUSTER_UNREACHABLE_TIMEOUT),
     };
     match print_events(&client, context.output, &options).await {
         // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.

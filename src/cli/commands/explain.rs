@@ -10,11 +10,13 @@ use remuda_server::health::cluster::KINDS;
 use remuda_wire::{reasons, state_reasons};
 
 use crate::args::ExplainArgs;
-use crate::error::{CLIENT_REASONS, Failure, NEW_CLUSTER_REASONS, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED};
+use crate::error::{
+    CLIENT_ERROR_REASONS, Failure, REPLICA_DUPLICATED, REPLICA_LOST, REPLICA_REMOVED, RESTORE_REFUSAL_REASONS,
+};
 use crate::output::{self, terminal};
 
 /// The error codes that the CLI itself reports for jobs and benchmarks, each as name, meaning and remedy.
-const JOB_REASONS: [(&str, &str, &str); 4] = [
+const JOB_ERROR_REASONS: [(&str, &str, &str); 4] = [
     (
         "NOT_FOUND",
         "The job could not be started: the worker has no such command.",
@@ -34,7 +36,7 @@ const JOB_REASONS: [(&str, &str, &str); 4] = [
 ];
 
 /// The error codes that the Python client reports, each as name, meaning and remedy.
-const PYTHON_REASONS: [(&str, &str, &str); 2] = [
+const PYTHON_CLIENT_REASONS: [(&str, &str, &str); 2] = [
     (
         "CLIENT_CLOSED",
         "The client was closed before or during the call.",
@@ -65,11 +67,12 @@ fn all_reasons() -> impl Iterator<Item = ReasonEntry> {
         meaning: row.meaning,
         remedy: row.remedy,
     });
-    let own = CLIENT_REASONS.into_iter().map(entry("reported by the client"));
-    let replica_reasons = [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(NEW_CLUSTER_REASONS);
+    let own = CLIENT_ERROR_REASONS.into_iter().map(entry("reported by the client"));
+    let replica_reasons =
+        [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(RESTORE_REFUSAL_REASONS);
     let replica_reasons = replica_reasons.map(entry("reported by a replica"));
     let checks = KINDS.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("cluster health check"));
-    let clients = JOB_REASONS.into_iter().chain(PYTHON_REASONS).map(entry("reported by the client"));
+    let clients = JOB_ERROR_REASONS.into_iter().chain(PYTHON_CLIENT_REASONS).map(entry("reported by the client"));
     own.chain(replica_reasons).chain(clients).chain(checks).chain(reasons)
 }
 
@@ -95,7 +98,7 @@ fn format_explanation(name: &str) -> Option<String> {
 }
 
 /// Prints all error codes for a terminal, grouped by what they apply to and sorted by name.
-fn list_by_subject() -> Result<(), Failure> {
+fn print_reasons_by_subject() -> Result<(), Failure> {
     let calls = reasons::ALL.iter().map(|reason| ("API error", reason.name, reason.meaning));
     let mut subjects: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for (of, name, meaning) in calls.chain(all_reasons().map(|entry| (entry.of, entry.name, entry.meaning))) {
@@ -105,12 +108,12 @@ fn list_by_subject() -> Result<(), Failure> {
         words.iter().map(|(name, meaning)| format!("\n  {name:24} {meaning}")).collect::<String>()
     };
     let groups: Vec<String> = subjects.into_iter().map(|(of, words)| format!("{of}:{}", lines(words))).collect();
-    output::print_line(&terminal::fit_to_width(&groups.join("\n\n")))
+    output::print_line(&terminal::fit_to_terminal_width(&groups.join("\n\n")))
 }
 
 fn list_reasons() -> Result<(), Failure> {
     if terminal::stdout_is_terminal() {
-        return list_by_subject();
+        return print_reasons_by_subject();
     }
     let calls = reasons::ALL.iter().map(|reason| (reason.name, reason.meaning));
     let others = all_reasons().map(|entry| (entry.name, entry.meaning));

@@ -24,18 +24,18 @@ pub(crate) mod find;
 pub(crate) mod keys;
 mod stop;
 
-pub(crate) use stop::{handle_account_jobs, stop_jobs};
+pub(crate) use stop::{stop_jobs, stop_or_report_account_jobs};
 
 /// The timeout for optional lookups that only add detail to a job's description.
-const DETAIL_TIMEOUT: Duration = Duration::from_secs(2);
+const DETAIL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of commands or other jobs listed in a job's description.
-const MAX_LISTED: usize = 5;
+const MAX_LISTED_ITEMS: usize = 5;
 
 pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let pool = args.pool.as_deref().map(names::full_pool_name).unwrap_or_default();
     let jobs = match &args.job {
-        Some(name) => find::find_by_name(&client, name, &pool).await?,
+        Some(name) => find::find_jobs_by_name(&client, name, &pool).await?,
         None => {
             // Only clients are limited to their team by default. Other roles operate the cluster and rarely have jobs
             // of their own.
@@ -61,7 +61,7 @@ pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Resul
         });
     }
     let header = ["JOB", "STATE", "WORKER", "SINCE", "TOOK", "BY", "ABOUT"];
-    output::print_line(&terminal::fit_to_width(&format_table(&header, jobs.iter().map(job_row))))
+    output::print_line(&terminal::fit_to_terminal_width(&format_table(&header, jobs.iter().map(job_row))))
 }
 
 fn format_job_state(job: &Job) -> String {
@@ -69,7 +69,7 @@ fn format_job_state(job: &Job) -> String {
 }
 
 /// Returns the text of the ABOUT column: why a job is waiting, or anything notable about its run or its end.
-fn about_column(job: &JobEntry) -> String {
+fn format_about_column(job: &JobEntry) -> String {
     match job {
         JobEntry::Waiting(waiter) => waiting::explain_wait(waiter),
         JobEntry::Leased(job, _) if job.state() == State::Stopped => describe_stop(job),
@@ -94,24 +94,26 @@ fn format_elapsed(job: &Job) -> String {
     }
 }
 
-fn job_row(found: &JobEntry) -> Vec<String> {
-    let (state, since, took) = match found {
+fn job_row(entry: &JobEntry) -> Vec<String> {
+    let (state, since, took) = match entry {
         JobEntry::Waiting(waiter) => ("waiting".to_owned(), waiter.queued_at, String::new()),
         JobEntry::Leased(job, _) => {
             let status = job.exit_code.filter(|_| job.state() == State::Failed).map(|code| format!(" ({code})"));
             (format_job_state(job) + &status.unwrap_or_default(), job.ended_at.or(job.began_at), format_elapsed(job))
         }
     };
-    let name = found.name().to_owned();
-    let holder = found.holder().to_owned();
-    let about =
-        [ci_origin(found.labels()).map(str::to_owned), Some(about_column(found)).filter(|about| !about.is_empty())];
+    let name = entry.name().to_owned();
+    let holder = entry.holder().to_owned();
+    let about = [
+        ci_origin(entry.labels()).map(str::to_owned),
+        Some(format_about_column(entry)).filter(|about| !about.is_empty()),
+    ];
     let about = about.into_iter().flatten().collect::<Vec<_>>().join(": ");
-    vec![name, state, found.location(), formatting::format_start_time(since), took, holder, about]
+    vec![name, state, entry.location(), formatting::format_start_time(since), took, holder, about]
 }
 
 /// Describes how a job ended, as a sentence without a final period.
-pub(crate) fn describe_ending(job: &Job) -> String {
+pub(crate) fn describe_job_ending(job: &Job) -> String {
     let name = &job.job_id;
     let took = format_elapsed(job);
     match (job.state(), job.exit_code) {
@@ -131,18 +133,18 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
     let mut parts = Vec::new();
     for job in shown_jobs {
         let (sentence, mut details) = match job {
-            JobEntry::Waiting(waiter) => describe_waiting(client, waiter).await,
-            JobEntry::Leased(job, about) => describe_leased(client, job, about).await,
+            JobEntry::Waiting(waiter) => describe_waiting_job(client, waiter).await,
+            JobEntry::Leased(job, about) => describe_leased_job(client, job, about).await,
         };
         details.extend([("  by", job.holder().to_owned()), ("  labels", formatting::format_labels(job.labels()))]);
-        details.extend((jobs.len() > 1).then(|| ("  name", job.exact_name())));
+        details.extend((jobs.len() > 1).then(|| ("  name", job.unambiguous_name())));
         parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), key_value_list(details)));
     }
     if !earlier.is_empty() {
-        let named = |job: &JobEntry| [job.exact_name()].into_iter().chain(job_row(job).drain(1..5)).collect();
+        let named = |job: &JobEntry| [job.unambiguous_name()].into_iter().chain(job_row(job).drain(1..5)).collect();
         parts.push(format_table(
             &["EARLIER", "STATE", "WORKER", "SINCE", "TOOK"],
-            earlier.iter().take(MAX_LISTED).map(named),
+            earlier.iter().take(MAX_LISTED_ITEMS).map(named),
         ));
     }
     parts.join("\n\n")
@@ -150,7 +152,7 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
 
 type JobDescription = (String, Vec<(&'static str, String)>);
 
-async fn describe_waiting(client: &Client, waiter: &Waiter) -> JobDescription {
+async fn describe_waiting_job(client: &Client, waiter: &Waiter) -> JobDescription {
     let name = &waiter.job_id;
     let pool = short_name(&waiter.pool);
     let time = formatting::format_age(waiter.queued_at);
@@ -161,21 +163,22 @@ async fn describe_waiting(client: &Client, waiter: &Waiter) -> JobDescription {
     ];
     if let Some(limit) = &waiter.held_back_by {
         let others =
-            tokio::time::timeout(DETAIL_TIMEOUT, find::running_jobs_matching(client, &waiter.pool, &limit.jobs)).await;
+            tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, find::running_jobs_matching(client, &waiter.pool, &limit.jobs))
+                .await;
         let mut others = others.ok().flatten().unwrap_or_default();
         others.dedup();
-        details.insert(0, ("  behind", formatting::join_limited(others, MAX_LISTED)));
+        details.insert(0, ("  behind", formatting::join_names_with_limit(others, MAX_LISTED_ITEMS)));
     }
     (format!("{name} has waited for a worker of {pool} for {time}: {why}"), details)
 }
 
-async fn describe_leased(client: &Client, job: &Job, about: &str) -> JobDescription {
+async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDescription {
     let sentence = match (job.state(), about) {
         (State::Running, "") => format!("{} has run for {}", job.job_id, formatting::format_age(job.began_at)),
         (State::Running, about) => {
             format!("{} has run for {}: {about}", job.job_id, formatting::format_age(job.began_at))
         }
-        _ => describe_ending(job),
+        _ => describe_job_ending(job),
     };
     let asked = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
     let GetJobResponse { mut visits, waited, reason, .. } = asked.unwrap_or_default();
@@ -186,10 +189,13 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> JobDescript
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
-    let commands =
-        tokio::time::timeout(DETAIL_TIMEOUT, list_commands_if_holder(job)).await.ok().flatten().unwrap_or_default();
+    let commands = tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, list_commands_if_holder(job))
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
-    let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED));
+    let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED_ITEMS));
     let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
     details.extend([
@@ -217,7 +223,7 @@ async fn describe_leased(client: &Client, job: &Job, about: &str) -> JobDescript
 /// Lists a job's commands if this user holds its lease, and returns `None` otherwise. Access without the lease is
 /// audited, so it is not requested just for this listing.
 async fn list_commands_if_holder(job: &Job) -> Option<Vec<JobCommand>> {
-    Some(Logs::new(&keys::own_lease(job)?).ok()?.commands().await.ok()?.commands)
+    Some(Logs::new(&keys::find_stored_lease(job)?).ok()?.commands().await.ok()?.commands)
 }
 
 async fn describe_return(client: &Client, job: &Job) -> String {
@@ -234,8 +240,8 @@ fn describe_visit(visit: &Visit) -> String {
 }
 
 /// Formats a command and its arguments with shell quoting.
-pub(crate) fn format_command(words: &[String]) -> String {
-    words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
+pub(crate) fn format_command(argv: &[String]) -> String {
+    argv.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
 }
 
 fn shell_quote(word: &str) -> String {
@@ -245,9 +251,9 @@ fn shell_quote(word: &str) -> String {
 }
 
 /// Converts a job to JSON, using the same conventions as the protocol's messages.
-fn job_to_json(found: &JobEntry) -> Value {
+fn job_to_json(entry: &JobEntry) -> Value {
     let time = |at: Option<prost_types::Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
-    let (mut job, more) = match found {
+    let (mut job, more) = match entry {
         JobEntry::Waiting(waiter) => (
             json!({ "jobId": waiter.job_id, "state": "STATE_WAITING", "holder": waiter.holder, "jobLabels": waiter.job_labels }),
             json!({ "pool": waiter.pool, "since": time(waiter.queued_at), "expiresAt": time(waiter.expires_at) }),
@@ -260,8 +266,8 @@ fn job_to_json(found: &JobEntry) -> Value {
     if let (Value::Object(fields), Value::Object(more)) = (&mut job, more) {
         fields.extend(more);
         fields.extend([
-            ("name".to_owned(), found.exact_name().into()),
-            ("reason".to_owned(), about_column(found).into()),
+            ("name".to_owned(), entry.unambiguous_name().into()),
+            ("reason".to_owned(), format_about_column(entry).into()),
         ]);
         fields.retain(|_, value| *value != "" && *value != json!({}));
     }

@@ -21,7 +21,7 @@ use crate::error::Failure;
 use crate::names;
 use crate::output::{self, formatting, streams, tables, terminal, waiting};
 use crate::state::lease_file;
-use crate::state::lease_lookup::{self, LeaseUse};
+use crate::state::lease_lookup::{self, LeaseLookupPurpose};
 
 /// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
 const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
@@ -182,7 +182,7 @@ async fn find_own_lease(
     named: &LegacyWorkerArgs,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     let worker = held.worker.as_deref().or(named.named.as_deref());
-    lease_lookup::find_lease(client, held.file.lease_file.as_deref(), worker, LeaseUse::Holder).await
+    lease_lookup::find_lease(client, held.file.lease_file.as_deref(), worker, LeaseLookupPurpose::Holder).await
 }
 
 pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<(), Failure> {
@@ -205,7 +205,11 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
     let client = context.client()?;
     let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
     if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
-        return Err(Failure::usage(format!("the lease in {} belongs to another job, {}", files::name(&path).display(), key.job)));
+        return Err(Failure::usage(format!(
+            "the lease in {} belongs to another job, {}",
+            files::name(&path).display(),
+            key.job
+        )));
     }
     let outcome = match args.outcome {
         OutcomeArg::Success => JobOutcome::Success,

@@ -6,7 +6,7 @@ use crate::args::Context;
 use crate::error::Failure;
 use crate::output;
 
-pub(crate) async fn list_operator_needs(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn list_problems_needing_attention(context: &Context) -> Result<(), Failure> {
     let answer = context.client()?.ask(ListNeedsRequest::default()).await?;
     output::print(context.output, &answer)?;
     match answer.needs.len() {

@@ -22,7 +22,7 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
         PoolCommand::Create(args) => {
             let (spec, _) = parse_pool_settings(&args)?;
             let client = context.client()?;
-            check_supported(&client, &spec).await?;
+            check_pool_settings_supported(&client, &spec).await?;
             let pool_id = names::full_pool_name(&args.pool).trim_start_matches("pools/").to_owned();
             let request = v1::CreatePoolRequest {
                 pool_id,
@@ -106,7 +106,7 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
     let client = context.client()?;
     let name = names::full_pool_name(&args.write.pool);
     let validate_only = args.write.dry_run;
-    check_supported(&client, &spec).await?;
+    check_pool_settings_supported(&client, &spec).await?;
     let mut before = None;
     if output::is_interactive(context.output) {
         before =
@@ -145,7 +145,7 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
 const AVAILABILITY_FEATURE_LEVEL: u32 = 4;
 
 /// Fails if `spec` uses a pool setting from a newer release whose features the cluster has not enabled yet.
-pub(crate) async fn check_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
+pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
         cluster::require_feature_level(client, "root", CACHES_FEATURE_LEVEL).await?;
     }

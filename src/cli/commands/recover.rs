@@ -26,7 +26,7 @@ pub(crate) async fn recover_cluster(context: &Context, args: RecoverArgs) -> Res
         (settings.tls.cert, settings.tls.key, settings.tls.ca) = (None, None, None);
         remuda_server::first_replica(&settings)?
     } else {
-        load_first_replica(&args.settings)?
+        load_first_replica_config(&args.settings)?
     };
     let survivor = Survivor::open(&first).await?;
     if args.inspect {
@@ -50,7 +50,7 @@ pub(crate) async fn recover_cluster(context: &Context, args: RecoverArgs) -> Res
 }
 
 /// Loads the configuration of the replica from which a new cluster starts.
-pub(crate) fn load_first_replica(args: &ReplicaSettingsArgs) -> Result<FirstReplica, Failure> {
+pub(crate) fn load_first_replica_config(args: &ReplicaSettingsArgs) -> Result<FirstReplica, Failure> {
     let first = remuda_server::first_replica(&daemon::load_replica_settings(args)?)?;
     Ok(FirstReplica { lost: args.lost, ..first })
 }
@@ -92,7 +92,9 @@ fn prompt_for_cluster_id(summary: &SurvivorSummary) -> Result<String, Failure> {
         "any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:",
     );
     let mut typed = String::new();
-    io::stdin().read_line(&mut typed).map_err(|error| Failure::other(format!("cannot read the cluster ID from standard input: {error}")))?;
+    io::stdin()
+        .read_line(&mut typed)
+        .map_err(|error| Failure::other(format!("cannot read the cluster ID from standard input: {error}")))?;
     Ok(typed.trim().to_owned())
 }
 

@@ -32,20 +32,20 @@ use remuda_client::jobs::Logs;
 use remuda_client::{Client, Lease, WorkerId, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
-use crate::args::{Context, LeaseRequestArgs, RunArgs, TerminalArgs};
+use crate::args::{Context, DockerCompatArgs, LeaseRequestArgs, RunArgs};
 use crate::commands::leases;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::waiting;
-use crate::signals::Signals;
+use crate::signals::TerminationSignals;
 use crate::state::lease_file::LeaseFileGuard;
 use copy::{JobFiles, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::parse_env_args;
 pub(crate) use exec::exec;
 pub(crate) use exit_status::{EXIT_REMUDA_FAILED, shell_status};
-use exit_status::{JobExit, explain_start_failure, into_exit_code, job_exit_code, signal_status};
+use exit_status::{JobExit, exit_status_for_signal, explain_start_failure, into_exit_code, job_exit_code};
 pub(crate) use forward::wait_until_lost;
 use forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
 use lease_terms::LeaseTerms;
@@ -53,7 +53,7 @@ pub(crate) use local_command::acquire_and_run;
 pub(crate) use logs::run_logs_command;
 pub(crate) use shell::run_shell_command;
 use status_file::StatusReport;
-use worker_return::{ReturnWait, return_worker};
+use worker_return::{CleaningWaitMode, return_worker};
 
 mod copy;
 mod environment;
@@ -101,7 +101,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let env = parse_env_args(&args.env)?;
     let mut files = JobFiles::new(args.directory.as_deref(), &args.fetch.paths)?;
     files.no_cache = args.no_cache;
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let client = context.client()?.held_by(&user_at_host());
     let mut wanted = args.wanted;
     report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
@@ -110,7 +110,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         lease = acquire_worker(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
-            return Ok(signal_status(signal));
+            return Ok(exit_status_for_signal(signal));
         }
     };
     report.worker = Some(lease.worker().to_string());
@@ -121,7 +121,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let mut start_attempted = false;
     let running =
         upload_and_run(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
-    let end = terms.watch_job(running).await;
+    let end = terms.run_with_expiry_warning(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
         return report_detached(&lease, report).await;
@@ -141,11 +141,11 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let exit_code = ended.and_then(job_exit_code);
     report.job_status = exit_code;
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
-    let wait = if args.wait_clean { ReturnWait::Clean } else { ReturnWait::for_files(&files) };
+    let wait = if args.wait_clean { CleaningWaitMode::Clean } else { CleaningWaitMode::for_job_files(&files) };
     let result = start_attempted.then_some((outcome, exit_code));
     let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
-        && let Some(stopped) = lease_terms::stopped_failure(&client, lease.key()).await
+        && let Some(stopped) = lease_terms::failure_if_job_stopped(&client, lease.key()).await
     {
         return Err(stopped);
     }
@@ -153,7 +153,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain_expiry(Err(failure)).await,
         (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => {
-            Ok(signal_status(signal))
+            Ok(exit_status_for_signal(signal))
         }
         (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.final_status(fetched, "job"),
         (Err(failure), returned) => {
@@ -188,7 +188,7 @@ async fn acquire_worker(
 
 /// Fails if the user passed `-t` to request a terminal, as with `docker run`. The error suggests the equivalent `remuda
 /// shell` command.
-fn reject_tty_flag(terminal: &TerminalArgs, pool_args: &[&str], command: &[OsString]) -> Result<(), Failure> {
+fn reject_tty_flag(terminal: &DockerCompatArgs, pool_args: &[&str], command: &[OsString]) -> Result<(), Failure> {
     if !terminal.is_wanted {
         return Ok(());
     }
@@ -211,7 +211,7 @@ async fn upload_and_run(
     client: &Client,
     lease: Lease,
     (job, files, detach): (JobCommand, &mut JobFiles, bool),
-    signals: &mut Signals,
+    signals: &mut TerminationSignals,
     start_attempted: &mut bool,
 ) -> Result<Option<JobEnd>, Failure> {
     let sent = match files.send((client, &lease), signals).await {

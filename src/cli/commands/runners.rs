@@ -15,7 +15,7 @@ use remuda_wire::{selector, v1};
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
-use crate::args::{CiSystemCommand, Context, OnStopArg, RunnersArgs, RunnersCommand, SignalArg};
+use crate::args::{CiSystemCommand, CommonRunnerArgs, Context, OnStopArg, RunnersCommand, SignalArg};
 use crate::commands::run;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
@@ -25,7 +25,7 @@ use frontend::CliFrontend;
 /// A configured CI system, together with the `remuda runners` options that are common to all CI systems.
 struct RunnerSetup {
     provider: Provider,
-    args: RunnersArgs,
+    args: CommonRunnerArgs,
     min_idle: usize,
     max: Option<usize>,
 }
@@ -60,7 +60,7 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
         OnStopArg::Leave => OnStop::Leave,
         OnStopArg::Finish => OnStop::Finish,
     };
-    let RunnersArgs { idle_timeout, state_dir, admin, .. } = args;
+    let CommonRunnerArgs { idle_timeout, state_dir, admin, .. } = args;
     let settings =
         EngineSettings { acquire, pool, env, software, min_idle, max, idle_timeout, on_stop, state_dir, admin };
     let spec = fetch_pool_spec(&client, &settings.pool).await?;

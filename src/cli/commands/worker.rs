@@ -64,8 +64,8 @@ async fn list_workers(client: &Client, args: WorkerListArgs) -> Result<v1::ListW
     Ok(client.list(request).await?)
 }
 
-fn state_to_proto(word: WorkerStateArg) -> State {
-    match word {
+fn state_to_proto(state: WorkerStateArg) -> State {
+    match state {
         WorkerStateArg::Cleaning => State::Cleaning,
         WorkerStateArg::Ready => State::Ready,
         WorkerStateArg::Available => State::Available,

@@ -14,7 +14,7 @@ use crate::error::{EXIT_REPLICA_DUPLICATED, EXIT_USAGE};
 use crate::yaml;
 
 /// The path of the server settings file that packages and container images install.
-const INSTALLED_SETTINGS: &str = "packaging/etc/server.toml";
+const INSTALLED_SETTINGS_PATH: &str = "packaging/etc/server.toml";
 
 fn read_repo_file(path: &str) -> String {
     std::fs::read_to_string(repo_path(path)).unwrap()
@@ -47,7 +47,7 @@ fn systemd_unit_matches_server_settings() {
     let unit = read_repo_file("packaging/systemd/remuda-server.service");
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap();
     let flags = [("cluster", "1=127.0.0.1:7401".to_owned())];
-    let config = load_server_config(&repo_path(INSTALLED_SETTINGS).to_string_lossy(), Vec::new(), &flags);
+    let config = load_server_config(&repo_path(INSTALLED_SETTINGS_PATH).to_string_lossy(), Vec::new(), &flags);
     let data_dir = config.data_dir.to_string_lossy();
     assert_eq!(format!("/var/lib/{}", value("StateDirectory")), data_dir);
     assert_eq!(value("RequiresMountsFor"), data_dir);
@@ -64,7 +64,7 @@ fn compose_starts_three_replicas_that_find_each_other() {
         let environment = service["environment"].as_object().unwrap().iter();
         let by_default = |value: &Value| value_to_string(value).replace("${REMUDA_HOST:-127.0.0.1}", "127.0.0.1");
         let environment: Vec<_> = environment.map(|(name, value)| (name.clone(), by_default(value))).collect();
-        let config = load_server_config(&repo_path(INSTALLED_SETTINGS).to_string_lossy(), environment, &[]);
+        let config = load_server_config(&repo_path(INSTALLED_SETTINGS_PATH).to_string_lossy(), environment, &[]);
         assert_eq!((config.replica_id, config.cluster.len()), (Some(id), 3));
         assert_eq!(config.peer_endpoint(), format!("{name}:{}", config.listen.peer.port()));
         let published = format!("{}:{}", config.client_endpoint(), config.listen.client.port());

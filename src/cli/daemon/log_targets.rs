@@ -1,7 +1,7 @@
 //! Translates the old module paths in a log filter, so that operators' filters keep working after a module has moved.
 
 /// The modules that write to the log and have moved, each as its path in earlier releases and its current path.
-const MOVED_TARGETS: [(&str, &str); 13] = [
+const MOVED_LOG_TARGETS: [(&str, &str); 13] = [
     ("remuda::bench", "remuda::commands::bench"),
     ("remuda::runners", "remuda::commands::runners"),
     ("remuda::runners", "remuda_runners"),
@@ -19,10 +19,10 @@ const MOVED_TARGETS: [(&str, &str); 13] = [
 
 /// Returns the log `filter` with an extra directive for each one that names a module's old path, so that it also
 /// matches the module's current path.
-pub(super) fn with_moved_targets(filter: &str) -> String {
+pub(super) fn add_moved_log_targets(filter: &str) -> String {
     let mut extended = filter.to_owned();
     for directive in filter.split(',') {
-        for (released, current) in MOVED_TARGETS {
+        for (released, current) in MOVED_LOG_TARGETS {
             if let Some(rest) = directive.strip_prefix(released) {
                 extended.push_str(&format!(",{current}{rest}"));
             }
@@ -37,9 +37,9 @@ mod tests {
 
     #[test]
     fn released_targets_also_select_their_current_modules() {
-        assert_eq!(with_moved_targets("info,openraft=warn"), "info,openraft=warn");
+        assert_eq!(add_moved_log_targets("info,openraft=warn"), "info,openraft=warn");
         assert_eq!(
-            with_moved_targets("remuda_server::guard=off,warn,remuda_agent::roots::keeper=info"),
+            add_moved_log_targets("remuda_server::guard=off,warn,remuda_agent::roots::keeper=info"),
             "remuda_server::guard=off,warn,remuda_agent::roots::keeper=info,\
              remuda_server::tasks::watchdog=off,remuda_agent::rootfs::keeper=info"
         );

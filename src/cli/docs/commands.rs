@@ -57,7 +57,7 @@ fn every_command_in_the_text_exists() {
     let mut found = Vec::new();
     for page in read_pages() {
         for span in page.spans.iter().filter(|span| span.text.starts_with("remuda ")) {
-            if let Err(why) = check_names_exist(&span.text) {
+            if let Err(why) = check_subcommands_and_flags_exist(&span.text) {
                 found.push(page.problem_at(span.line, format!("`{}`: {why}", span.text)));
             }
         }
@@ -75,7 +75,8 @@ fn every_command_in_a_hint_exists() {
         let text = std::fs::read_to_string(repo_root().join(path)).expect("the file is there");
         let commands: Vec<&str> = text.split('`').filter(|part| part.starts_with("remuda ")).collect();
         assert!(!commands.is_empty(), "{path} names no command");
-        let wrong = commands.iter().filter_map(|command| Some((command, check_names_exist(command).err()?)));
+        let wrong =
+            commands.iter().filter_map(|command| Some((command, check_subcommands_and_flags_exist(command).err()?)));
         found.extend(wrong.map(|(command, why)| format!("{path}: `{command}`: {why}")));
     }
     assert_no_problems(&found);
@@ -176,7 +177,7 @@ fn check_set_flags(schema: &Schema, sets: &[String]) -> Result<(), String> {
 }
 
 /// Checks that the subcommands and flags in a line exist. Arguments may be missing or be placeholders.
-fn check_names_exist(line: &str) -> Result<(), String> {
+fn check_subcommands_and_flags_exist(line: &str) -> Result<(), String> {
     let mut root = Cli::command();
     root.build();
     let mut command = &root;
@@ -240,6 +241,6 @@ fn extracts_and_checks_commands_from_shell_lines() {
         ("remuda pool burn", false),
         ("remuda -o json worker get", true),
     ] {
-        assert_eq!(check_names_exist(line).is_ok(), good, "{line}");
+        assert_eq!(check_subcommands_and_flags_exist(line).is_ok(), good, "{line}");
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use super::assert_no_problems;
-use super::pages::{Fragment, Page, read_pages, repo_root};
+use super::pages::{Page, PageFragment, read_pages, repo_root};
 
 /// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
 /// external links.
@@ -53,7 +53,7 @@ fn every_link_resolves() {
 fn every_page_is_reachable_from_the_readme() {
     let pages = read_pages();
     let page = |path: &str| pages.iter().find(|page| page.path == path);
-    let targets = |from: &Page, links: &[Fragment]| -> Vec<String> {
+    let targets = |from: &Page, links: &[PageFragment]| -> Vec<String> {
         links.iter().filter_map(|link| Some(resolve_link(&from.path, &link.text)?.0)).collect()
     };
     let readme = page("README.md").expect("there is a README");

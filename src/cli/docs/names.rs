@@ -8,7 +8,7 @@ use remuda_wire::v1::PoolSpec;
 
 use super::assert_no_problems;
 use super::pages::{Page, files_with_extension, read_pages, repo_root};
-use crate::output::{DESCRIPTORS, NamedMessage as _};
+use crate::output::{API_DESCRIPTORS, NamedMessage as _};
 use crate::pool_spec::DURATION_TYPE_NAME;
 
 const SCHEMAS: [Schema; 2] = [remuda_server::config::SCHEMA, remuda_agent::config::SCHEMA];
@@ -21,7 +21,7 @@ const FILE_EXTENSIONS: [&str; 10] = ["rs", "toml", "md", "proto", "json", "jsonl
 fn all_setting_paths() -> BTreeSet<String> {
     let mut paths: BTreeSet<String> =
         SCHEMAS.iter().flat_map(|schema| schema.keys).map(|key| key.path.to_owned()).collect();
-    let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
+    let spec = API_DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     collect_field_paths(&spec, "", &mut paths);
     paths
 }

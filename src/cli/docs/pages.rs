@@ -10,7 +10,7 @@ const PAGE_DIRS: [&str; 3] = ["docs", "cluster", "jepsen"];
 
 /// A code block, code span or link found in a page.
 #[derive(Debug, Clone)]
-pub(super) struct Fragment {
+pub(super) struct PageFragment {
     /// The line on which the fragment starts, counted from 1.
     pub(super) line: usize,
     /// The fragment's text or, for a link, its destination.
@@ -25,13 +25,13 @@ pub(super) struct Page {
     /// The page's full text.
     pub(super) text: String,
     /// The page's code blocks, each with its language.
-    pub(super) blocks: Vec<(String, Fragment)>,
+    pub(super) blocks: Vec<(String, PageFragment)>,
     /// The page's inline code spans.
-    pub(super) spans: Vec<Fragment>,
+    pub(super) spans: Vec<PageFragment>,
     /// The page's links and images.
-    pub(super) links: Vec<Fragment>,
+    pub(super) links: Vec<PageFragment>,
     /// The subset of `links` that appear in tables.
-    pub(super) links_in_tables: Vec<Fragment>,
+    pub(super) links_in_tables: Vec<PageFragment>,
     /// The heading anchors that links to this page can use.
     pub(super) anchors: BTreeSet<String>,
 }
@@ -83,7 +83,7 @@ fn read_page(root: &Path, path: &Path) -> Page {
 
 fn parse_page(path: String, text: String) -> Page {
     let mut page = Page { path, ..Default::default() };
-    let mut block = None::<(String, Fragment)>;
+    let mut block = None::<(String, PageFragment)>;
     let mut heading = None::<String>;
     let mut in_table = false;
     let options = Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
@@ -96,7 +96,7 @@ fn parse_page(path: String, text: String) -> Page {
                     CodeBlockKind::Fenced(language) => (language.to_string(), line + 1),
                     CodeBlockKind::Indented => (String::new(), line),
                 };
-                block = Some((language, Fragment { line, text: String::new() }));
+                block = Some((language, PageFragment { line, text: String::new() }));
             }
             Event::End(TagEnd::CodeBlock) => page.blocks.extend(block.take()),
             Event::Start(Tag::Heading { .. }) => heading = Some(String::new()),
@@ -109,7 +109,7 @@ fn parse_page(path: String, text: String) -> Page {
             Event::Start(Tag::Table(_)) => in_table = true,
             Event::End(TagEnd::Table) => in_table = false,
             Event::Start(Tag::Link { dest_url, .. } | Tag::Image { dest_url, .. }) => {
-                let link = Fragment { line, text: dest_url.to_string() };
+                let link = PageFragment { line, text: dest_url.to_string() };
                 page.links_in_tables.extend(in_table.then(|| link.clone()));
                 page.links.push(link);
             }
@@ -122,7 +122,7 @@ fn parse_page(path: String, text: String) -> Page {
                 if let Some(heading) = &mut heading {
                     heading.push_str(&part);
                 }
-                page.spans.push(Fragment { line, text: part.to_string() });
+                page.spans.push(PageFragment { line, text: part.to_string() });
             }
             _ => {}
         }
@@ -143,8 +143,9 @@ fn extracts_anchors_links_spans_and_blocks() {
         "# A `b` (c)\n\n## A b c\n\nSee [x](y.md#z) and `code`.\n\n| a |\n|---|\n| [t](u.md) |\n\n```sh\nls\n```\n";
     let page = parse_page("p.md".into(), text.into());
     assert_eq!(page.anchors, ["a-b-c".to_owned(), "a-b-c-1".to_owned()].into());
-    let seen =
-        |pieces: &[Fragment]| pieces.iter().map(|piece| format!("{} {}", piece.line, piece.text)).collect::<Vec<_>>();
+    let seen = |pieces: &[PageFragment]| {
+        pieces.iter().map(|piece| format!("{} {}", piece.line, piece.text)).collect::<Vec<_>>()
+    };
     assert_eq!(seen(&page.links), ["5 y.md#z", "9 u.md"]);
     assert_eq!(seen(&page.links_in_tables), ["9 u.md"]);
     assert_eq!(seen(&page.spans), ["1 b", "5 code"]);

@@ -52,7 +52,7 @@ impl Tabular for v1::ListWaitersResponse {
         };
         let mut waiters: Vec<_> = self.waiters.iter().collect();
         waiters.sort_by_key(|waiter| waiting::queue_sort_key(waiter));
-        terminal::fit_to_width(&format_table(
+        terminal::fit_to_terminal_width(&format_table(
             &["JOB", "POOL", "SINCE", "BY", "WANTS", "WHY"],
             waiters.into_iter().map(row),
         ))

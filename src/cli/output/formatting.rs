@@ -85,8 +85,8 @@ fn format_rough_seconds(seconds: i64) -> String {
     }
 }
 
-pub(crate) fn format_seconds(took: Duration) -> String {
-    format!("{:.*} s", if took.as_millis() < 100 { 2 } else { 1 }, took.as_secs_f64())
+pub(crate) fn format_seconds(duration: Duration) -> String {
+    format!("{:.*} s", if duration.as_millis() < 100 { 2 } else { 1 }, duration.as_secs_f64())
 }
 
 pub(crate) fn format_size(bytes: u64) -> String {
@@ -94,7 +94,7 @@ pub(crate) fn format_size(bytes: u64) -> String {
 }
 
 /// Joins up to `limit` names with commas, followed by the number of names left out.
-pub(crate) fn join_limited(names: impl IntoIterator<Item = String>, limit: usize) -> String {
+pub(crate) fn join_names_with_limit(names: impl IntoIterator<Item = String>, limit: usize) -> String {
     let mut names = names.into_iter();
     let first = names.by_ref().take(limit).collect::<Vec<_>>().join(", ");
     match names.count() {

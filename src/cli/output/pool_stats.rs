@@ -34,7 +34,7 @@ impl Tabular for v1::GetPoolStatsResponse {
             ("returns failed", failed.join(", ")),
             ("made way", if made_way == 0 { String::new() } else { format!("{made_way} of {} leases", s.leases) }),
             ("short", describe_shortage(&s.shortages)),
-            ("to spare", formatting::join_limited(s.idle_hosts.iter().map(idle), MAX_HOSTS_LISTED)),
+            ("to spare", formatting::join_names_with_limit(s.idle_hosts.iter().map(idle), MAX_HOSTS_LISTED)),
         ]);
         if s.teams.iter().all(|team| team.team.is_empty()) {
             return summary;

@@ -23,12 +23,12 @@ pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {
     };
     let header = ["CLEANING", "OUTCOME", "AFTERWARDS", "TOOK", "REMOVED", "EVIDENCE"];
     let cleaning = format_table(&header, receipt.steps.iter().map(result));
-    [cleaning, format_health(receipt)].join("\n\n").trim_end().to_owned()
+    [cleaning, format_health_results(receipt)].join("\n\n").trim_end().to_owned()
 }
 
 /// Formats the health probe results and measurements in an agent's cleaning report. Returns an empty string if it has
 /// neither.
-fn format_health(receipt: &v1::CleaningReceipt) -> String {
+fn format_health_results(receipt: &v1::CleaningReceipt) -> String {
     let probe = |probe: &v1::ProbeResult| {
         let outcome = match probe.outcome() {
             v1::probe_result::Outcome::Unspecified if probe.passed => "Passed".to_owned(),
@@ -99,12 +99,12 @@ mod tests {
             }],
             ..Default::default()
         };
-        let shown = format_health(&receipt);
+        let shown = format_health_results(&receipt);
         for line in ["Unknown", "who knows", "3 MiB", "4 to 7 ms", "12.05 %"] {
             assert!(shown.contains(line), "{line:?} is not in {shown}");
         }
         let absent = shown.lines().filter(|line| line.contains("not measured")).count();
         assert_eq!(absent, 6, "{shown}");
-        assert_eq!(format_health(&v1::CleaningReceipt::default()), "");
+        assert_eq!(format_health_results(&v1::CleaningReceipt::default()), "");
     }
 }

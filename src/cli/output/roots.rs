@@ -8,10 +8,10 @@ use remuda_client::Client;
 use remuda_wire::convert::root::{FAILED, MAKING};
 use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
-use crate::output::formatting::{format_count, join_limited};
+use crate::output::formatting::{format_count, join_names_with_limit};
 
 /// The number of workers whose cleaning reports are fetched concurrently.
-const FETCH_CONCURRENCY: usize = 16;
+const RECEIPT_FETCH_CONCURRENCY: usize = 16;
 /// The maximum number of hosts listed in one line.
 const MAX_HOSTS_LISTED: usize = 5;
 
@@ -53,18 +53,22 @@ pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec
     });
     let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
     let statuses = stream::iter(hosts)
-        .map(async |(host, worker)| (describe_status(fetch_step_result(client, worker, step).await), host));
+        .map(async |(host, worker)| (describe_root_status(fetch_step_result(client, worker, step).await), host));
     let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (status, host) in statuses.buffered(FETCH_CONCURRENCY).collect::<Vec<_>>().await {
+    for (status, host) in statuses.buffered(RECEIPT_FETCH_CONCURRENCY).collect::<Vec<_>>().await {
         hosts_by_status.entry(status).or_default().push(host.clone());
     }
     let line = |(status, hosts): (String, Vec<String>)| {
-        format!("root on {} ({}): {status}", format_count(hosts.len(), "host"), join_limited(hosts, MAX_HOSTS_LISTED))
+        format!(
+            "root on {} ({}): {status}",
+            format_count(hosts.len(), "host"),
+            join_names_with_limit(hosts, MAX_HOSTS_LISTED)
+        )
     };
     hosts_by_status.into_iter().map(line).collect()
 }
 
-fn describe_status(result: Option<v1::StepResult>) -> String {
+fn describe_root_status(result: Option<v1::StepResult>) -> String {
     let Some(result) = result else { return "not reported yet".to_owned() };
     match (result.outcome(), result.evidence.split_once(FAILED)) {
         (Outcome::Done, Some((_, why))) => format!("outdated; building the new root failed: {why}"),

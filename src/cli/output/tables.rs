@@ -30,7 +30,7 @@ fn reason_suffix(reason: &str) -> String {
 }
 
 /// Summarizes why a worker is in its current state, such as its job or its maintenance reason.
-pub(crate) fn state_summary(worker: &v1::Worker) -> String {
+pub(crate) fn summarize_worker_state(worker: &v1::Worker) -> String {
     if let Some(lease) = &worker.lease {
         let marks = [
             (lease.interrupted, " interrupted"),
@@ -70,7 +70,7 @@ impl Tabular for v1::ListWorkersResponse {
                 format_worker_state(w.state()) + cordon_suffix(w),
                 format_time(w.since),
                 w.uses.to_string(),
-                state_summary(w),
+                summarize_worker_state(w),
                 format_labels(&w.labels),
             ]
         };
@@ -82,7 +82,7 @@ impl Tabular for v1::ListWorkersResponse {
             let about = match (&w.maintenance, &w.run) {
                 (Some(in_maintenance), _) if !in_maintenance.actor.is_empty() => operator_and_reason(in_maintenance),
                 (_, Some(run)) if run.attempt <= 1 => String::new(),
-                _ => state_summary(w),
+                _ => summarize_worker_state(w),
             };
             let host = w.labels.get("host").cloned().unwrap_or_default();
             let others = format_labels(w.labels.iter().filter(|(key, _)| *key != "host"));
@@ -97,7 +97,7 @@ impl Tabular for v1::ListWorkersResponse {
             ]
         };
         let header = ["WORKER", "STATE", "SINCE", "HOST", "USES", "ABOUT", "LABELS"];
-        terminal::fit_to_width(&format_table(&header, self.workers.iter().map(row)))
+        terminal::fit_to_terminal_width(&format_table(&header, self.workers.iter().map(row)))
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
         ("worker", w.name.clone()),
         ("state", format_worker_state(w.state())),
         ("since", format_time(w.since)),
-        ("about", state_summary(w)),
+        ("about", summarize_worker_state(w)),
         (
             if terminal::stdout_is_terminal() { "reported" } else { "declared" },
             enum_label(w.declared().as_str_name(), "DECLARATION_"),
@@ -202,7 +202,7 @@ impl Tabular for v1::ListPoolsResponse {
     }
 
     fn format_for_terminal(&self) -> String {
-        terminal::fit_to_width(&self.table())
+        terminal::fit_to_terminal_width(&self.table())
     }
 }
 
@@ -351,7 +351,7 @@ impl Tabular for v1::ListReturnsResponse {
                 describe_return_result(r),
             ]
         };
-        terminal::fit_to_width(&format_table(
+        terminal::fit_to_terminal_width(&format_table(
             &["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"],
             self.returns.iter().map(row),
         ))
@@ -526,7 +526,7 @@ mod tests {
         let in_maintenance = v1::Maintenance { reason, subject, given_up, ..Default::default() };
         let falls = vec!["ProbeFailed(db)@7".to_owned()];
         let worker = v1::Worker { maintenance: Some(in_maintenance), probation: 2, falls, ..Default::default() };
-        assert_eq!(state_summary(&worker), "PROBE_FAILED db FLAPPING");
+        assert_eq!(summarize_worker_state(&worker), "PROBE_FAILED db FLAPPING");
         let table = v1::GetWorkerResponse { worker: Some(worker), ..Default::default() }.table();
         assert!(table.contains("2 more successful leases needed") && table.contains("ProbeFailed(db)@7"), "{table}");
     }

@@ -43,7 +43,7 @@ fn terminal_width(stream: impl AsFd) -> Option<usize> {
 
 /// Truncates a table's lines to the terminal's width, if stdout is a terminal. The first column is never cut, because
 /// users copy names from it.
-pub(crate) fn fit_to_width(table: &str) -> String {
+pub(crate) fn fit_to_terminal_width(table: &str) -> String {
     let Some(columns) = terminal_width(stdout()) else { return table.to_owned() };
     let name = |line: &str| line.split("  ").next().unwrap_or_default().width();
     table.lines().map(|line| truncate(line, columns.max(name(line) + 2))).collect::<Vec<_>>().join("\n")

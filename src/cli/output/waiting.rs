@@ -29,9 +29,9 @@ mod limits {
     use std::time::Duration;
 
     /// The timeout for fetching the explanation of a failed acquire.
-    pub(super) const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
+    pub(super) const EXPLANATION_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
     /// The delay before the status line first appears, and the interval between its updates.
-    pub(super) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+    pub(super) const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(1);
     /// The number of waiting jobs or workers that are fetched to explain why a job has no worker. Only one page is
     /// read.
     pub(super) const PAGE_SIZE: i32 = 1000;
@@ -78,7 +78,7 @@ pub(crate) async fn acquire_with_status<T>(
         return Err(Error::own(error.reason(), error.code(), error.outcome(), message).into());
     }
     let Ok(Some(why)) =
-        timeout(limits::EXPLAIN_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
+        timeout(limits::EXPLANATION_FETCH_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
     else {
         return Err(error.into());
     };
@@ -91,11 +91,11 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
         return std::future::pending().await;
     }
     let mut line = StatusLine::default();
-    let pool = pool_of(request);
+    let pool = requested_pool(request);
     let begin = format!("waiting for a worker of {}", formatting::short_name(pool));
     let holder = crate::commands::worker::user_at_host();
     loop {
-        sleep(limits::STATUS_INTERVAL).await;
+        sleep(limits::STATUS_LINE_INTERVAL).await;
         let pool = pool.to_owned();
         let job_id = request.job.to_string();
         let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE_SIZE, ..Default::default() };
@@ -108,7 +108,7 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
     }
 }
 
-fn pool_of(request: &Acquire) -> &str {
+fn requested_pool(request: &Acquire) -> &str {
     request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
 }
 
@@ -124,7 +124,9 @@ pub(crate) fn explain_wait(waiter: &Waiter) -> String {
         0 => "the pool has no workers".to_owned(),
         _ if all < count => format!("the job needs {count} workers at once, but only {all} can match"),
         _ if waiter.stuck && count == 1 => format!("no matching worker is in service: {}", format_state_counts(&fits)),
-        _ if waiter.stuck => format!("fewer than {count} matching workers are in service: {}", format_state_counts(&fits)),
+        _ if waiter.stuck => {
+            format!("fewer than {count} matching workers are in service: {}", format_state_counts(&fits))
+        }
         _ if waiter.place == 0 => format_state_counts(&fits),
         _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
         _ => {
@@ -175,7 +177,7 @@ pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -
     let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
     let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
     let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
-    match formatting::join_limited(named, limits::MAX_LABELS_LISTED) {
+    match formatting::join_names_with_limit(named, limits::MAX_LABELS_LISTED) {
         named if named.is_empty() => why,
         named => format!("{why}. Labels there: {named}"),
     }
@@ -217,12 +219,12 @@ async fn first_page_of_workers(
 /// Returns an explanation for a failed acquire, if one can be found.
 async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
     if error.is(POOL_NOT_FOUND.name) {
-        return names::missing_pool_hint(client, pool_of(request)).await;
+        return names::missing_pool_hint(client, requested_pool(request)).await;
     }
     if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
         return None;
     }
-    if let Some(why) = explain_limit(client, request).await {
+    if let Some(why) = explain_blocking_limit(client, request).await {
         return Some(why);
     }
     if request.pool.contains("/workers/") {
@@ -250,8 +252,8 @@ async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u3
 }
 
 /// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.
-async fn explain_limit(client: &Client, request: &Acquire) -> Option<String> {
-    let pool = client.ask(GetPoolRequest { name: pool_of(request).to_owned(), read: None }).await.ok()?.pool?;
+async fn explain_blocking_limit(client: &Client, request: &Acquire) -> Option<String> {
+    let pool = client.ask(GetPoolRequest { name: requested_pool(request).to_owned(), read: None }).await.ok()?.pool?;
     let mut labels = request.job_labels.clone();
     if pool.spec.as_ref()?.limits.is_empty() {
         return None;
@@ -300,7 +302,10 @@ mod tests {
             (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
             (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),
             (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "no matching worker is in service: 2 in Maintenance"),
-            (Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) }, "the job needs 3 workers at once, but only 2 can match"),
+            (
+                Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) },
+                "the job needs 3 workers at once, but only 2 can match",
+            ),
         ] {
             assert_eq!(explain_wait(&waiter), sentence);
         }

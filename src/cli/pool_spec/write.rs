@@ -75,10 +75,10 @@ fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
 
 /// Removes each setting that a replica would fill in with the same value. Each removal is tested, because some defaults
 /// depend on other settings. For example, the cleaning steps and timeouts follow from the hooks.
-fn drop_defaults(message: &mut DynamicMessage, whole: &PoolSpec, may_remove: impl Fn(&FieldPath) -> bool) {
+fn drop_defaults(message: &mut DynamicMessage, full_spec: &PoolSpec, may_remove: impl Fn(&FieldPath) -> bool) {
     let yields_same_spec = |message: &DynamicMessage| {
         let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(to_spec(message)), ..Default::default() };
-        create_in(&request).is_ok_and(|(_, made, _)| spec_out(&made) == *whole)
+        create_in(&request).is_ok_and(|(_, made, _)| spec_out(&made) == *full_spec)
     };
     loop {
         let before = message.clone();

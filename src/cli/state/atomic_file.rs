@@ -33,8 +33,8 @@ pub(crate) fn resolve_target(path: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Atomically writes a file with the given mode, minus the umask.
-pub(crate) fn write(path: &Path, text: &str, mode: u32, synced: Durability) -> Result<(), Failure> {
-    let written = atomic_file::replace(path, text.as_bytes(), mode, synced);
+pub(crate) fn write(path: &Path, text: &str, mode: u32, durability: Durability) -> Result<(), Failure> {
+    let written = atomic_file::replace(path, text.as_bytes(), mode, durability);
     written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
 }
 

@@ -34,9 +34,9 @@ use crate::output::streams;
 use crate::state::atomic_file;
 
 /// The permissions of a lease file whose worker the user will return with a later command.
-const MODE_USER_HELD: u32 = 0o600;
+const USER_HELD_FILE_MODE: u32 = 0o600;
 /// The permissions of a lease file whose worker a running command, such as `remuda run`, will return itself.
-const MODE_COMMAND_HELD: u32 = 0o400;
+const COMMAND_HELD_FILE_MODE: u32 = 0o400;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.
 const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
@@ -119,8 +119,10 @@ fn create_directory(directory: &Path) -> std::io::Result<()> {
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::print_line(&serialize_lease(key)?)?,
-        Some(path) => write_with_mode(&atomic_file::resolve_target(path)?, key, MODE_USER_HELD, Durability::Content)?,
-        None => return store_in_default_file(&default_directory()?, key, MODE_USER_HELD, Durability::Content),
+        Some(path) => {
+            write_with_mode(&atomic_file::resolve_target(path)?, key, USER_HELD_FILE_MODE, Durability::Content)?
+        }
+        None => return store_in_default_file(&default_directory()?, key, USER_HELD_FILE_MODE, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
 }
@@ -168,7 +170,7 @@ impl LeaseFileGuard {
     /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
         let path =
-            store_in_default_file(&default_directory().ok()?, key, MODE_COMMAND_HELD, Durability::Nothing).ok()?;
+            store_in_default_file(&default_directory().ok()?, key, COMMAND_HELD_FILE_MODE, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
     }
 }
@@ -189,7 +191,7 @@ pub(crate) fn read_for_worker(path: &Path, worker: Option<&str>) -> Result<Lease
     let key = read(path)?;
     warn_if_readable_by_others(path);
     match worker {
-        Some(worker) if !refers_to(worker, &key.worker)? => Err(Failure::usage(format!(
+        Some(worker) if !name_refers_to_worker(worker, &key.worker)? => Err(Failure::usage(format!(
             "{} is the lease of {}, not of {worker}",
             files::name(path).display(),
             key.worker
@@ -199,7 +201,7 @@ pub(crate) fn read_for_worker(path: &Path, worker: Option<&str>) -> Result<Lease
 }
 
 /// Returns `true` if `name`, which may be a full name or a bare ID, refers to `worker`.
-fn refers_to(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
+fn name_refers_to_worker(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
     Ok(name == worker.bare() || names::parse_qualified_worker(name)?.as_ref() == Some(worker))
 }
 
@@ -213,7 +215,7 @@ pub(crate) struct StoredLease {
 }
 
 /// Lists the leases in the default directory, optionally only those for `worker`. Some may have ended long ago.
-pub(crate) fn list_stored(worker: Option<&str>) -> Result<Vec<StoredLease>, Failure> {
+pub(crate) fn list_stored_leases(worker: Option<&str>) -> Result<Vec<StoredLease>, Failure> {
     let mut found: Vec<StoredLease> = Vec::new();
     for entry in fs::read_dir(default_directory()?).into_iter().flatten().flatten() {
         let path = entry.path();
@@ -230,9 +232,11 @@ pub(crate) fn list_stored(worker: Option<&str>) -> Result<Vec<StoredLease>, Fail
             Err(_) => continue,
         };
         // Skip duplicates, because a file has two names while it is being moved aside.
-        if worker.map_or(Ok(true), |worker| refers_to(worker, &key.worker))? && found.iter().all(|one| one.key != key) {
+        if worker.map_or(Ok(true), |worker| name_refers_to_worker(worker, &key.worker))?
+            && found.iter().all(|one| one.key != key)
+        {
             warn_if_readable_by_others(&path);
-            let is_running = mode_of(&path).is_some_and(|mode| mode & 0o200 == 0);
+            let is_running = file_mode(&path).is_some_and(|mode| mode & 0o200 == 0);
             found.push(StoredLease { path, key, is_running });
         }
     }
@@ -246,16 +250,16 @@ fn file_name_suffix(worker: &str) -> String {
 }
 
 /// Returns the error message if the default lease directory is not writable.
-pub(crate) fn unwritable_reason() -> Option<String> {
+pub(crate) fn lease_directory_write_error() -> Option<String> {
     prepare_directory(None).err().map(|failure| failure.message())
 }
 
-fn mode_of(path: &Path) -> Option<u32> {
+fn file_mode(path: &Path) -> Option<u32> {
     if files::is_stream(path) { None } else { fs::metadata(path).ok().map(|found| found.permissions().mode()) }
 }
 
 fn warn_if_readable_by_others(path: &Path) {
-    if let Some(mode) = mode_of(path).filter(|mode| mode & 0o077 != 0) {
+    if let Some(mode) = file_mode(path).filter(|mode| mode & 0o077 != 0) {
         streams::print_note(format_args!("warning: other users can read {} (mode {:o})", path.display(), mode & 0o777));
     }
 }
@@ -318,15 +322,15 @@ fn file_age(found: &fs::Metadata) -> Duration {
 
 /// Returns the lease with the fencing token `epoch` from the archive, which holds the leases of this machine's recently
 /// ended and detached jobs.
-pub(crate) fn find_archived(epoch: u64) -> Option<LeaseKey> {
+pub(crate) fn find_archived_lease(epoch: u64) -> Option<LeaseKey> {
     read(&archive_directory()?.join(format!("{epoch}.json"))).ok()
 }
 
 /// Returns all archived leases, newest first.
-pub(crate) fn all_archived() -> impl Iterator<Item = LeaseKey> {
+pub(crate) fn list_archived_leases() -> impl Iterator<Item = LeaseKey> {
     let entries = archive_directory().and_then(|jobs| fs::read_dir(jobs).ok()).into_iter().flatten().flatten();
     let epochs = entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok());
-    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(find_archived)
+    BTreeSet::<u64>::from_iter(epochs).into_iter().rev().filter_map(find_archived_lease)
 }
 
 fn remove_file(path: &Path) {
@@ -358,7 +362,7 @@ mod tests {
         let path = directory.path().join("deep/lease.json");
         let key = key("a");
         assert_eq!(write(Some(&path), &key).expect("written"), path);
-        assert_eq!(mode_of(&path).map(|mode| mode & 0o777), Some(0o600));
+        assert_eq!(file_mode(&path).map(|mode| mode & 0o777), Some(0o600));
         for worker in [None, Some("w-1"), Some("ci/w-1"), Some("pools/ci/workers/w-1")] {
             assert_eq!(read_for_worker(&path, worker).expect("found"), key);
         }
@@ -373,7 +377,7 @@ mod tests {
         let here = key("a");
         let there = key("b");
         let store = |key: &LeaseKey| {
-            store_in_default_file(directory.path(), key, MODE_USER_HELD, Durability::Nothing).expect("written")
+            store_in_default_file(directory.path(), key, USER_HELD_FILE_MODE, Durability::Nothing).expect("written")
         };
         let count = || fs::read_dir(directory.path()).expect("there").count();
         let path = store(&here);
@@ -390,7 +394,7 @@ mod tests {
         let path = directory.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
-            write_with_mode(&path, &stored, MODE_COMMAND_HELD, Durability::Nothing).expect("written");
+            write_with_mode(&path, &stored, COMMAND_HELD_FILE_MODE, Durability::Nothing).expect("written");
             drop(LeaseFileGuard { path: path.clone(), key: own.clone() });
             assert_eq!(path.exists(), stays);
         }

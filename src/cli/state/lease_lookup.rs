@@ -27,24 +27,24 @@ use crate::state::lease_file::{self, StoredLease};
 const EXPLICIT_FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for checking that a stored lease belongs to the target cluster before it is renewed or returned. It
 /// matches the timeout of the return itself.
-const HOLDER_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+const RENEW_OR_RETURN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The purpose for which a lease is looked up, which determines the leases that are considered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LeaseUse {
+pub(crate) enum LeaseLookupPurpose {
     /// Running a command or copying files alongside the job, without ending the lease.
     Work,
     /// Renewing or returning the lease. A lease owned by a running command is skipped, because that command returns it.
     Holder,
 }
 
-impl LeaseUse {
+impl LeaseLookupPurpose {
     /// Returns the timeouts for checking that a lease belongs to the target cluster. Renewals and returns wait longer,
     /// because a failed return leaves the worker unavailable until its lease expires.
     fn timeouts(self) -> Patience {
         match self {
             Self::Work => Patience::default(),
-            Self::Holder => Patience::within(HOLDER_CHECK_TIMEOUT),
+            Self::Holder => Patience::within(RENEW_OR_RETURN_CHECK_TIMEOUT),
         }
     }
 }
@@ -54,33 +54,33 @@ pub(crate) async fn find_lease(
     client: &Client,
     file: Option<&Path>,
     worker: Option<&str>,
-    purpose: LeaseUse,
+    purpose: LeaseLookupPurpose,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     if let Some(path) = file {
         let key = lease_file::read_for_worker(path, worker)?;
         return match belongs_to_cluster(client, &key, Patience::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
-            Ok(false) => Err(lease_not_in_cluster(path, &key)),
+            Ok(false) => Err(lease_not_in_cluster_error(path, &key)),
             Ok(true) | Err(_) => Ok((path.to_owned(), key)),
         };
     }
-    let mut stored = lease_file::list_stored(worker)?;
-    stored.retain(|candidate| worker.is_some() || purpose == LeaseUse::Work || !candidate.is_running);
+    let mut stored = lease_file::list_stored_leases(worker)?;
+    stored.retain(|candidate| worker.is_some() || purpose == LeaseLookupPurpose::Work || !candidate.is_running);
     let mut candidates = Vec::new();
     let mut elsewhere = None;
     for candidate in stored {
         match belongs_to_cluster(client, &candidate.key, purpose.timeouts()).await {
             Ok(true) => candidates.push(candidate),
-            Ok(false) => elsewhere = Some(lease_not_in_cluster(&candidate.path, &candidate.key)),
-            Err(error) => return Err(unverified_lease(&candidate, &error)),
+            Ok(false) => elsewhere = Some(lease_not_in_cluster_error(&candidate.path, &candidate.key)),
+            Err(error) => return Err(unverified_lease_error(&candidate, &error)),
         }
     }
     if candidates.len() > 1 {
-        candidates = retain_active(client, candidates).await;
+        candidates = retain_active_leases(client, candidates).await;
     }
     match (candidates.len(), worker) {
         (1, _) => Ok(candidates.pop().map(|candidate| (candidate.path, candidate.key)).expect("it has one")),
-        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker(worker))),
-        (0, None) => Err(no_lease_held()),
+        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker_error(worker))),
+        (0, None) => Err(no_lease_held_error()),
         (_, Some(worker)) => {
             Err(Failure::usage(format!("several pools have a worker {worker}; name it as POOL/WORKER")))
         }
@@ -128,7 +128,7 @@ fn is_same_lease(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
 
 /// Filters out the leases that the cluster reports as ended, and removes their files. Killed commands leave such files
 /// behind.
-async fn retain_active(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredLease> {
+async fn retain_active_leases(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredLease> {
     let mut held = Vec::new();
     for candidate in leases {
         let ended = match client.lease(&candidate.key.worker).await {
@@ -149,7 +149,7 @@ fn format_worker_names(leases: &[StoredLease]) -> String {
 }
 
 /// Returns the error for a lease that the target cluster does not have.
-fn lease_not_in_cluster(path: &Path, key: &LeaseKey) -> Failure {
+fn lease_not_in_cluster_error(path: &Path, key: &LeaseKey) -> Failure {
     let path = remuda_daemon::files::name(path).into_owned();
     let message = format!(
         "the cluster has no lease on {} that matches {}: it has ended or belongs to another cluster",
@@ -160,7 +160,7 @@ fn lease_not_in_cluster(path: &Path, key: &LeaseKey) -> Failure {
 }
 
 /// Returns the error for a lease whose cluster could not be verified.
-fn unverified_lease(lease: &StoredLease, error: &Error) -> Failure {
+fn unverified_lease_error(lease: &StoredLease, error: &Error) -> Failure {
     let message = format!(
         "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it anyway",
         lease.path.display(),
@@ -169,17 +169,17 @@ fn unverified_lease(lease: &StoredLease, error: &Error) -> Failure {
     Error::own(error.reason(), error.code(), Outcome::Absent, message).into()
 }
 
-fn no_lease_for_worker(worker: &str) -> Failure {
+fn no_lease_for_worker_error(worker: &str) -> Failure {
     let why = missing_file_hint("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
     Failure::NotFound(format!("no lease file for {worker}: {why}"))
 }
 
-fn no_lease_held() -> Failure {
+fn no_lease_held_error() -> Failure {
     let why = missing_file_hint("run `remuda acquire` to lease one");
     Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
 }
 
 /// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.
-fn missing_file_hint(usual: &str) -> String {
-    lease_file::unwritable_reason().unwrap_or_else(|| usual.to_owned())
+fn missing_file_hint(default_hint: &str) -> String {
+    lease_file::lease_directory_write_error().unwrap_or_else(|| default_hint.to_owned())
 }

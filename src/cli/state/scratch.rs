@@ -53,11 +53,11 @@ impl Drop for ScratchDir {
 }
 
 /// Removes the files and directories in `parent` whose names satisfy `is_ours` and that no process has locked.
-pub(crate) fn remove_abandoned(parent: &Path, is_ours: impl Fn(&str) -> bool) {
+pub(crate) fn remove_abandoned(parent: &Path, is_scratch_name: impl Fn(&str) -> bool) {
     for item in fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = item.file_name();
         let path = item.path();
-        let Some(kind) = item.file_type().ok().filter(|_| is_ours(&name.to_string_lossy())) else { continue };
+        let Some(kind) = item.file_type().ok().filter(|_| is_scratch_name(&name.to_string_lossy())) else { continue };
         // Skip special files, which another user could have placed here and which may block when opened.
         if !kind.is_dir() && !kind.is_file() {
             continue;

@@ -21,11 +21,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::error::Error;
-use crate::http::{HttpClient, ServerError, Token};
+use crate::http::{CiServerError, CiToken, HttpClient};
 use crate::settings::BuildkiteSettings;
 use crate::source::{
-    Dismissal, Job, JobDemand, JobResult, JobStatus, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration,
-    Source, env_map,
+    CiJob, CiSystem, DismissalResult, JobResult, JobStatus, LaunchSpec, PollRequest, PolledJobs, RunnerProgram,
+    RunnerRegistration, env_map,
 };
 use crate::store::StateStore;
 
@@ -37,12 +37,12 @@ const MAX_PAGES: usize = 20;
 /// it again.
 const RESERVATION_TTL: Duration = Duration::from_secs(60);
 /// How long a job's failed starts are remembered once it is neither reserved nor listed.
-const ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
+const START_ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// The number of times that a Buildkite agent may fail to start for a job before the job is marked as failed.
 const MAX_FAILED_STARTS: u32 = 3;
 /// The exit statuses of an agent that could not acquire its job, because the job is taken, cancelled or finished, or is
 /// waiting for other jobs.
-const NOT_ACQUIRED_STATUSES: [u8; 2] = [27, 28];
+const JOB_NOT_ACQUIRED_EXIT_CODES: [u8; 2] = [27, 28];
 
 const LAUNCH_SCRIPT: &str =
     r#"exec "$program" start --reflect-exit-status --build-path "$PWD/builds" --plugins-path "$PWD/plugins""#;
@@ -51,7 +51,7 @@ pub(super) struct Buildkite {
     http: HttpClient,
     /// The URL of the agent API, without a trailing slash.
     url: String,
-    token: Token,
+    token: CiToken,
     queue: String,
     /// The agent tags, including `queue`.
     tags: HashMap<String, String>,
@@ -65,7 +65,7 @@ pub(super) struct Buildkite {
 
 /// The attempts to start an agent for one job.
 struct StartAttempts {
-    job: Job,
+    job: CiJob,
     failed_starts: u32,
     reserved_until: Instant,
     /// Whether the last agent failed to start and no replacement has been launched yet.
@@ -84,7 +84,7 @@ struct JobPage {
 impl Buildkite {
     pub(super) fn new(settings: &BuildkiteSettings) -> Result<Self, Error> {
         let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
-        let token = Token::load(settings.token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+        let token = CiToken::load(settings.token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
         let tags: Vec<_> = settings.tags.iter().map(|tag| tag.trim().to_owned()).collect();
         let mut tags = parse_labels("--tags", &tags).map_err(Error::usage)?;
         tags.insert("queue".to_owned(), settings.queue.clone());
@@ -110,19 +110,19 @@ impl Buildkite {
         self.http.request(method, &format!("{}/stacks/{path}", self.url)).header("accept", "application/json")
     }
 
-    fn stack_request(&self, method: Method, path: &str) -> RequestBuilder {
+    fn stack_api_request(&self, method: Method, path: &str) -> RequestBuilder {
         self.request(method, &format!("{}/{path}", self.stack))
     }
 
-    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, ServerError> {
+    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CiServerError> {
         self.http.send(request, ("Token", &self.token.read()?)).await
     }
 
-    async fn list_scheduled_jobs(&self) -> Result<Vec<Value>, ServerError> {
+    async fn list_scheduled_jobs(&self) -> Result<Vec<Value>, CiServerError> {
         let mut jobs = Vec::new();
         let mut after = None;
         for _ in 0..MAX_PAGES {
-            let request = self.stack_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
+            let request = self.stack_api_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
             let page: JobPage = self.send(request.query(&[("after", &after)])).await?;
             if page.cluster_queue["paused"] == true {
                 return Ok(Vec::new());
@@ -138,31 +138,32 @@ impl Buildkite {
 
     /// Returns `true` if our tags satisfy a job's agent rules. Buildkite does not check them when an agent acquires a
     /// job by ID.
-    fn matches_tags(&self, listed: &Value) -> bool {
+    fn matches_tags(&self, listing: &Value) -> bool {
         let has = |rule: &str| match rule.split_once('=') {
             Some(("queue", _)) => true,
             Some((key, wanted)) => self.tags.get(key).is_some_and(|value| wanted == "*" || value == wanted),
             None => self.tags.contains_key(rule),
         };
-        listed["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str).all(has)
+        listing["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str).all(has)
     }
 
-    fn job_from_listing(&self, listed: &Value) -> Job {
-        let text = |field: &str| listed.pointer(field).and_then(Value::as_str).unwrap_or_default();
+    fn job_from_listing(&self, listing: &Value) -> CiJob {
+        let text = |field: &str| listing.pointer(field).and_then(Value::as_str).unwrap_or_default();
         let id = text("/id").to_owned();
         let pipeline = text("/pipeline/slug");
         let step = text("/step/key");
         let name = if step.is_empty() { pipeline } else { step }.to_owned();
-        let priority = listed["priority"].as_u64().and_then(|points| points.try_into().ok()).unwrap_or_default();
-        let job = Job { group: id.clone(), id, name, priority, ..Job::default() }.with_caches_of(&self.url, pipeline);
+        let priority = listing["priority"].as_u64().and_then(|points| points.try_into().ok()).unwrap_or_default();
+        let job = CiJob { group: id.clone(), id, name, priority, ..CiJob::default() }
+            .with_repository_caches(&self.url, pipeline);
         job.with_label("pipeline", pipeline)
-            .with_label("run", &listed["build"]["number"].to_string())
+            .with_label("run", &listing["build"]["number"].to_string())
             .with_label("branch", text("/build/branch"))
     }
 
     /// Reserves a job at Buildkite, or confirms that this process's reservation still holds. Returns `false` if the job
     /// is no longer available.
-    async fn reserve(&self, job: &Job) -> Result<bool, ServerError> {
+    async fn reserve(&self, job: &CiJob) -> Result<bool, CiServerError> {
         let now = Instant::now();
         let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
         let reserved_until = match held_until {
@@ -184,49 +185,49 @@ impl Buildkite {
 
     /// Returns the `listed` jobs plus the reserved jobs whose agent failed to start and needs a retry. Buildkite does
     /// not list a job while it is reserved.
-    fn with_retries(&self, listed: Vec<Job>) -> Vec<Job> {
+    fn add_jobs_to_retry(&self, listing: Vec<CiJob>) -> Vec<CiJob> {
         let now = Instant::now();
-        let listed_ids: HashSet<&str> = listed.iter().map(|job| job.id.as_str()).collect();
+        let listed_ids: HashSet<&str> = listing.iter().map(|job| job.id.as_str()).collect();
         let mut all = self.attempts.borrow_mut();
         all.retain(|id, attempts| {
-            listed_ids.contains(id.as_str()) || now < attempts.reserved_until + ATTEMPTS_RETENTION
+            listed_ids.contains(id.as_str()) || now < attempts.reserved_until + START_ATTEMPTS_RETENTION
         });
         let retries = all.values().filter(|attempts| {
             attempts.needs_retry && now < attempts.reserved_until && !listed_ids.contains(attempts.job.id.as_str())
         });
-        let mut waiting: Vec<Job> = retries.map(|attempts| attempts.job.clone()).collect();
-        waiting.extend(listed);
+        let mut waiting: Vec<CiJob> = retries.map(|attempts| attempts.job.clone()).collect();
+        waiting.extend(listing);
         waiting
     }
 
     /// Fails a job that no agent has acquired. Buildkite shows `detail` on the build page.
-    async fn fail_job(&self, job: &Job, detail: &str) -> Result<(), ServerError> {
+    async fn fail_job(&self, job: &CiJob, detail: &str) -> Result<(), CiServerError> {
         if !self.reserve(job).await? {
             return Ok(());
         }
         // Redact the token, because the detail may quote an agent's output.
         let detail = detail.replace(&self.token.read()?, "..");
         let body = json!({ "exit_status": -1, "detail": detail[..detail.floor_char_boundary(2_000)] });
-        let request = self.stack_request(Method::POST, &format!("jobs/{}/finish", job.id));
+        let request = self.stack_api_request(Method::POST, &format!("jobs/{}/finish", job.id));
         self.send::<IgnoredAny>(request.json(&body)).await.map(drop)
     }
 
-    async fn request_reservation(&self, job: &Job) -> Result<bool, ServerError> {
+    async fn request_reservation(&self, job: &CiJob) -> Result<bool, CiServerError> {
         let body = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVATION_TTL.as_secs() });
         let answer: Value =
-            self.send(self.stack_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
+            self.send(self.stack_api_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
         Ok(answer["reserved"][0] == *job.id)
     }
 
     /// Returns a job's state, or an empty string if Buildkite does not report one.
-    async fn fetch_job_state(&self, job: &Job) -> Result<String, ServerError> {
-        let request = self.stack_request(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
+    async fn fetch_job_state(&self, job: &CiJob) -> Result<String, CiServerError> {
+        let request = self.stack_api_request(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
         let response: Value = self.send(request).await?;
         Ok(response["states"][&job.id].as_str().unwrap_or_default().to_owned())
     }
 }
 
-impl Source for Buildkite {
+impl CiSystem for Buildkite {
     fn identity(&self) -> String {
         format!("buildkite {} {}", self.url, self.queue)
     }
@@ -243,7 +244,7 @@ impl Source for Buildkite {
         }
     }
 
-    async fn connect(&self) -> Result<String, ServerError> {
+    async fn connect(&self) -> Result<String, CiServerError> {
         let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
         let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
         registered.map_err(|error| {
@@ -253,22 +254,22 @@ impl Source for Buildkite {
         Ok(format!("jobs of Buildkite's queue {}", self.queue))
     }
 
-    async fn poll(&self, _: PollRequest<'_>) -> Result<JobDemand, ServerError> {
+    async fn poll(&self, _: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
         self.next_poll.set(Instant::now() + POLL_INTERVAL);
         if !self.is_registered.get() {
             self.connect().await?;
         }
         // If the request is refused, register again, because Buildkite may have forgotten an inactive stack.
-        let mut listed =
+        let mut listing =
             self.list_scheduled_jobs().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
-        listed.retain(|job| self.matches_tags(job));
-        listed.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
-        let waiting = self.with_retries(listed.iter().map(|job| self.job_from_listing(job)).collect());
-        Ok(JobDemand { waiting, ..JobDemand::default() })
+        listing.retain(|job| self.matches_tags(job));
+        listing.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
+        let waiting = self.add_jobs_to_retry(listing.iter().map(|job| self.job_from_listing(job)).collect());
+        Ok(PolledJobs { waiting, ..PolledJobs::default() })
     }
 
-    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError> {
         if !self.reserve(&runner.wanted).await? {
             return Ok(None);
         }
@@ -284,11 +285,11 @@ impl Source for Buildkite {
         Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, job: Some(runner.wanted.clone()), ..LaunchSpec::default() }))
     }
 
-    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
-        Ok(Dismissal::Busy)
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {
+        Ok(DismissalResult::Busy)
     }
 
-    async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+    async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, CiServerError> {
         Ok(match self.fetch_job_state(&runner.wanted).await?.as_str() {
             "scheduled" => JobStatus::Requeued,
             "running" | "canceling" | "timing_out" => JobStatus::Running,
@@ -299,9 +300,9 @@ impl Source for Buildkite {
 
     /// Derives the job's result from its state at Buildkite and the agent's exit status, which equals the job's if the
     /// job ran.
-    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<CiJob>, CiServerError> {
         let job = runner.wanted.clone();
-        let ended = |result| Ok(Some(Job { result: Some(result), ..job.clone() }));
+        let ended = |result| Ok(Some(CiJob { result: Some(result), ..job.clone() }));
         let state = match self.fetch_job_state(&job).await {
             Err(_) if status == Some(0) => return ended(JobResult::Succeeded),
             state => state?,
@@ -310,18 +311,18 @@ impl Source for Buildkite {
             ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
             ("scheduled" | "reserved", _) => Ok(None),
             (_, Some(0)) => ended(JobResult::Succeeded),
-            (state, Some(status)) if NOT_ACQUIRED_STATUSES.contains(&status) && state != "finished" => {
+            (state, Some(status)) if JOB_NOT_ACQUIRED_EXIT_CODES.contains(&status) && state != "finished" => {
                 ended(JobResult::Cancelled)
             }
             _ => ended(JobResult::Failed),
         }
     }
 
-    async fn refuse(&self, job: &Job, why: &str) -> Result<(), ServerError> {
+    async fn refuse(&self, job: &CiJob, why: &str) -> Result<(), CiServerError> {
         self.fail_job(job, &format!("Remuda cannot give this pipeline a worker: {why}")).await
     }
 
-    async fn start_failed(&self, job: &Job, why: &str, others_work: bool) -> Result<(), ServerError> {
+    async fn report_failed_start(&self, job: &CiJob, why: &str, others_work: bool) -> Result<(), CiServerError> {
         let failed_starts = {
             let mut all = self.attempts.borrow_mut();
             // A job reserved before a restart is unknown here. Buildkite lists it again when its reservation expires.
@@ -339,7 +340,7 @@ impl Source for Buildkite {
         self.fail_job(job, &detail).await
     }
 
-    async fn close(&self, _: &StateStore) -> Result<(), ServerError> {
-        self.send::<IgnoredAny>(self.stack_request(Method::POST, "deregister").json(&json!({}))).await.map(drop)
+    async fn close(&self, _: &StateStore) -> Result<(), CiServerError> {
+        self.send::<IgnoredAny>(self.stack_api_request(Method::POST, "deregister").json(&json!({}))).await.map(drop)
     }
 }

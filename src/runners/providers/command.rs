@@ -7,20 +7,20 @@ use std::cell::Cell;
 
 use rustix::process::Signal;
 
-use crate::http::ServerError;
+use crate::http::CiServerError;
 use crate::settings::CommandSettings;
 use crate::source::{
-    Dismissal, Job, JobDemand, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration, Source, env_map,
+    CiJob, CiSystem, DismissalResult, LaunchSpec, PollRequest, PolledJobs, RunnerProgram, RunnerRegistration, env_map,
 };
 
-pub(super) struct CommandSource {
+pub(super) struct CommandProvider {
     argv: Vec<String>,
     count: usize,
     stop_signal: Option<Signal>,
     was_polled: Cell<bool>,
 }
 
-impl CommandSource {
+impl CommandProvider {
     pub(super) fn new(settings: &CommandSettings) -> Self {
         Self {
             argv: settings.command.clone(),
@@ -31,7 +31,7 @@ impl CommandSource {
     }
 }
 
-impl Source for CommandSource {
+impl CiSystem for CommandProvider {
     fn identity(&self) -> String {
         format!("command {}", self.argv.join("\0"))
     }
@@ -40,27 +40,27 @@ impl Source for CommandSource {
         RunnerProgram { installed: self.argv[..1].to_vec(), ..RunnerProgram::default() }
     }
 
-    async fn connect(&self) -> Result<String, ServerError> {
+    async fn connect(&self) -> Result<String, CiServerError> {
         Ok(format!("runners of {}, {} at a time,", self.argv[0], self.count))
     }
 
-    async fn poll(&self, _: PollRequest<'_>) -> Result<JobDemand, ServerError> {
+    async fn poll(&self, _: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
         if self.was_polled.replace(true) {
             std::future::pending::<()>().await;
         }
-        Ok(JobDemand { counted: self.count, ..JobDemand::default() })
+        Ok(PolledJobs { counted: self.count, ..PolledJobs::default() })
     }
 
-    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError> {
         let env = env_map([("RUNNER_NAME", &runner.name)]);
         Ok(Some(LaunchSpec { command: self.argv.clone(), env, ..LaunchSpec::default() }))
     }
 
-    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
-        Ok(self.stop_signal.map_or(Dismissal::Busy, Dismissal::Signal))
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {
+        Ok(self.stop_signal.map_or(DismissalResult::Busy, DismissalResult::Signal))
     }
 
-    async fn outcome(&self, _: &RunnerRegistration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
+    async fn outcome(&self, _: &RunnerRegistration, _: Option<u8>) -> Result<Option<CiJob>, CiServerError> {
         Ok(None)
     }
 }

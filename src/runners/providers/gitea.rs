@@ -22,10 +22,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::error::Error;
-use crate::http::{HttpClient, ServerError, Token, none_if_not_found};
+use crate::http::{CiServerError, CiToken, HttpClient, none_if_not_found};
 use crate::settings::GiteaSettings;
 use crate::source::{
-    Dismissal, Job, JobDemand, JobResult, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration, Source, env_map,
+    CiJob, CiSystem, DismissalResult, JobResult, LaunchSpec, PollRequest, PolledJobs, RunnerProgram,
+    RunnerRegistration, env_map,
 };
 
 /// The interval between polls, which is the same as in Gitea's own runner.
@@ -35,7 +36,7 @@ const PAGE_SIZE: usize = 50;
 /// The maximum number of pages to read from one list.
 const MAX_PAGES: usize = 100;
 /// The maximum number of distinct `runs-on` label sets that are logged as not matching these runners.
-const MAX_LOGGED_MISMATCHES: usize = 20;
+const MAX_LOGGED_LABEL_MISMATCHES: usize = 20;
 
 /// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
 /// are placed outside any cached directory.
@@ -50,7 +51,7 @@ const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have wri
 pub(super) struct Gitea {
     http: HttpClient,
     url: Url,
-    token: Token,
+    token: CiToken,
     /// The labels in the runner's format, each with a suffix that says where its jobs run.
     labels: Vec<String>,
     has_idle_runners: bool,
@@ -97,14 +98,14 @@ struct Page<T> {
 
 /// Returns a label's name, without the suffix in `NAME:host` or `NAME:docker://IMAGE`.
 fn label_name(label: &str) -> &str {
-    let has_place = |(_, place): &(&str, &str)| matches!(place.split(':').next(), Some("host" | "docker"));
+    let has_place = |(_, gitea_scope): &(&str, &str)| matches!(gitea_scope.split(':').next(), Some("host" | "docker"));
     label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
 }
 
 impl Gitea {
     pub(super) fn new(settings: &GiteaSettings) -> Result<Self, Error> {
         let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
-        let token = Token::load(settings.token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
+        let token = CiToken::load(settings.token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
         let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
         let labels = crate::source::parse_runner_labels(&settings.labels)?.iter().map(on_host).collect();
         let has_idle_runners = settings.has_idle_runners;
@@ -125,7 +126,7 @@ impl Gitea {
         self.labels.iter().map(|label| label_name(label)).collect()
     }
 
-    async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, ServerError> {
+    async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, CiServerError> {
         self.http
             .send(self.http.request(method, &format!("{server}/api/v1/{path}")), ("token", &self.token.read()?))
             .await
@@ -133,9 +134,9 @@ impl Gitea {
 
     /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
     /// base URL ends.
-    async fn resolve_scope(&self) -> Result<&GiteaScope, ServerError> {
-        if let Some(place) = self.place.get() {
-            return Ok(place);
+    async fn resolve_scope(&self) -> Result<&GiteaScope, CiServerError> {
+        if let Some(gitea_scope) = self.place.get() {
+            return Ok(gitea_scope);
         }
         let parts: Vec<&str> = self.url.path().split('/').filter(|part| !part.is_empty()).collect();
         for own in (parts.len().saturating_sub(2)..=parts.len()).rev() {
@@ -155,10 +156,10 @@ impl Gitea {
             };
             return Ok(self.place.get_or_init(|| GiteaScope { server, scope }));
         }
-        Err(ServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
+        Err(CiServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
     }
 
-    async fn scope_of_owner(&self, server: &str, owner: &str) -> Result<String, ServerError> {
+    async fn scope_of_owner(&self, server: &str, owner: &str) -> Result<String, CiServerError> {
         let user = self.call::<Value>(Method::GET, server, "user").await;
         match user {
             Ok(user) if user["login"].as_str().is_some_and(|own| own.eq_ignore_ascii_case(owner)) => {
@@ -170,7 +171,7 @@ impl Gitea {
         }
     }
 
-    async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ServerError> {
+    async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, CiServerError> {
         let server = &self.resolve_scope().await?.server;
         let mut all = Vec::new();
         for number in 1..=MAX_PAGES {
@@ -185,17 +186,17 @@ impl Gitea {
         Ok(all)
     }
 
-    async fn list_jobs(&self, status: &str) -> Result<Vec<ListedJob>, ServerError> {
+    async fn list_jobs(&self, status: &str) -> Result<Vec<ListedJob>, CiServerError> {
         self.list(&format!("{}/actions/jobs?status={status}&", self.resolve_scope().await?.scope)).await
     }
 
-    /// Converts a job from Gitea's API into a [`Job`]. The job's API path becomes its ID, and the repository,
+    /// Converts a job from Gitea's API into a [`CiJob`]. The job's API path becomes its ID, and the repository,
     /// organization or other scope in which its runner is registered becomes its group.
-    fn job_from_listing(&self, place: &GiteaScope, listed: &ListedJob) -> Job {
+    fn job_from_listing(&self, gitea_scope: &GiteaScope, listed: &ListedJob) -> CiJob {
         let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
         let repository =
             id.strip_prefix("repos/").and_then(|path| path.rsplit_once("/actions/jobs/")).unwrap_or_default().0;
-        let scope = if self.has_idle_runners { place.scope.clone() } else { format!("repos/{repository}") };
+        let scope = if self.has_idle_runners { gitea_scope.scope.clone() } else { format!("repos/{repository}") };
         let result = match &*listed.conclusion {
             "" => None,
             "success" | "skipped" => Some(JobResult::Succeeded),
@@ -204,20 +205,22 @@ impl Gitea {
         };
         // Label the job with its repository even if its runner serves all of them, so that repositories share the pool
         // fairly.
-        let job =
-            job_for_scope(place, scope).with_label("repository", repository).with_label("branch", &listed.head_branch);
+        let job = placeholder_job_for_scope(gitea_scope, scope)
+            .with_label("repository", repository)
+            .with_label("branch", &listed.head_branch);
         let job = job.with_label("owner", repository.split('/').next().unwrap_or_default());
-        Job { name: listed.name.clone(), result, id: id.clone(), ..job.with_label("run", &listed.run_id.to_string()) }
+        CiJob { name: listed.name.clone(), result, id: id.clone(), ..job.with_label("run", &listed.run_id.to_string()) }
     }
 
     /// Fetches the current state of the job that a runner is known to have.
-    async fn refresh_job(&self, runner: &RunnerRegistration, known: &Job) -> Result<Job, ServerError> {
-        let place = self.resolve_scope().await?;
-        let listed: Option<ListedJob> = none_if_not_found(self.call(Method::GET, &place.server, &known.id).await)?;
+    async fn refresh_job(&self, runner: &RunnerRegistration, known: &CiJob) -> Result<CiJob, CiServerError> {
+        let gitea_scope = self.resolve_scope().await?;
+        let listed: Option<ListedJob> =
+            none_if_not_found(self.call(Method::GET, &gitea_scope.server, &known.id).await)?;
         Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
-            Some(listed) => self.job_from_listing(place, &listed),
+            Some(listed) => self.job_from_listing(gitea_scope, &listed),
             // The job was deleted or is being rerun.
-            None => Job { result: Some(JobResult::Cancelled), ..known.clone() },
+            None => CiJob { result: Some(JobResult::Cancelled), ..known.clone() },
         })
     }
 
@@ -229,7 +232,7 @@ impl Gitea {
         let matches_labels = wanted.iter().all(|label| names.contains(&&**label));
         let mut logged_mismatches = self.logged_mismatches.borrow_mut();
         if !matches_labels
-            && logged_mismatches.len() < MAX_LOGGED_MISMATCHES
+            && logged_mismatches.len() < MAX_LOGGED_LABEL_MISMATCHES
             && logged_mismatches.insert(wanted.clone())
         {
             let [name, wanted, names] = [listed.name.clone(), wanted.join(", "), names.join(", ")];
@@ -244,16 +247,16 @@ impl Gitea {
 
 /// Returns a placeholder job for a runner that can take any job in the Gitea scope `group`. If that scope is a single
 /// repository, the job gets the repository's caches.
-fn job_for_scope(place: &GiteaScope, group: String) -> Job {
+fn placeholder_job_for_scope(gitea_scope: &GiteaScope, group: String) -> CiJob {
     let job = match group.strip_prefix("repos/") {
         // Gitea's names are case-insensitive.
-        Some(repository) => Job::default().with_caches_of(&place.server, &repository.to_lowercase()),
-        None => Job::default(),
+        Some(repository) => CiJob::default().with_repository_caches(&gitea_scope.server, &repository.to_lowercase()),
+        None => CiJob::default(),
     };
-    Job { group, ..job }
+    CiJob { group, ..job }
 }
 
-impl Source for Gitea {
+impl CiSystem for Gitea {
     fn identity(&self) -> String {
         format!("gitea {}", self.url)
     }
@@ -271,7 +274,7 @@ impl Source for Gitea {
         }
     }
 
-    async fn connect(&self) -> Result<String, ServerError> {
+    async fn connect(&self) -> Result<String, CiServerError> {
         let GiteaScope { server, scope } = self.resolve_scope().await?;
         // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
         let token =
@@ -284,9 +287,9 @@ impl Source for Gitea {
         ))
     }
 
-    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError> {
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
         tokio::time::sleep_until(self.next_poll.get()).await;
-        let place = self.resolve_scope().await?;
+        let gitea_scope = self.resolve_scope().await?;
         let began = Instant::now();
         // List queued jobs before running ones, so that a job that starts in between is not missed.
         let mut queued = self.list_jobs("queued").await?;
@@ -296,7 +299,7 @@ impl Source for Gitea {
         queued.sort_by_key(|job| job.id);
         queued.dedup_by_key(|job| job.id);
         let mut taken: Vec<_> =
-            running.iter().map(|job| (job.runner_name.clone(), self.job_from_listing(place, job))).collect();
+            running.iter().map(|job| (job.runner_name.clone(), self.job_from_listing(gitea_scope, job))).collect();
         for runner in asked.runners.iter().filter(|runner| running.iter().all(|job| job.runner_name != runner.name)) {
             if let Some(known) = runner.job.as_ref().filter(|job| job.result.is_none()) {
                 taken.push((runner.name.clone(), self.refresh_job(runner, known).await?));
@@ -304,12 +307,12 @@ impl Source for Gitea {
         }
         // Poll a slow server less often, to leave it time for other work.
         self.next_poll.set(began + POLL_INTERVAL.max(4 * began.elapsed()));
-        let waiting = queued.iter().map(|job| self.job_from_listing(place, job)).collect();
-        let any = job_for_scope(place, place.scope.clone());
-        Ok(JobDemand { waiting, counted: 0, any, taken })
+        let waiting = queued.iter().map(|job| self.job_from_listing(gitea_scope, job)).collect();
+        let any = placeholder_job_for_scope(gitea_scope, gitea_scope.scope.clone());
+        Ok(PolledJobs { waiting, counted: 0, any, taken })
     }
 
-    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError> {
         let server = &self.resolve_scope().await?.server;
         let path = format!("{}/actions/runners/registration-token", runner.wanted.group);
         let token: Value =
@@ -329,45 +332,45 @@ impl Source for Gitea {
         Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, ..LaunchSpec::default() }))
     }
 
-    async fn dismiss(&self, _: &RunnerRegistration) -> Result<Dismissal, ServerError> {
-        Ok(Dismissal::Signal(rustix::process::Signal::TERM))
+    async fn dismiss(&self, _: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {
+        Ok(DismissalResult::Signal(rustix::process::Signal::TERM))
     }
 
-    async fn outcome(&self, runner: &RunnerRegistration, _: Option<u8>) -> Result<Option<Job>, ServerError> {
+    async fn outcome(&self, runner: &RunnerRegistration, _: Option<u8>) -> Result<Option<CiJob>, CiServerError> {
         if let Some(known) = &runner.job {
             return self.refresh_job(runner, known).await.map(Some);
         }
         // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
         // the latest.
-        let place = self.resolve_scope().await?;
+        let gitea_scope = self.resolve_scope().await?;
         let scope = &runner.wanted.group;
         let mut listed = Vec::new();
         if !runner.wanted.id.is_empty() {
             listed.extend(none_if_not_found(
-                self.call::<ListedJob>(Method::GET, &place.server, &runner.wanted.id).await,
+                self.call::<ListedJob>(Method::GET, &gitea_scope.server, &runner.wanted.id).await,
             )?);
         }
         for status in ["in_progress", "completed"] {
             let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
             if listed.iter().all(|job| job.runner_name != runner.name)
                 && let Some(first) =
-                    none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &place.server, &path(1)).await)?
+                    none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &gitea_scope.server, &path(1)).await)?
             {
                 let jobs = first.jobs.unwrap_or_default();
                 let last = first.total_count.div_ceil(jobs.len().max(1));
                 listed.extend(jobs);
                 for page in last.saturating_sub(1).max(2)..=last {
-                    let page: Page<ListedJob> = self.call(Method::GET, &place.server, &path(page)).await?;
+                    let page: Page<ListedJob> = self.call(Method::GET, &gitea_scope.server, &path(page)).await?;
                     listed.extend(page.jobs.unwrap_or_default());
                 }
             }
         }
-        Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job_from_listing(place, job)))
+        Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job_from_listing(gitea_scope, job)))
     }
 
     /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been
     /// lost.
-    async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), ServerError> {
+    async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), CiServerError> {
         let server = &self.resolve_scope().await?.server;
         let path = format!("{}/actions/runners", runner.wanted.group);
         let listed = none_if_not_found(self.list::<ListedRunner>(&format!("{path}?")).await)?.unwrap_or_default();

@@ -19,11 +19,11 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
 use crate::error::Error;
-use crate::http::{ServerError, none_if_not_found};
+use crate::http::{CiServerError, none_if_not_found};
 use crate::settings::GithubSettings;
 use crate::source::{
-    Dismissal, Job, JobDemand, JobResult, JobStatus, LaunchSpec, PollRequest, RunnerProgram, RunnerRegistration,
-    Source, env_map,
+    CiJob, CiSystem, DismissalResult, JobResult, JobStatus, LaunchSpec, PollRequest, PolledJobs, RunnerProgram,
+    RunnerRegistration, env_map,
 };
 use crate::store::StateStore;
 use service::ActionsService;
@@ -54,14 +54,14 @@ pub(super) struct Github {
     owner: String,
     /// The ID of the runner scale set at GitHub, or 0 until it is known.
     set: Cell<u64>,
-    session: RefCell<Option<Session>>,
+    session: RefCell<Option<MessageSession>>,
     last_message: Cell<u64>,
     assigned: Cell<usize>,
 }
 
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Session {
+struct MessageSession {
     session_id: String,
     message_queue_url: String,
     message_queue_access_token: String,
@@ -105,22 +105,22 @@ impl Github {
         })
     }
 
-    async fn fetch_first_item(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Value>, ServerError> {
+    async fn fetch_first_item(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Value>, CiServerError> {
         let listed: ListResponse = self.service.call(Method::GET, path, |request| request.query(query)).await?;
         Ok(listed.value.unwrap_or_default().into_iter().next())
     }
 
-    async fn group_id(&self) -> Result<u64, ServerError> {
+    async fn group_id(&self) -> Result<u64, CiServerError> {
         let Some(name) = &self.group else { return Ok(1) };
         let group = self.fetch_first_item("runtime/runnergroups/", &[("groupName", name)]).await?;
         group
             .and_then(|group| group["id"].as_u64())
-            .ok_or_else(|| ServerError::refusal(format!("there is no runner group {name}")))
+            .ok_or_else(|| CiServerError::refusal(format!("there is no runner group {name}")))
     }
 
     /// Creates or updates the scale set with the configured labels, and returns its ID. Runner self-updates are
     /// disabled, because every new runner would repeat them.
-    async fn ensure_scale_set(&self) -> Result<u64, ServerError> {
+    async fn ensure_scale_set(&self) -> Result<u64, CiServerError> {
         let name = &self.labels[0];
         let group = self.group_id().await?;
         let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
@@ -132,24 +132,24 @@ impl Github {
             None => (Method::POST, SCALE_SETS_PATH.to_owned()),
         };
         let set: Value = self.service.call(method, &path, |request| request.json(&wanted)).await?;
-        set["id"].as_u64().ok_or_else(|| ServerError::refusal("GitHub's response contains no scale set ID"))
+        set["id"].as_u64().ok_or_else(|| CiServerError::refusal("GitHub's response contains no scale set ID"))
     }
 
     /// Opens the session through which GitHub sends job messages for the runner scale set. Only one can exist, so a
     /// session left by a killed process is closed first instead of blocking for minutes.
-    async fn open_session(&self, store: &StateStore) -> Result<(), ServerError> {
+    async fn open_session(&self, store: &StateStore) -> Result<(), CiServerError> {
         self.close(store).await?;
         self.set.set(self.ensure_scale_set().await?);
         let path = format!("{SCALE_SETS_PATH}/{}/sessions", self.set.get());
         let owner = json!({ "ownerName": self.owner });
-        let session: Session =
+        let session: MessageSession =
             self.service.call(Method::POST, &path, |request| request.json(&owner)).await.map_err(|error| {
                 let waits = if error.has_status(StatusCode::CONFLICT) {
                     "; waiting until the other engine's session ends"
                 } else {
                     ""
                 };
-                ServerError { message: error.message.clone() + waits, ..error }
+                CiServerError { message: error.message.clone() + waits, ..error }
             })?;
         store.write_note(SESSION_NOTE_NAME, &format!("{path}/{}", session.session_id));
         self.last_message.set(0);
@@ -161,16 +161,20 @@ impl Github {
     /// Sends a request with the session's token. If the token has expired, refreshes it and retries once.
     async fn call_in_session<T: DeserializeOwned>(
         &self,
-        request: impl AsyncFn(&Session) -> Result<RequestBuilder, ServerError>,
-    ) -> Result<T, ServerError> {
-        let once = async |session: &Session| {
+        request: impl AsyncFn(&MessageSession) -> Result<RequestBuilder, CiServerError>,
+    ) -> Result<T, CiServerError> {
+        let once = async |session: &MessageSession| {
             self.service.http.send(request(session).await?, ("Bearer", &session.message_queue_access_token)).await
         };
-        let session = self.session.borrow().clone().ok_or_else(|| ServerError::refusal("the message session with GitHub is closed"))?;
+        let session = self
+            .session
+            .borrow()
+            .clone()
+            .ok_or_else(|| CiServerError::refusal("the message session with GitHub is closed"))?;
         match once(&session).await {
             Err(error) if error.has_status(StatusCode::UNAUTHORIZED) => {
                 let path = format!("{SCALE_SETS_PATH}/{}/sessions/{}", self.set.get(), session.session_id);
-                let session: Session =
+                let session: MessageSession =
                     self.service.call(Method::PATCH, &path, |request| request.json(&json!({}))).await?;
                 self.session.replace(Some(session.clone()));
                 once(&session).await
@@ -180,8 +184,8 @@ impl Github {
     }
 
     /// Waits for the next message, acquires the jobs that it offers, and returns its job events.
-    async fn next_job_events(&self, capacity: usize) -> Result<Vec<Value>, ServerError> {
-        let poll = async |session: &Session| {
+    async fn next_job_events(&self, capacity: usize) -> Result<Vec<Value>, CiServerError> {
+        let poll = async |session: &MessageSession| {
             let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(LONG_POLL_TIMEOUT);
             let last = Some(self.last_message.get()).filter(|last| *last > 0);
             let request = request.query(&[("lastMessageId", last)]).header("X-ScaleSetMaxCapacity", capacity);
@@ -200,9 +204,9 @@ impl Github {
         }
         self.last_message.set(message.message_id);
         self.assigned.set(message.statistics.map_or(self.assigned.get(), |counts| counts.total_assigned_jobs));
-        let confirm = async |session: &Session| {
+        let confirm = async |session: &MessageSession| {
             let mut url =
-                Url::parse(&session.message_queue_url).map_err(|error| ServerError::refusal(error.to_string()))?;
+                Url::parse(&session.message_queue_url).map_err(|error| CiServerError::refusal(error.to_string()))?;
             url.set_path(&format!("{}/{}", url.path(), message.message_id));
             Ok(self.service.http.request(Method::DELETE, url.as_str()))
         };
@@ -215,7 +219,7 @@ impl Github {
 
     /// Removes a runner and returns `true` if it existed. It is looked up by name, because the response that contained
     /// its ID may have been lost. GitHub refuses to remove a busy runner.
-    async fn remove_runner(&self, name: &str) -> Result<bool, ServerError> {
+    async fn remove_runner(&self, name: &str) -> Result<bool, CiServerError> {
         let Some(runner) = self.fetch_first_item(RUNNERS_PATH, &[("agentName", name)]).await? else { return Ok(false) };
         let removed = self
             .service
@@ -226,7 +230,7 @@ impl Github {
 }
 
 /// Extracts the runner's name and its job from a `JobStarted` or `JobCompleted` event.
-fn parse_job_event(event: &Value) -> Option<(String, Job)> {
+fn parse_job_event(event: &Value) -> Option<(String, CiJob)> {
     let text = |field: &str| event[field].as_str().unwrap_or_default();
     let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
         ("JobStarted", _) => None,
@@ -235,18 +239,18 @@ fn parse_job_event(event: &Value) -> Option<(String, Job)> {
         ("JobCompleted", _) => Some(JobResult::Failed),
         _ => return None,
     };
-    let job = Job {
+    let job = CiJob {
         id: event["runnerRequestId"].to_string(),
         name: text("jobDisplayName").to_owned(),
         result,
-        ..Job::default()
+        ..CiJob::default()
     };
     let job = job.with_label("repository", &format!("{}/{}", text("ownerName"), text("repositoryName")));
     let job = job.with_label("owner", text("ownerName")).with_label("run", &event["workflowRunId"].to_string());
     Some((text("runnerName").to_owned(), job))
 }
 
-impl Source for Github {
+impl CiSystem for Github {
     fn identity(&self) -> String {
         format!("github {} {}", self.service.url, self.labels[0])
     }
@@ -263,7 +267,7 @@ impl Source for Github {
         }
     }
 
-    async fn connect(&self) -> Result<String, ServerError> {
+    async fn connect(&self) -> Result<String, CiServerError> {
         self.fetch_first_item(
             SCALE_SETS_PATH,
             &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])],
@@ -272,7 +276,7 @@ impl Source for Github {
         Ok(format!("jobs of {} with `runs-on: {}`", self.service.url, self.labels.join("` or `")))
     }
 
-    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError> {
+    async fn poll(&self, asked: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
         let mut events = Vec::new();
         if self.session.borrow().is_none() {
             self.open_session(asked.store).await?;
@@ -285,10 +289,12 @@ impl Source for Github {
             })?;
         }
         let any = match self.service.scope.strip_prefix("repos/") {
-            Some(name) => Job::default().with_label("repository", name).with_caches_of(self.service.url.as_str(), name),
-            None => Job::default(),
+            Some(name) => {
+                CiJob::default().with_label("repository", name).with_repository_caches(self.service.url.as_str(), name)
+            }
+            None => CiJob::default(),
         };
-        Ok(JobDemand {
+        Ok(PolledJobs {
             waiting: Vec::new(),
             counted: self.assigned.get(),
             any,
@@ -296,7 +302,7 @@ impl Source for Github {
         })
     }
 
-    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError> {
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError> {
         let path = format!("{SCALE_SETS_PATH}/{}/generatejitconfig", self.set.get());
         let asked = json!({ "name": runner.name, "workFolder": "_work" });
         let response: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
@@ -308,31 +314,31 @@ impl Source for Github {
         Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, ..LaunchSpec::default() }))
     }
 
-    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<Dismissal, ServerError> {
+    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {
         match self.remove_runner(&runner.name).await {
-            Err(error) if error.kind.contains("JobStillRunningException") => Ok(Dismissal::Busy),
-            removed => removed.map(|_| Dismissal::Removed),
+            Err(error) if error.kind.contains("JobStillRunningException") => Ok(DismissalResult::Busy),
+            removed => removed.map(|_| DismissalResult::Removed),
         }
     }
 
     /// Infers the job's status from whether the runner is still registered. GitHub deletes an ephemeral runner when its
     /// job ends, so this works even if the message was lost.
-    async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+    async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, CiServerError> {
         let is_registered = self.fetch_first_item(RUNNERS_PATH, &[("agentName", &runner.name)]).await?.is_some();
         Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
     }
 
     /// Returns the job that GitHub reported for a runner that has ended, if any. A runner that exited with 0 is known
     /// to have run a job.
-    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError> {
-        Ok(runner.job.clone().or_else(|| (status == Some(0)).then(Job::default)))
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<CiJob>, CiServerError> {
+        Ok(runner.job.clone().or_else(|| (status == Some(0)).then(CiJob::default)))
     }
 
-    async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), ServerError> {
+    async fn unregister(&self, runner: &RunnerRegistration) -> Result<(), CiServerError> {
         self.remove_runner(&runner.name).await.map(drop)
     }
 
-    async fn close(&self, store: &StateStore) -> Result<(), ServerError> {
+    async fn close(&self, store: &StateStore) -> Result<(), CiServerError> {
         let path = store.read_note(SESSION_NOTE_NAME);
         if !path.is_empty() {
             match self.service.call::<IgnoredAny>(Method::DELETE, &path, |as_is| as_is).await {

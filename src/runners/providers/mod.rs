@@ -9,60 +9,60 @@ mod github;
 use remuda_client::Client;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::Engine;
+use crate::engine::AutoscalingEngine;
 use crate::error::Error;
 use crate::frontend::Frontend;
 use crate::settings::{BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings};
-use crate::source::{RunnerProgram, Source};
+use crate::source::{CiSystem, RunnerProgram};
 
 /// A configured CI system. Creating one validates its settings and loads its token, but does not contact its server.
-pub struct Provider(AnySource);
+pub struct Provider(AnyCiSystem);
 
-enum AnySource {
+enum AnyCiSystem {
     Gitea(Box<gitea::Gitea>),
     Github(Box<github::Github>),
     Buildkite(Box<buildkite::Buildkite>),
-    Command(Box<command::CommandSource>),
+    Command(Box<command::CommandProvider>),
 }
 
 impl Provider {
     /// Creates a provider for Gitea Actions.
     pub fn gitea(settings: &GiteaSettings) -> Result<Self, Error> {
-        Ok(Self(AnySource::Gitea(Box::new(gitea::Gitea::new(settings)?))))
+        Ok(Self(AnyCiSystem::Gitea(Box::new(gitea::Gitea::new(settings)?))))
     }
 
     /// Creates a provider for GitHub Actions.
     pub fn github(settings: &GithubSettings) -> Result<Self, Error> {
-        Ok(Self(AnySource::Github(Box::new(github::Github::new(settings)?))))
+        Ok(Self(AnyCiSystem::Github(Box::new(github::Github::new(settings)?))))
     }
 
     /// Creates a provider for a Buildkite queue.
     pub fn buildkite(settings: &BuildkiteSettings) -> Result<Self, Error> {
-        Ok(Self(AnySource::Buildkite(Box::new(buildkite::Buildkite::new(settings)?))))
+        Ok(Self(AnyCiSystem::Buildkite(Box::new(buildkite::Buildkite::new(settings)?))))
     }
 
     /// Creates a provider that keeps a fixed number of runners alive, without a CI server.
     pub fn command(settings: &CommandSettings) -> Self {
-        Self(AnySource::Command(Box::new(command::CommandSource::new(settings))))
+        Self(AnyCiSystem::Command(Box::new(command::CommandProvider::new(settings))))
     }
 
     /// Describes the CI system's runner program.
     pub fn program(&self) -> RunnerProgram {
         match &self.0 {
-            AnySource::Gitea(source) => source.program(),
-            AnySource::Github(source) => source.program(),
-            AnySource::Buildkite(source) => source.program(),
-            AnySource::Command(source) => source.program(),
+            AnyCiSystem::Gitea(source) => source.program(),
+            AnyCiSystem::Github(source) => source.program(),
+            AnyCiSystem::Buildkite(source) => source.program(),
+            AnyCiSystem::Command(source) => source.program(),
         }
     }
 
     /// Verifies the CI server's URL and token, and returns a description of the jobs that would be run.
     pub async fn connect(&self) -> Result<String, Error> {
         let connected = match &self.0 {
-            AnySource::Gitea(source) => source.connect().await,
-            AnySource::Github(source) => source.connect().await,
-            AnySource::Buildkite(source) => source.connect().await,
-            AnySource::Command(source) => source.connect().await,
+            AnyCiSystem::Gitea(source) => source.connect().await,
+            AnyCiSystem::Github(source) => source.connect().await,
+            AnyCiSystem::Buildkite(source) => source.connect().await,
+            AnyCiSystem::Command(source) => source.connect().await,
         };
         Ok(connected?)
     }
@@ -79,10 +79,18 @@ impl Provider {
         stop: &CancellationToken,
     ) -> Result<(), Error> {
         match self.0 {
-            AnySource::Gitea(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
-            AnySource::Github(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
-            AnySource::Buildkite(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
-            AnySource::Command(source) => Engine::<_, F>::new(client, *source, settings).await?.run(stop).await,
+            AnyCiSystem::Gitea(source) => {
+                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
+            }
+            AnyCiSystem::Github(source) => {
+                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
+            }
+            AnyCiSystem::Buildkite(source) => {
+                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
+            }
+            AnyCiSystem::Command(source) => {
+                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
+            }
         }
     }
 }

@@ -6,14 +6,14 @@ use remuda_client::{JobId, Lease};
 use remuda_daemon::escape::line;
 
 use super::lifecycle::is_transient;
-use crate::engine::Engine;
+use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
-use crate::source::{Job, RunnerRegistration, Source, ci_origin};
+use crate::source::{CiJob, CiSystem, RunnerRegistration, ci_origin};
 
-impl<S: Source, F: Frontend> Engine<S, F> {
+impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// Returns the labels that a CI job gets in the Remuda cluster. Labels from `--job-label` override those from the
     /// CI system.
-    pub(super) fn cluster_labels(&self, job: &Job) -> HashMap<String, String> {
+    pub(super) fn cluster_labels(&self, job: &CiJob) -> HashMap<String, String> {
         job.labels.clone().into_iter().chain(self.settings.acquire.job_labels.clone()).collect()
     }
 
@@ -22,7 +22,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         &self,
         lease: &Lease,
         runner: &RunnerRegistration,
-        expected: Option<&Job>,
+        expected: Option<&CiJob>,
     ) -> bool {
         let name = runner
             .job
@@ -40,13 +40,13 @@ impl<S: Source, F: Frontend> Engine<S, F> {
 }
 
 /// Converts a CI job's name into a valid job ID for the cluster, or returns `None` if nothing usable is left.
-pub(super) fn cluster_job_id(job: &Job) -> Option<JobId> {
+pub(super) fn cluster_job_id(job: &CiJob) -> Option<JobId> {
     let name = job.name.split(|character: char| character.is_control()).collect::<Vec<_>>().join(" ");
     name[..name.floor_char_boundary(128)].trim().parse().ok()
 }
 
 /// Formats a job's name and origin for a log message.
-pub(super) fn job_title(job: &Job) -> String {
+pub(super) fn job_title(job: &CiJob) -> String {
     let of = ci_origin(&job.labels.clone().into_iter().collect()).map(|origin| format!(" of {origin}"));
     let name = if job.name.is_empty() { "a job" } else { &job.name };
     line(&format!("{name}{}", of.unwrap_or_default())).into_owned()

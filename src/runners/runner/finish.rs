@@ -11,19 +11,19 @@ use tokio::time::{Instant, sleep, timeout};
 use super::describe::job_title;
 use super::lifecycle::{RETRY_DELAY, RunnerEnd};
 use super::{Runner, RunnerStage};
-use crate::engine::{Engine, backoff_delay};
+use crate::engine::{AutoscalingEngine, backoff_delay};
 use crate::frontend::Frontend;
-use crate::source::{Job, JobResult, RunnerRegistration, Source};
+use crate::source::{CiJob, CiSystem, JobResult, RunnerRegistration};
 
 /// The minimum time that a runner must run for its failure not to count as a failed start. This only applies if there
 /// is no CI server to say whether it took a job.
 const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
 /// How long to wait for the CI server to report a job's result after its runner has exited successfully.
-const RESULT_TIMEOUT: Duration = Duration::from_secs(30);
+const JOB_RESULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to hold a worker after a failed start, so that the retry gets a different worker.
 const FAILED_START_RETURN_DELAY: Duration = Duration::from_secs(3);
 
-impl<S: Source, F: Frontend> Engine<S, F> {
+impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// Determines what the runner did, logs it, and returns its worker.
     pub(super) async fn finish(&self, runner: &Runner, lease: &Lease, end: RunnerEnd) {
         let has_run =
@@ -31,13 +31,13 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         let status = if let RunnerEnd::Exited(status, _) = &end { Some(*status) } else { None };
         let had_assigned_job = runner.job().is_some();
         if has_run {
-            self.fetch_outcome(runner, status).await;
+            self.fetch_job_outcome(runner, status).await;
         }
         let mut known = runner.snapshot();
         let is_dismissed = runner.is_dismissed.get();
         // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
         let is_failed_start =
-            |status, took| had_assigned_job || (status != 0 && (took < FAILED_START_WINDOW || self.has_server()));
+            |status, took| had_assigned_job || (status != 0 && (took < FAILED_START_WINDOW || self.has_ci_server()));
         let end = match end {
             RunnerEnd::Exited(status, took)
                 if known.job.is_none() && !is_dismissed && is_failed_start(status, took) =>
@@ -53,7 +53,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         };
         // The pool's `faults.exit_codes` treats a status as a verdict on the worker, which only a user-supplied command
         // can intend.
-        let status = status.filter(|_| !self.has_server() && !matches!(end, RunnerEnd::Dismissed));
+        let status = status.filter(|_| !self.has_ci_server() && !matches!(end, RunnerEnd::Dismissed));
         self.record_runner_end(runner, lease, &end);
         let has_left_job_waiting = has_run && known.job.is_none();
         // Without a server, a runner that was started may have run a job that nobody has reported.
@@ -61,10 +61,12 @@ impl<S: Source, F: Frontend> Engine<S, F> {
             && match end {
                 RunnerEnd::Dismissed | RunnerEnd::NotRegistered(_) => true,
                 RunnerEnd::NotStarted(_) => status.is_none(),
-                RunnerEnd::Exited(..) | RunnerEnd::Lost(_) => !has_run || (self.has_server() && !runner.may_have_job()),
+                RunnerEnd::Exited(..) | RunnerEnd::Lost(_) => {
+                    !has_run || (self.has_ci_server() && !runner.may_have_job())
+                }
             };
         if !matches!(end, RunnerEnd::Exited(..) | RunnerEnd::Dismissed) {
-            known.job.get_or_insert(Job { result: Some(JobResult::Failed), ..Job::default() });
+            known.job.get_or_insert(CiJob { result: Some(JobResult::Failed), ..CiJob::default() });
         }
         let mut keep = Duration::ZERO;
         match end {
@@ -72,7 +74,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
                 runner.is_dismissed.set(true);
                 keep = FAILED_START_RETURN_DELAY;
                 if has_left_job_waiting
-                    && let Err(error) = self.source.start_failed(&known.wanted, &why, self.has_working_runners()).await
+                    && let Err(error) =
+                        self.source.report_failed_start(&known.wanted, &why, self.has_working_runners()).await
                 {
                     self.log_server_error(&error);
                 }
@@ -125,7 +128,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
                 tracing::info!("{} on {worker}: {result}", job_title(&job));
             }
             (RunnerEnd::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {
-                if !self.has_server() {
+                if !self.has_ci_server() {
                     self.reset_backoff(&wanted.group);
                 }
                 tracing::info!(
@@ -137,9 +140,9 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         }
     }
 
-    async fn fetch_outcome(&self, runner: &Runner, status: Option<u8>) {
+    async fn fetch_job_outcome(&self, runner: &Runner, status: Option<u8>) {
         // Only wait for a result after a clean exit, because the server takes minutes to notice a crashed runner.
-        let deadline = Instant::now() + if status == Some(0) { RESULT_TIMEOUT } else { Duration::ZERO };
+        let deadline = Instant::now() + if status == Some(0) { JOB_RESULT_TIMEOUT } else { Duration::ZERO };
         while runner.job().is_none_or(|job| job.result.is_none()) {
             match self.source.outcome(&runner.snapshot(), status).await {
                 Ok(Some(job)) => self.record_job(runner, job),

@@ -18,10 +18,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::Runner;
-use crate::engine::Engine;
+use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
-use crate::http::ServerError;
-use crate::source::Source;
+use crate::http::CiServerError;
+use crate::source::CiSystem;
 
 /// The time to live of a runner's lease. It bounds how long `remuda runners` may be down without losing its jobs, and
 /// how long a job may run while its worker's agent is unreachable.
@@ -41,12 +41,12 @@ pub(super) enum RunnerEnd {
     /// The runner could not be started on its worker.
     NotStarted(String),
     /// The CI server did not register the runner.
-    NotRegistered(ServerError),
+    NotRegistered(CiServerError),
     /// The runner's lease ended, or the runner was given up on, for the given reason.
     Lost(String),
 }
 
-impl<S: Source, F: Frontend> Engine<S, F> {
+impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// Takes a runner through its whole lifecycle, from leasing a worker to unregistering, and then removes it from the
     /// list of runners.
     pub(crate) async fn run_runner(&self, runner: Rc<Runner>) {

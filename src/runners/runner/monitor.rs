@@ -11,41 +11,41 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::describe::job_title;
 use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, is_transient};
-use super::{Runner, Stopwatch};
-use crate::engine::Engine;
+use super::{ConditionTimer, Runner};
+use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
-use crate::source::{Dismissal, JobStatus, Source};
+use crate::source::{CiSystem, DismissalResult, JobStatus};
 
 /// How long a runner has to exit once its job is over or it is asked to shut down. This is also how long an idle runner
 /// is kept while its worker's agent is unresponsive.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const RUNNER_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay before retrying a runner removal that the CI server refused, and before first asking that server about a
 /// runner's new job.
-const RECHECK_DELAY: Duration = Duration::from_secs(5);
+const SERVER_RECHECK_DELAY: Duration = Duration::from_secs(5);
 /// The maximum interval between queries to the CI server about a busy runner.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+const SERVER_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of bytes at the end of a runner's output that are kept for log messages.
 const OUTPUT_TAIL_BYTES: usize = 600;
 
 /// Schedules a repeated query to the CI server: once after a short delay, and then at the regular interval.
 #[derive(Debug, Default)]
-struct RecheckTimer {
+struct ServerRecheckTimer {
     next: Option<Instant>,
 }
 
-impl RecheckTimer {
+impl ServerRecheckTimer {
     /// Returns `true` if it is time to query again. The first call only starts the timer.
     fn is_due(&mut self) -> bool {
         let now = Instant::now();
-        let is_due = now >= *self.next.get_or_insert(now + RECHECK_DELAY);
+        let is_due = now >= *self.next.get_or_insert(now + SERVER_RECHECK_DELAY);
         if is_due {
-            self.next = Some(now + RECHECK_INTERVAL);
+            self.next = Some(now + SERVER_RECHECK_INTERVAL);
         }
         is_due
     }
 }
 
-impl<S: Source, F: Frontend> Engine<S, F> {
+impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// Supervises a started runner until it ends. Its output is read continuously, because the runner would block
     /// otherwise.
     pub(super) async fn supervise(&self, runner: &Runner, lease: &Lease) -> RunnerEnd {
@@ -69,11 +69,11 @@ impl<S: Source, F: Frontend> Engine<S, F> {
     async fn monitor(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> RunnerEnd {
         let mut described = None;
         let mut is_signalled = false;
-        let [since_lease_check, silent, over] = <[Stopwatch; 3]>::default();
+        let [since_lease_check, silent, over] = <[ConditionTimer; 3]>::default();
         // Keep the job name that the runner queued under, unless it may stay on as an idle runner for any job.
         let expected = Some(runner.snapshot().wanted).filter(|_| self.settings.min_idle == 0);
-        let mut removal_retry = RecheckTimer::default();
-        let mut job_check = RecheckTimer::default();
+        let mut removal_retry = ServerRecheckTimer::default();
+        let mut job_check = ServerRecheckTimer::default();
         loop {
             let known = runner.snapshot();
             if described.as_ref() != Some(&known) && self.update_lease_job(lease, &known, expected.as_ref()).await {
@@ -85,8 +85,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
                 }
                 described = Some(known.clone());
             }
-            if since_lease_check.held_for(true).is_some_and(|time| time > LEASE_CHECK_INTERVAL) {
-                since_lease_check.held_for(false);
+            if since_lease_check.update_and_get_duration(true).is_some_and(|time| time > LEASE_CHECK_INTERVAL) {
+                since_lease_check.update_and_get_duration(false);
                 match self.check_lease(lease).await {
                     Some(Ok(standing)) => {
                         runner.is_agent_silent.set(standing.agent_silent);
@@ -99,12 +99,12 @@ impl<S: Source, F: Frontend> Engine<S, F> {
             let should_dismiss = runner.is_dismissed.get() && known.job.is_none() && !is_signalled;
             if should_dismiss && (!runner.may_have_job() || removal_retry.is_due()) {
                 match self.source.dismiss(&known).await {
-                    Ok(Dismissal::Removed) => return RunnerEnd::Dismissed,
-                    Ok(Dismissal::Signal(signal)) => {
+                    Ok(DismissalResult::Removed) => return RunnerEnd::Dismissed,
+                    Ok(DismissalResult::Signal(signal)) => {
                         is_signalled =
                             matches!(timeout(5 * RETRY_DELAY, execution.signal(signal.as_raw())).await, Ok(Ok(())));
                     }
-                    Ok(Dismissal::Busy) => self.note_refused_removal(runner),
+                    Ok(DismissalResult::Busy) => self.record_refused_removal(runner),
                     Err(error) => self.log_server_error(&error),
                 }
             }
@@ -116,12 +116,18 @@ impl<S: Source, F: Frontend> Engine<S, F> {
             }
             let is_over = known.job.is_some() && !runner.has_running_job();
             let is_known_idle =
-                known.job.is_none() && !runner.may_have_job() && self.has_server() && self.is_server_reachable();
-            let silence_timeout = if is_known_idle { EXIT_TIMEOUT } else { LEASE_TTL };
-            if silent.held_for(runner.is_agent_silent.get()).is_some_and(|time| is_over || time > silence_timeout) {
+                known.job.is_none() && !runner.may_have_job() && self.has_ci_server() && self.is_server_reachable();
+            let silence_timeout = if is_known_idle { RUNNER_EXIT_TIMEOUT } else { LEASE_TTL };
+            if silent
+                .update_and_get_duration(runner.is_agent_silent.get())
+                .is_some_and(|time| is_over || time > silence_timeout)
+            {
                 return RunnerEnd::Lost("its host does not answer".to_owned());
             }
-            if over.held_for(is_over || (is_signalled && is_known_idle)).is_some_and(|time| time > EXIT_TIMEOUT) {
+            if over
+                .update_and_get_duration(is_over || (is_signalled && is_known_idle))
+                .is_some_and(|time| time > RUNNER_EXIT_TIMEOUT)
+            {
                 return RunnerEnd::Lost("the runner has no work left but did not exit".to_owned());
             }
             let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;
@@ -139,8 +145,8 @@ impl<S: Source, F: Frontend> Engine<S, F> {
         })
     }
 
-    fn note_refused_removal(&self, runner: &Runner) {
-        if !runner.is_removal_refused.replace(true) && runner.may_have_job() && self.has_server() {
+    fn record_refused_removal(&self, runner: &Runner) {
+        if !runner.is_removal_refused.replace(true) && runner.may_have_job() && self.has_ci_server() {
             let name = runner.snapshot().name;
             tracing::info!("the server reports {name} as busy without naming a job; its removal will be tried again");
         }
@@ -153,7 +159,7 @@ impl<S: Source, F: Frontend> Engine<S, F> {
             self.source.job_status(&runner.snapshot()).await.inspect_err(|error| self.log_server_error(error)).ok()?;
         runner.has_job_ended.set(status == JobStatus::Ended);
         if status == JobStatus::Running {
-            self.note_working_runner();
+            self.record_working_runner();
         }
         (status == JobStatus::Requeued).then(|| {
             RunnerEnd::NotStarted(format!("it did not take its job in time. Its last output: {}", runner.output_tail()))

@@ -11,15 +11,15 @@ use tokio::time::timeout;
 use super::describe::{cluster_job_id, job_title};
 use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RunnerEnd};
 use super::{Runner, RunnerStage};
-use crate::engine::Engine;
+use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
-use crate::source::Source;
+use crate::source::CiSystem;
 
 /// How long a runner waits for a free worker. This is the longest that the cluster allows, because a new request would
 /// start at the back of the queue.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-impl<S: Source, F: Frontend> Engine<S, F> {
+impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     pub(super) async fn acquire_worker(&self, runner: &Runner) -> Option<Lease> {
         let wanted = runner.snapshot().wanted;
         let mut acquire = Acquire { ttl: Some(LEASE_TTL), wait: ACQUIRE_TIMEOUT, ..self.settings.acquire.clone() };

@@ -11,7 +11,7 @@ use crate::error::Failure;
 use crate::output::streams::print_note;
 
 /// The file name suffix of an unfinished backup.
-pub(super) const PARTIAL_SUFFIX: &str = ".partial";
+pub(super) const PARTIAL_BACKUP_SUFFIX: &str = ".partial";
 /// The extension of backup archives. An unreadable file with this anywhere in its name is reported instead of skipped,
 /// because it may be a compressed backup.
 const ARCHIVE_EXTENSION: &str = ".tar";
@@ -32,7 +32,7 @@ pub(super) fn list_backups(directory: &Path) -> Result<Vec<BackupFile>, Failure>
         let path = item.map_err(unreadable)?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // Do not open special files, because opening a FIFO would block until it has a writer.
-        if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL_SUFFIX) {
+        if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL_BACKUP_SUFFIX) {
             continue;
         }
         match super::open_backup(&path) {
@@ -72,7 +72,7 @@ pub(super) fn find_newest_backup(directory: &Path) -> Result<PathBuf, Failure> {
                 print_note(format!("restoring {}", path.display()));
                 return Ok(path);
             }
-            Err(error) => print_note(format!("skipped: {}", super::read_failure(&path, &error).message())),
+            Err(error) => print_note(format!("skipped: {}", super::backup_read_failure(&path, &error).message())),
         }
     }
     Err(Failure::File(format!("{}: all backups are damaged", directory.display())))

@@ -34,12 +34,12 @@ impl CpuMeter {
     /// Runs `part` and adds the CPU time that it used.
     pub(super) async fn measure(
         &mut self,
-        work: &SharedWorkload,
+        workload: &SharedWorkload,
         part: impl Future<Output = LoadResult>,
     ) -> LoadResult {
-        let before = CpuSnapshot::take(work).await;
+        let before = CpuSnapshot::take(workload).await;
         let result = part.await;
-        let after = CpuSnapshot::take(work).await;
+        let after = CpuSnapshot::take(workload).await;
         let used = before.zip(after).and_then(|(before, after)| before.usage_until(&after));
         self.0 = self.0.zip(used).map(|(sum, used)| ProcessorTime {
             leader_us: sum.leader_us + used.leader_us,
@@ -50,25 +50,25 @@ impl CpuMeter {
     }
 
     /// Returns the average CPU time per call, or `None` if it is unknown.
-    pub(super) fn per_call(&self, calls: u64) -> Option<ProcessorTime> {
+    pub(super) fn cpu_time_per_call(&self, calls: u64) -> Option<ProcessorTime> {
         self.0?.per(calls as f64)
     }
 }
 
 impl CpuSnapshot {
-    async fn take(work: &SharedWorkload) -> Option<Self> {
-        let status = work.clients[0].ask(v1::GetClusterStatusRequest {}).await.ok()?;
-        let own = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok()?;
-        Self::from_status(&status, own)
+    async fn take(workload: &SharedWorkload) -> Option<Self> {
+        let status = workload.clients[0].ask(v1::GetClusterStatusRequest {}).await.ok()?;
+        let own_cpu_time = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok()?;
+        Self::from_status(&status, own_cpu_time)
     }
 
-    fn from_status(status: &v1::GetClusterStatusResponse, own: Duration) -> Option<Self> {
+    fn from_status(status: &v1::GetClusterStatusResponse, own_cpu_time: Duration) -> Option<Self> {
         let used = |replica: &v1::Replica| {
             let used = Duration::try_from(replica.processor_time?).ok()?;
-            Some((replica.id, micros(used)))
+            Some((replica.id, duration_to_micros(used)))
         };
         let replicas = status.replicas.iter().map(used).collect::<Option<BTreeMap<_, _>>>()?;
-        Some(Self { leader: status.leader_id, replicas, own: micros(own) })
+        Some(Self { leader: status.leader_id, replicas, own: duration_to_micros(own_cpu_time) })
     }
 
     /// Returns the CPU time used between this snapshot and `after`, or `None` if the two are not comparable.
@@ -90,7 +90,7 @@ impl CpuSnapshot {
     }
 }
 
-fn micros(time: Duration) -> f64 {
+fn duration_to_micros(time: Duration) -> f64 {
     time.as_secs_f64() * 1e6
 }
 
@@ -109,9 +109,9 @@ mod tests {
 
     #[test]
     fn separates_leader_and_follower_cpu_time() {
-        let reading = |leader, millis: [u64; 3], own| {
-            let own = Duration::from_millis(own);
-            CpuSnapshot::from_status(&status(leader, millis.map(Some)), own).expect("all say it")
+        let reading = |leader, millis: [u64; 3], own_cpu_time| {
+            let own_cpu_time = Duration::from_millis(own_cpu_time);
+            CpuSnapshot::from_status(&status(leader, millis.map(Some)), own_cpu_time).expect("all say it")
         };
         let before = reading(2, [10, 20, 30], 5);
         let used = before.usage_until(&reading(2, [11, 26, 33], 7)).expect("the same replicas");

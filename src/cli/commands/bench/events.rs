@@ -15,23 +15,23 @@ use crate::error::Failure;
 /// The interval at which the pool's events are read during a measurement. The cluster retains a million events, which
 /// lasts about a minute at the highest lease rate observed. Measurements of typical length finish before the first
 /// read.
-pub(super) const READ_INTERVAL: Duration = Duration::from_secs(15);
+pub(super) const EVENT_READ_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The interval at which the pool's events are read while the simulated workers register. Nothing is being measured
-/// then, and registration can produce all the million events that the cluster retains within [`READ_INTERVAL`].
-pub(super) const JOIN_READ_INTERVAL: Duration = Duration::from_secs(2);
+/// then, and registration can produce all the million events that the cluster retains within [`EVENT_READ_INTERVAL`].
+pub(super) const STARTUP_EVENT_READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs `leg` while calling `read` periodically, with a pause of `every` between calls.
 ///
 /// The two run concurrently. If `leg` finishes during a read, that read is completed before returning.
 pub(super) async fn run_with_periodic_read<T>(
     leg: impl Future<Output = T>,
-    every: Duration,
+    interval: Duration,
     mut read: impl AsyncFnMut() -> Result<(), Failure>,
 ) -> Result<T, Failure> {
     let mut leg = pin!(leg);
     loop {
-        if let Ok(ended) = tokio::time::timeout(every, &mut leg).await {
+        if let Ok(ended) = tokio::time::timeout(interval, &mut leg).await {
             return Ok(ended);
         }
         let mut reading = pin!(read());
@@ -81,7 +81,7 @@ impl EventReader {
                 Part::Events { events, token } => {
                     self.last_revision =
                         events.last().map_or(self.last_revision, |event| event.revision.max(self.last_revision));
-                    self.events.extend(events.iter().filter_map(lease_event));
+                    self.events.extend(events.iter().filter_map(to_lease_event));
                     self.from = From::Token(token);
                 }
                 Part::Bookmark { revision, token } => {
@@ -100,15 +100,15 @@ impl EventReader {
     }
 
     /// Returns the number of events of the given kind read so far.
-    pub(super) fn count_of_kind(&self, what: EventKind) -> u64 {
-        self.events.iter().filter(|event| event.what == what).count() as u64
+    pub(super) fn count_of_kind(&self, kind: EventKind) -> u64 {
+        self.events.iter().filter(|event| event.what == kind).count() as u64
     }
 }
 
 /// Reduces a cluster event to the fields that the consistency checks need. Returns `None` unless it starts a lease,
 /// ends a lease or marks a worker clean.
-fn lease_event(event: &v1::Event) -> Option<LeaseEvent> {
-    let what = match (event.from(), event.to()) {
+fn to_lease_event(event: &v1::Event) -> Option<LeaseEvent> {
+    let kind = match (event.from(), event.to()) {
         (_, State::Busy) => EventKind::Begun,
         (State::Busy, State::Unspecified) => return None,
         (State::Busy, _) => EventKind::Ended,
@@ -117,7 +117,7 @@ fn lease_event(event: &v1::Event) -> Option<LeaseEvent> {
     };
     let worker = event.worker.clone();
     let job = event.job_id.clone();
-    Some(LeaseEvent { revision: event.revision, what, worker, epoch: event.epoch, job })
+    Some(LeaseEvent { revision: event.revision, what: kind, worker, epoch: event.epoch, job })
 }
 
 #[cfg(test)]
@@ -153,13 +153,13 @@ mod tests {
     fn keeps_only_lease_and_cleaning_events() {
         let event =
             |from: State, to: State| v1::Event { from: from.into(), to: to.into(), epoch: 7, ..Default::default() };
-        let what = |from, to| lease_event(&event(from, to)).map(|event| event.what);
-        assert_eq!(what(State::Available, State::Busy), Some(EventKind::Begun));
-        assert_eq!(what(State::Ready, State::Busy), Some(EventKind::Begun));
-        assert_eq!(what(State::Busy, State::Cleaning), Some(EventKind::Ended));
-        assert_eq!(what(State::Busy, State::Unspecified), None, "a note about a leased worker moves nothing");
-        assert_eq!(what(State::Cleaning, State::Ready), Some(EventKind::Cleaned));
-        assert_eq!(what(State::Cleaning, State::Cleaning), None);
-        assert_eq!(what(State::Ready, State::Available), None);
+        let kind = |from, to| to_lease_event(&event(from, to)).map(|event| event.what);
+        assert_eq!(kind(State::Available, State::Busy), Some(EventKind::Begun));
+        assert_eq!(kind(State::Ready, State::Busy), Some(EventKind::Begun));
+        assert_eq!(kind(State::Busy, State::Cleaning), Some(EventKind::Ended));
+        assert_eq!(kind(State::Busy, State::Unspecified), None, "a note about a leased worker moves nothing");
+        assert_eq!(kind(State::Cleaning, State::Ready), Some(EventKind::Cleaned));
+        assert_eq!(kind(State::Cleaning, State::Cleaning), None);
+        assert_eq!(kind(State::Ready, State::Available), None);
     }
 }

@@ -41,14 +41,14 @@ pub(super) mod limits {
     pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
     /// The timeout for opening an agent's first session. It allows for elections and for cleaning the workers of
     /// earlier agents.
-    pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+    pub(super) const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
     /// The minimum and maximum heartbeat interval, regardless of what the server requests.
     pub(super) const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) =
         (Duration::from_millis(100), Duration::from_secs(10));
 }
 
 /// The set of simulated agents. Dropping it stops them.
-pub(super) struct Fleet {
+pub(super) struct SimulatedFleet {
     shared: Arc<FleetState>,
     _stop: DropGuard,
 }
@@ -114,11 +114,12 @@ struct AgentState {
     watch_position: (u64, u64),
 }
 
-impl Fleet {
+impl SimulatedFleet {
     /// Connects all agents to the cluster and keeps their sessions alive until the fleet is dropped.
     pub(super) async fn join(config: &FleetConfig) -> Result<Self, Failure> {
         let measured = remuda_agent::health::measure(&std::env::temp_dir());
-        let measures = measured.map_err(|error| Failure::other(format!("cannot read this host's health metrics: {error}")))?;
+        let measures =
+            measured.map_err(|error| Failure::other(format!("cannot read this host's health metrics: {error}")))?;
         let shared = Arc::new(FleetState {
             measures,
             clean_time: config.clean_time,
@@ -142,9 +143,14 @@ impl Fleet {
                 open_request: Arc::new(config.open_request(number)),
                 state: Arc::default(),
             };
-            let opened = tokio::time::timeout(limits::JOIN_TIMEOUT, agent.open_session(1)).await;
+            let opened = tokio::time::timeout(limits::FIRST_SESSION_TIMEOUT, agent.open_session(1)).await;
             let (session, interval, revision) = opened
-                .map_err(|_| Failure::other(format!("a simulated agent did not connect within {:?}", limits::JOIN_TIMEOUT)))?
+                .map_err(|_| {
+                    Failure::other(format!(
+                        "a simulated agent did not connect within {:?}",
+                        limits::FIRST_SESSION_TIMEOUT
+                    ))
+                })?
                 .map_err(|why| Failure::other(format!("the cluster rejected a simulated agent: {why}")))?;
             agent.state.lock().watch_position = (revision, 0);
             let stopped = stop.clone();
@@ -219,14 +225,14 @@ impl SimulatedAgent {
     /// Opens a session, retrying indefinitely. Returns the session ID, the heartbeat interval and the current revision.
     async fn open_session(&self, incarnation: u64) -> Result<(u64, Duration, u64), String> {
         let message = v1::OpenSessionRequest { incarnation, ..v1::OpenSessionRequest::clone(&self.open_request) };
-        let answer =
+        let response =
             self.link.ask(&message).await.map_err(|error| format!("{}: {}", error.reason(), error.message()))?;
-        if let Some(worker) = answer.workers.iter().find(|worker| !worker.refused.is_empty()) {
+        if let Some(worker) = response.workers.iter().find(|worker| !worker.refused.is_empty()) {
             return Err(format!("{}: {} ({})", worker.name, worker.refused, worker.detail));
         }
         self.shared.sessions.fetch_add(1, Ordering::SeqCst);
-        let interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(limits::HEARTBEAT_INTERVAL_RANGE.1);
-        Ok((answer.session, interval, stood_at(answer.header.as_ref()).0))
+        let interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(limits::HEARTBEAT_INTERVAL_RANGE.1);
+        Ok((response.session, interval, stood_at(response.header.as_ref()).0))
     }
 
     /// Runs the agent forever, opening a new session whenever the current one ends.
@@ -267,8 +273,8 @@ impl SimulatedAgent {
             let send_heartbeats =
                 |attempt: Attempt| self.heartbeat_request(session).send(attempt.channel, attempt.timeout);
             match self.link.call(send_heartbeats).await {
-                Ok(Answered { answer, .. }) => {
-                    interval = duration(answer.heartbeat_interval.as_ref()).unwrap_or(interval);
+                Ok(Answered { answer: response, .. }) => {
+                    interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
                 Err(refusal) if refusal.is(SESSION_ENDED.name) => return,
                 Err(refusal) => tracing::error!(%refusal, "a heartbeat was refused"),
@@ -366,10 +372,11 @@ impl SimulatedAgent {
         if replaced() {
             return;
         }
-        let answer = if self.shared.streamed { self.link.report(&report).await } else { self.link.ask(&report).await };
-        let answer = match answer {
-            Ok(answer) if answer.accepted => Ok(stood_at(answer.header.as_ref()).0),
-            Ok(answer) => Err(answer.reason),
+        let response =
+            if self.shared.streamed { self.link.report(&report).await } else { self.link.ask(&report).await };
+        let response = match response {
+            Ok(response) if response.accepted => Ok(stood_at(response.header.as_ref()).0),
+            Ok(response) => Err(response.reason),
             Err(_) if replaced() => return,
             Err(refusal) => Err(refusal.reason().to_owned()),
         };
@@ -378,13 +385,13 @@ impl SimulatedAgent {
             state.open.remove(&worker);
         }
         drop(state);
-        self.shared.record_report_result(run.epoch, answer);
+        self.shared.record_report_result(run.epoch, response);
     }
 }
 
 impl FleetState {
-    fn record_report_result(&self, epoch: u64, answer: Result<u64, String>) {
-        match answer {
+    fn record_report_result(&self, epoch: u64, response: Result<u64, String>) {
+        match response {
             Ok(revision) => {
                 self.last_revision.fetch_max(revision, Ordering::SeqCst);
                 self.accepted.fetch_add(1, Ordering::SeqCst);

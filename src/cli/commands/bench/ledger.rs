@@ -66,7 +66,7 @@ pub(super) struct LeaseEvent {
 
 /// A record of the responses that the benchmark's clients have received.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct LeaseLedger {
     records: Mutex<LedgerRecords>,
 }
 
@@ -77,11 +77,11 @@ struct LedgerRecords {
     unknown: BTreeSet<String>,
 }
 
-/// The position of a lease in a [`Ledger`]'s list of granted leases.
+/// The position of a lease in a [`LeaseLedger`]'s list of granted leases.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LeaseIndex(usize);
 
-impl Ledger {
+impl LeaseLedger {
     /// Records a granted lease.
     pub(super) fn record_grant(&self, held: HeldLease) -> LeaseIndex {
         let mut records = self.records();
@@ -204,7 +204,11 @@ fn check_events(events: &[LeaseEvent]) -> Vec<String> {
 
 /// Checks that every response has a matching event, and that every lease in the events was requested by one of our
 /// clients.
-fn check_responses_match_events(held: &[HeldLease], unknown: &BTreeSet<String>, events: &[LeaseEvent]) -> Vec<String> {
+fn check_responses_match_events(
+    held: &[HeldLease],
+    unanswered_jobs: &BTreeSet<String>,
+    events: &[LeaseEvent],
+) -> Vec<String> {
     let of = |what| events.iter().filter(move |event| event.what == what);
     let begun: BTreeMap<(&str, u64), &LeaseEvent> =
         of(EventKind::Begun).map(|e| ((e.worker.as_str(), e.epoch), e)).collect();
@@ -232,7 +236,7 @@ fn check_responses_match_events(held: &[HeldLease], unknown: &BTreeSet<String>, 
         }
     }
     for (key, event) in &begun {
-        if !ours.contains(key) && !unknown.contains(&event.job) {
+        if !ours.contains(key) && !unanswered_jobs.contains(&event.job) {
             violations.push(format!("exactly_once: {event:?} was not requested by this run"));
         }
     }

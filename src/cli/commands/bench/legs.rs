@@ -15,64 +15,67 @@ use remuda_measure::{Arrival, Call, Load, LoadResult, Tally};
 
 use super::cpu::CpuMeter;
 use super::pool;
-use super::report::LegReport;
-use super::watching::Watchers;
+use super::report::MeasurementReport;
+use super::watching::EventWatchers;
 use super::workload::{LeaseQueue, SharedWorkload, record_outcome};
 use crate::args::Benchmark;
 use crate::error::Failure;
 
 /// The time limit for the untimed half of the `acquire` and `return` benchmarks, which returns or acquires every
 /// worker. It is far longer than that takes.
-const UNMEASURED_TIME_LIMIT: Duration = Duration::from_secs(600);
+const UNTIMED_PHASE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Measures one operation with one number of clients. Returns the results and a description of each consistency
 /// guarantee that was violated.
-pub(super) async fn run_leg(
-    work: &SharedWorkload,
+pub(super) async fn run_measurement(
+    workload: &SharedWorkload,
     operation: Benchmark,
     load: Load,
     watchers: usize,
-) -> Result<(LegReport, Vec<String>), Failure> {
+) -> Result<(MeasurementReport, Vec<String>), Failure> {
     let tally = Arc::new(Tally::default());
     let mut broken = Vec::new();
     let mut cpu = CpuMeter::new();
-    let result =
-        match operation {
-            Benchmark::Cycle => cpu.measure(work, measure_cycles(work, &tally, load)).await,
-            Benchmark::Watch => {
-                let watching = Watchers::open(work, watchers, &tally).await?;
-                let result = cpu.measure(work, watching.run_load(work, &tally, load)).await;
-                broken = watching.close(work).await;
-                result
-            }
-            Benchmark::Acquire => measure_rounds(work, &tally, load, true, &mut cpu).await?,
-            Benchmark::Return => measure_rounds(work, &tally, load, false, &mut cpu).await?,
-            Benchmark::Renew => measure_renewals(work, &tally, load, &mut cpu).await?,
-            Benchmark::Get => {
-                let reads =
-                    measure_reads(&tally, load, work, "get", |work, call| async move { work.get_worker(call).await });
-                cpu.measure(work, reads).await
-            }
-            Benchmark::List => {
-                let reads = measure_reads(&tally, load, work, "list", |work, call| async move {
-                    work.list_workers(call.caller).await
-                });
-                cpu.measure(work, reads).await
-            }
-        };
-    let processor = cpu.per_call(result.made);
-    Ok((LegReport { processor, ..LegReport::from_tally(operation.name(), load, result, &tally) }, broken))
+    let result = match operation {
+        Benchmark::Cycle => cpu.measure(workload, measure_lease_cycles(workload, &tally, load)).await,
+        Benchmark::Watch => {
+            let watching = EventWatchers::open(workload, watchers, &tally).await?;
+            let result = cpu.measure(workload, watching.run_load(workload, &tally, load)).await;
+            broken = watching.close(workload).await;
+            result
+        }
+        Benchmark::Acquire => measure_acquires_or_returns(workload, &tally, load, true, &mut cpu).await?,
+        Benchmark::Return => measure_acquires_or_returns(workload, &tally, load, false, &mut cpu).await?,
+        Benchmark::Renew => measure_renewals(workload, &tally, load, &mut cpu).await?,
+        Benchmark::Get => {
+            let reads = measure_reads(&tally, load, workload, "get", |workload, call| async move {
+                workload.get_worker(call).await
+            });
+            cpu.measure(workload, reads).await
+        }
+        Benchmark::List => {
+            let reads = measure_reads(&tally, load, workload, "list", |workload, call| async move {
+                workload.list_workers(call.caller).await
+            });
+            cpu.measure(workload, reads).await
+        }
+    };
+    let processor = cpu.cpu_time_per_call(result.made);
+    Ok((
+        MeasurementReport { processor, ..MeasurementReport::from_tally(operation.name(), load, result, &tally) },
+        broken,
+    ))
 }
 
-async fn measure_cycles(work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
-    let work = Arc::clone(work);
+async fn measure_lease_cycles(workload: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
+    let workload = Arc::clone(workload);
     let tally = Arc::clone(tally);
     load.run(move |call| {
-        let work = Arc::clone(&work);
+        let workload = Arc::clone(&workload);
         let tally = Arc::clone(&tally);
         async move {
-            let (_, job) = work.next_job();
-            work.run_lease_cycle(&tally, call, job).await;
+            let (_, job) = workload.next_job_name();
+            workload.run_lease_cycle(&tally, call, job).await;
         }
     })
     .await
@@ -81,7 +84,7 @@ async fn measure_cycles(work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -
 async fn measure_reads<R, F>(
     tally: &Arc<Tally>,
     load: Load,
-    work: &SharedWorkload,
+    workload: &SharedWorkload,
     name: &'static str,
     read: R,
 ) -> LoadResult
@@ -89,10 +92,10 @@ where
     R: Fn(SharedWorkload, Call) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    let work = Arc::clone(work);
+    let workload = Arc::clone(workload);
     let tally = Arc::clone(tally);
     load.run(move |call| {
-        let read = read(Arc::clone(&work), call);
+        let read = read(Arc::clone(&workload), call);
         let tally = Arc::clone(&tally);
         async move {
             // The tally has already counted any failure by its reason.
@@ -104,8 +107,8 @@ where
 
 /// Repeatedly acquires all workers and returns them. Measures the acquires if `measure_acquires` is set, and otherwise
 /// the returns.
-async fn measure_rounds(
-    work: &SharedWorkload,
+async fn measure_acquires_or_returns(
+    workload: &SharedWorkload,
     tally: &Arc<Tally>,
     load: Load,
     measure_acquires: bool,
@@ -113,7 +116,7 @@ async fn measure_rounds(
 ) -> Result<LoadResult, Failure> {
     let unmeasured = Arc::new(Tally::default());
     let (acquiring, returning) = if measure_acquires { (tally, &unmeasured) } else { (&unmeasured, tally) };
-    let all = work.workers.len() as u64;
+    let all = workload.workers.len() as u64;
     let mut sum = LoadResult { took: Duration::ZERO, made: 0, not_begun: 0 };
     loop {
         let time = load.time.saturating_sub(sum.took);
@@ -121,42 +124,42 @@ async fn measure_rounds(
         if time.is_zero() || left == 0 || sum.not_begun > 0 {
             return Ok(sum);
         }
-        let whole = Load { arrival: Arrival::Closed, time: UNMEASURED_TIME_LIMIT, count: Some(left), ..load };
+        let whole = Load { arrival: Arrival::Closed, time: UNTIMED_PHASE_TIMEOUT, count: Some(left), ..load };
         let measured = Load { time, count: Some(left), ..load };
         let leases = Arc::new(LeaseQueue::default());
-        let first = acquire_workers(work, acquiring, if measure_acquires { measured } else { whole }, &leases);
-        let first = if measure_acquires { cpu.measure(work, first).await } else { first.await };
+        let first = acquire_workers(workload, acquiring, if measure_acquires { measured } else { whole }, &leases);
+        let first = if measure_acquires { cpu.measure(workload, first).await } else { first.await };
         let held = Some(leases.len());
         let then = if measure_acquires { Load { count: held, ..whole } } else { Load { count: held, ..measured } };
-        let second = return_workers(work, returning, then, &leases);
-        let second = if measure_acquires { second.await } else { cpu.measure(work, second).await };
+        let second = return_workers(workload, returning, then, &leases);
+        let second = if measure_acquires { second.await } else { cpu.measure(workload, second).await };
         // Return any leases that were still held when the measured time ran out.
-        return_workers(work, &unmeasured, Load { count: Some(leases.len()), ..whole }, &leases).await;
+        return_workers(workload, &unmeasured, Load { count: Some(leases.len()), ..whole }, &leases).await;
         let part = if measure_acquires { first } else { second };
         sum.took += part.took;
         sum.made += part.made;
         sum.not_begun += part.not_begun;
-        work.return_unresolved_leases().await?;
-        pool::wait_until_available(work, work.workers.len()).await?;
+        workload.return_unresolved_leases().await?;
+        pool::wait_until_available(workload, workload.workers.len()).await?;
     }
 }
 
 async fn acquire_workers(
-    work: &SharedWorkload,
+    workload: &SharedWorkload,
     tally: &Arc<Tally>,
     load: Load,
     leases: &Arc<LeaseQueue>,
 ) -> LoadResult {
-    let work = Arc::clone(work);
+    let workload = Arc::clone(workload);
     let tally = Arc::clone(tally);
     let leases = Arc::clone(leases);
     load.run(move |call| {
-        let work = Arc::clone(&work);
+        let workload = Arc::clone(&workload);
         let tally = Arc::clone(&tally);
         let leases = Arc::clone(&leases);
         async move {
-            let (_, job) = work.next_job();
-            if let Ok(lease) = record_outcome(&tally, "acquire", call.due, work.acquire(call.caller, job).await) {
+            let (_, job) = workload.next_job_name();
+            if let Ok(lease) = record_outcome(&tally, "acquire", call.due, workload.acquire(call.caller, job).await) {
                 leases.push(lease);
             }
         }
@@ -164,18 +167,23 @@ async fn acquire_workers(
     .await
 }
 
-async fn return_workers(work: &SharedWorkload, tally: &Arc<Tally>, load: Load, leases: &Arc<LeaseQueue>) -> LoadResult {
-    let work = Arc::clone(work);
+async fn return_workers(
+    workload: &SharedWorkload,
+    tally: &Arc<Tally>,
+    load: Load,
+    leases: &Arc<LeaseQueue>,
+) -> LoadResult {
+    let workload = Arc::clone(workload);
     let tally = Arc::clone(tally);
     let leases = Arc::clone(leases);
     load.run(move |call| {
-        let work = Arc::clone(&work);
+        let workload = Arc::clone(&workload);
         let tally = Arc::clone(&tally);
         let leases = Arc::clone(&leases);
         async move {
             if let Some(lease) = leases.pop() {
                 // A failed return is counted here and retried between rounds.
-                let _ = record_outcome(&tally, "return", call.due, work.return_lease(call.caller, lease).await);
+                let _ = record_outcome(&tally, "return", call.due, workload.return_lease(call.caller, lease).await);
             }
         }
     })
@@ -184,36 +192,36 @@ async fn return_workers(work: &SharedWorkload, tally: &Arc<Tally>, load: Load, l
 
 /// Measures renewals, with each client repeatedly renewing one lease.
 async fn measure_renewals(
-    work: &SharedWorkload,
+    workload: &SharedWorkload,
     tally: &Arc<Tally>,
     load: Load,
     cpu: &mut CpuMeter,
 ) -> Result<LoadResult, Failure> {
     let mut held = Vec::new();
     for caller in 0..load.callers {
-        let lease = work.acquire(caller, work.next_job().1).await;
+        let lease = workload.acquire(caller, workload.next_job_name().1).await;
         held.push(lease.map_err(|why| Failure::other(format!("cannot acquire a lease to renew: {why}")))?);
     }
     let held = Arc::new(held);
     let result = {
-        let renewing = Arc::clone(work);
+        let renewing = Arc::clone(workload);
         let tally = Arc::clone(tally);
         let held = Arc::clone(&held);
         let load = load.run(move |call| {
-            let work = Arc::clone(&renewing);
+            let workload = Arc::clone(&renewing);
             let tally = Arc::clone(&tally);
             let held = Arc::clone(&held);
             async move {
-                let renewed = work.renew(call.caller, &held[call.caller]).await;
+                let renewed = workload.renew(call.caller, &held[call.caller]).await;
                 // The tally has already counted any failure by its reason.
                 let _ = record_outcome(&tally, "renew", call.due, renewed);
             }
         });
-        cpu.measure(work, load).await
+        cpu.measure(workload, load).await
     };
     for (caller, lease) in Arc::into_inner(held).into_iter().flatten().enumerate() {
         // A failed return is retried after the leg.
-        let _ = work.return_lease(caller, lease).await;
+        let _ = workload.return_lease(caller, lease).await;
     }
     Ok(result)
 }

@@ -37,9 +37,9 @@ use crate::error::Failure;
 use crate::output::streams;
 use crate::output::{self, Format};
 use events::EventReader;
-use fleet::{Fleet, FleetConfig};
-use ledger::{EventKind, Ledger};
-use report::{LegReport, Report, Verdict};
+use fleet::{FleetConfig, SimulatedFleet};
+use ledger::{EventKind, LeaseLedger};
+use report::{BenchmarkReport, ConsistencyReport, MeasurementReport};
 use workload::{SharedWorkload, Workload};
 
 /// The maximum number of consistency violations listed in the benchmark's report. A single cause can produce one line
@@ -64,15 +64,17 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
     ));
     // Read events while joining, because a million workers take longer to join than their first events are retained.
     let mut events = EventReader::starting_at(clients[0].clone(), config.pool.clone(), created_revision);
-    let fleet = events::run_with_periodic_read(Fleet::join(&config), events::JOIN_READ_INTERVAL, async || {
-        events.read_available().await
-    })
+    let fleet = events::run_with_periodic_read(
+        SimulatedFleet::join(&config),
+        events::STARTUP_EVENT_READ_INTERVAL,
+        async || events.read_available().await,
+    )
     .await??;
-    let work = Arc::new(Workload {
+    let workload = Arc::new(Workload {
         pool: config.pool.clone(),
         workers: (0..config.workers).map(|number| config.worker_name(number)).collect(),
         fleet,
-        ledger: Ledger::default(),
+        ledger: LeaseLedger::default(),
         wait: args.wait,
         several: args.several,
         stale: args.stale,
@@ -81,16 +83,16 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
         jobs: AtomicU64::new(0),
         clients,
     });
-    let run = run_legs(&work, &args, events).await;
+    let run = run_measurements(&workload, &args, events).await;
     if !args.keep {
-        pool::remove_pool(&work).await?;
+        pool::remove_pool(&workload).await?;
     }
     let (legs, verdict) = run?;
     let build = if cfg!(debug_assertions) { "dev" } else { "release" };
     let workers = config.workers;
     let agents = config.agents;
     let streamed = args.stream;
-    let report = Report { build, workers, agents, connections, streamed, legs, verdict };
+    let report = BenchmarkReport { build, workers, agents, connections, streamed, legs, verdict };
     if context.output == Format::Table {
         output::print_line(&report.table())?;
     } else {
@@ -99,7 +101,7 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
     }
     match report.verdict.broken.as_slice() {
         [] => Ok(()),
-        broken => Err(Failure::Unhealthy(format!("guarantees were violated:\n{}", broken.join("\n")))),
+        violations => Err(Failure::Unhealthy(format!("guarantees were violated:\n{}", violations.join("\n")))),
     }
 }
 
@@ -136,18 +138,18 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
 
 /// Measures each operation with each number of clients, then checks the cluster's consistency guarantees over the whole
 /// run.
-async fn run_legs(
-    work: &SharedWorkload,
+async fn run_measurements(
+    workload: &SharedWorkload,
     args: &BenchArgs,
     mut events: EventReader,
-) -> Result<(Vec<LegReport>, Verdict), Failure> {
+) -> Result<(Vec<MeasurementReport>, ConsistencyReport), Failure> {
     let watchers = usize::try_from(args.watchers).unwrap_or(1);
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let mut legs = Vec::new();
-    let mut broken = Vec::new();
-    let joined = pool::wait_until_available(work, work.workers.len());
-    events::run_with_periodic_read(joined, events::JOIN_READ_INTERVAL, async || {
-        events.read_to(work.last_revision()).await
+    let mut violations = Vec::new();
+    let joined = pool::wait_until_available(workload, workload.workers.len());
+    events::run_with_periodic_read(joined, events::STARTUP_EVENT_READ_INTERVAL, async || {
+        events.read_to(workload.last_revision()).await
     })
     .await??;
     'legs: for operation in &args.operations {
@@ -155,59 +157,63 @@ async fn run_legs(
             let callers = usize::try_from(*clients).unwrap_or(1);
             let load = Load { callers, arrival, time: args.duration, count: args.count };
             streams::print_note(format_args!("{} with {callers} clients", operation.name()));
-            let leg = legs::run_leg(work, *operation, load, watchers);
-            let ended = events::run_with_periodic_read(leg, events::READ_INTERVAL, async || {
-                events.read_to(work.last_revision()).await
+            let leg = legs::run_measurement(workload, *operation, load, watchers);
+            let ended = events::run_with_periodic_read(leg, events::EVENT_READ_INTERVAL, async || {
+                events.read_to(workload.last_revision()).await
             });
             let ended = ended.await?;
-            work.return_unresolved_leases().await?;
-            let back = pool::wait_until_available(work, work.workers.len()).await;
-            events.read_to(work.last_revision()).await?;
+            workload.return_unresolved_leases().await?;
+            let back = pool::wait_until_available(workload, workload.workers.len()).await;
+            events.read_to(workload.last_revision()).await?;
             match ended {
                 Ok((leg, found)) => {
                     legs.push(leg);
-                    broken.extend(found);
+                    violations.extend(found);
                 }
                 // Stop measuring, but still check and report the results so far.
-                Err(Failure::Unhealthy(why)) => broken.push(why),
+                Err(Failure::Unhealthy(why)) => violations.push(why),
                 Err(other) => return Err(other),
             }
             match back {
                 Ok(()) => {}
-                Err(Failure::Unhealthy(why)) => broken.push(why),
+                Err(Failure::Unhealthy(why)) => violations.push(why),
                 Err(other) => return Err(other),
             }
-            if !broken.is_empty() {
+            if !violations.is_empty() {
                 break 'legs;
             }
         }
     }
-    broken.extend(work.ledger.check(events.events_read()));
-    broken.extend(pool::find_unavailable_workers(work).await?);
-    Ok((legs, build_verdict(work, &events, broken)))
+    violations.extend(workload.ledger.check(events.events_read()));
+    violations.extend(pool::find_unavailable_workers(workload).await?);
+    Ok((legs, build_consistency_report(workload, &events, violations)))
 }
 
-fn build_verdict(work: &SharedWorkload, events: &EventReader, mut broken: Vec<String>) -> Verdict {
-    let (leases, returns) = work.ledger.lease_and_return_counts();
-    let (reports, _) = work.fleet.accepted_reports();
+fn build_consistency_report(
+    workload: &SharedWorkload,
+    events: &EventReader,
+    mut violations: Vec<String>,
+) -> ConsistencyReport {
+    let (leases, returns) = workload.ledger.lease_and_return_counts();
+    let (reports, _) = workload.fleet.accepted_reports();
     let reports_told = events.count_of_kind(EventKind::Cleaned);
     if reports_told < reports {
-        broken.push(format!("acked_is_durable: {reports} reports were accepted, {reports_told} are in the events"));
+        violations.push(format!("acked_is_durable: {reports} reports were accepted, {reports_told} are in the events"));
     }
-    let all = broken.len();
-    broken.truncate(MAX_VIOLATION_LINES);
+    let all = violations.len();
+    violations.truncate(MAX_VIOLATION_LINES);
     if all > MAX_VIOLATION_LINES {
-        broken.push(format!("and {} more", all - MAX_VIOLATION_LINES));
+        violations.push(format!("and {} more", all - MAX_VIOLATION_LINES));
     }
-    Verdict {
+    ConsistencyReport {
         leases: leases as u64,
         leases_told: events.count_of_kind(EventKind::Begun),
         returns: returns as u64,
         returns_told: events.count_of_kind(EventKind::Ended),
         reports,
         reports_told,
-        reports_refused: work.fleet.rejected_reports(),
-        sessions: work.fleet.session_count(),
-        broken,
+        reports_refused: workload.fleet.rejected_reports(),
+        sessions: workload.fleet.session_count(),
+        broken: violations,
     }
 }

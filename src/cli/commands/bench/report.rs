@@ -10,7 +10,7 @@ use serde::Serialize;
 /// The results of a whole benchmark run.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Report {
+pub(super) struct BenchmarkReport {
     /// The build profile, `dev` or `release`. Results from a dev build are not representative.
     pub(super) build: &'static str,
     /// The number of simulated workers.
@@ -22,15 +22,15 @@ pub(super) struct Report {
     /// Whether lease calls and cleaning reports were sent over streams.
     pub(super) streamed: bool,
     /// The results for each combination of operation and client count, in the order in which they ran.
-    pub(super) legs: Vec<LegReport>,
+    pub(super) legs: Vec<MeasurementReport>,
     /// The result of checking the cluster's consistency guarantees.
-    pub(super) verdict: Verdict,
+    pub(super) verdict: ConsistencyReport,
 }
 
 /// The results of measuring one operation with one number of clients.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct LegReport {
+pub(super) struct MeasurementReport {
     /// The name of the measured operation.
     pub(super) operation: &'static str,
     /// The number of concurrent clients.
@@ -49,7 +49,7 @@ pub(super) struct LegReport {
 /// events that were compared.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Verdict {
+pub(super) struct ConsistencyReport {
     /// The number of leases granted to the benchmark's clients.
     pub(super) leases: u64,
     /// The number of leases that began according to the cluster's event log.
@@ -70,7 +70,7 @@ pub(super) struct Verdict {
     pub(super) broken: Vec<String>,
 }
 
-impl LegReport {
+impl MeasurementReport {
     /// Summarizes the calls recorded in `tally` as the results for one operation and client count.
     pub(super) fn from_tally(operation: &'static str, load: Load, result: LoadResult, tally: &Arc<Tally>) -> Self {
         let rate = match load.arrival {
@@ -84,7 +84,7 @@ impl LegReport {
     }
 }
 
-impl LegReport {
+impl MeasurementReport {
     /// Formats this measurement's CPU time per call as one line. Returns `None` if it is unknown.
     fn cpu_summary(&self) -> Option<String> {
         let used = self.processor?;
@@ -99,7 +99,7 @@ impl LegReport {
     }
 }
 
-impl Report {
+impl BenchmarkReport {
     /// Formats the report as a table followed by summary lines.
     pub(super) fn table(&self) -> String {
         let mut table = Table::new();
@@ -118,17 +118,17 @@ impl Report {
             "MAX",
             "FAILED",
         ]);
-        for leg in &self.legs {
-            for summary in &leg.figures {
-                table.add_row(format_row(leg, summary));
+        for measurement in &self.legs {
+            for summary in &measurement.figures {
+                table.add_row(format_row(measurement, summary));
             }
         }
         let mut lines: Vec<String> = table.to_string().lines().map(|line| line.trim().to_owned()).collect();
-        lines.extend(self.legs.iter().filter_map(LegReport::cpu_summary));
-        lines.extend(self.legs.iter().filter(|leg| leg.not_begun > 0).map(|leg| {
+        lines.extend(self.legs.iter().filter_map(MeasurementReport::cpu_summary));
+        lines.extend(self.legs.iter().filter(|measurement| measurement.not_begun > 0).map(|measurement| {
             format!(
                 "{} with {} clients: {} scheduled calls could not be sent in time",
-                leg.operation, leg.clients, leg.not_begun
+                measurement.operation, measurement.clients, measurement.not_begun
             )
         }));
         if self.build != "release" {
@@ -139,7 +139,7 @@ impl Report {
     }
 }
 
-impl Verdict {
+impl ConsistencyReport {
     /// Formats the result of the consistency checks as one line.
     fn summary_line(&self) -> String {
         let counts = format!(
@@ -153,7 +153,7 @@ impl Verdict {
     }
 }
 
-fn format_row(leg: &LegReport, summary: &Summary) -> Vec<String> {
+fn format_row(measurement: &MeasurementReport, summary: &Summary) -> Vec<String> {
     let time = |micros: u64| match micros {
         0..1_000 => format!("{micros} us"),
         1_000..10_000_000 => format!("{:.2} ms", micros as f64 / 1e3),
@@ -163,9 +163,9 @@ fn format_row(leg: &LegReport, summary: &Summary) -> Vec<String> {
     let at = |of: fn(&remuda_measure::Latency) -> u64| latency.as_ref().map_or(String::new(), |l| time(of(l)));
     let failed: Vec<String> = summary.failed.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
     vec![
-        leg.operation.to_owned(),
-        leg.clients.to_string(),
-        leg.rate.map_or("closed".to_owned(), |rate| format!("{rate}/s")),
+        measurement.operation.to_owned(),
+        measurement.clients.to_string(),
+        measurement.rate.map_or("closed".to_owned(), |rate| format!("{rate}/s")),
         summary.operation.clone(),
         summary.succeeded.to_string(),
         format!("{:.1}", summary.per_second),
@@ -184,7 +184,7 @@ mod tests {
 
     use super::*;
 
-    fn report(broken: Vec<String>) -> Report {
+    fn report(broken: Vec<String>) -> BenchmarkReport {
         let tally = Arc::new(Tally::default());
         tally.succeeded("acquire", Duration::from_micros(900));
         tally.succeeded("cycle", Duration::from_millis(3));
@@ -192,9 +192,10 @@ mod tests {
         let load = Load { callers: 8, arrival: Arrival::Open(50.0), time: Duration::from_secs(1), count: None };
         let result = LoadResult { took: Duration::from_secs(2), made: 2, not_begun: 3 };
         let processor = Some(ProcessorTime { leader_us: 207.4, followers_us: 251.0, clients_us: 87.0 });
-        let legs = vec![LegReport { processor, ..LegReport::from_tally("cycle", load, result, &tally) }];
-        let verdict = Verdict { leases: 1, broken, ..Default::default() };
-        Report { build: "dev", workers: 4, agents: 1, connections: 2, streamed: false, legs, verdict }
+        let legs =
+            vec![MeasurementReport { processor, ..MeasurementReport::from_tally("cycle", load, result, &tally) }];
+        let verdict = ConsistencyReport { leases: 1, broken, ..Default::default() };
+        BenchmarkReport { build: "dev", workers: 4, agents: 1, connections: 2, streamed: false, legs, verdict }
     }
 
     #[test]

@@ -22,12 +22,12 @@ use super::workload::{IN_FLIGHT_TIMEOUT, SharedWorkload};
 use crate::error::Failure;
 
 /// How long the watchers have to receive the remaining lease events after the load ends.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+const EVENT_DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which the watchers' event counts are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The event subscriptions that the `watch` benchmark holds open on its pool.
-pub(super) struct Watchers {
+pub(super) struct EventWatchers {
     /// The time at which each job's acquire was sent.
     sent: Arc<RwLock<HashMap<String, Instant>>>,
     /// The number of lease events that each watcher has received.
@@ -37,18 +37,19 @@ pub(super) struct Watchers {
     tasks: JoinSet<()>,
 }
 
-impl Watchers {
+impl EventWatchers {
     /// Opens `count` watches and waits until each has delivered an event.
-    pub(super) async fn open(work: &SharedWorkload, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
-        let now = work.clients[0].ask(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
+    pub(super) async fn open(workload: &SharedWorkload, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
+        let now = workload.clients[0].ask(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
         let sent = Arc::default();
         let received = (0..count).map(|_| Arc::default()).collect();
         let mut watchers =
-            Self { sent, received, leases: work.ledger.lease_and_return_counts().0 as u64, tasks: JoinSet::new() };
+            Self { sent, received, leases: workload.ledger.lease_and_return_counts().0 as u64, tasks: JoinSet::new() };
         for (number, received) in watchers.received.iter().enumerate() {
-            let options = WatchOptions { parent: work.pool.clone(), from: From::Revision(from), ..Default::default() };
-            let changes = work.clients[number % work.clients.len()].watch(options);
+            let options =
+                WatchOptions { parent: workload.pool.clone(), from: From::Revision(from), ..Default::default() };
+            let changes = workload.clients[number % workload.clients.len()].watch(options);
             watchers.tasks.spawn(record_lease_events(
                 changes,
                 Arc::clone(&watchers.sent),
@@ -58,8 +59,14 @@ impl Watchers {
         }
         // Run one unmeasured cycle. A watcher that receives its event is known to be ready.
         let unmeasured = Tally::default();
-        work.run_lease_cycle(&unmeasured, Call { caller: 0, number: 0, due: Instant::now() }, work.next_job().1).await;
-        let broken = watchers.wait_for_delivery(work).await;
+        workload
+            .run_lease_cycle(
+                &unmeasured,
+                Call { caller: 0, number: 0, due: Instant::now() },
+                workload.next_job_name().1,
+            )
+            .await;
+        let broken = watchers.wait_for_delivery(workload).await;
         if let Some(first) = broken.first() {
             return Err(Failure::Unhealthy(first.clone()));
         }
@@ -67,18 +74,18 @@ impl Watchers {
     }
 
     /// Runs lease cycles under `load`, recording when each acquire is sent.
-    pub(super) async fn run_load(&self, work: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
-        let work = Arc::clone(work);
+    pub(super) async fn run_load(&self, workload: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
+        let workload = Arc::clone(workload);
         let tally = Arc::clone(tally);
         let sent = Arc::clone(&self.sent);
         load.run(move |call| {
-            let work = Arc::clone(&work);
+            let workload = Arc::clone(&workload);
             let tally = Arc::clone(&tally);
             let sent = Arc::clone(&sent);
             async move {
-                let (_, job) = work.next_job();
+                let (_, job) = workload.next_job_name();
                 sent.write().insert(job.clone(), Instant::now());
-                work.run_lease_cycle(&tally, call, job).await;
+                workload.run_lease_cycle(&tally, call, job).await;
             }
         })
         .await
@@ -86,15 +93,15 @@ impl Watchers {
 
     /// Waits for the watchers to receive all lease events, then stops them. Returns a violation message for each
     /// watcher that missed some.
-    pub(super) async fn close(mut self, work: &SharedWorkload) -> Vec<String> {
-        let broken = self.wait_for_delivery(work).await;
+    pub(super) async fn close(mut self, workload: &SharedWorkload) -> Vec<String> {
+        let broken = self.wait_for_delivery(workload).await;
         self.tasks.shutdown().await;
         broken
     }
 
-    async fn wait_for_delivery(&self, work: &SharedWorkload) -> Vec<String> {
-        let leases = work.ledger.lease_and_return_counts().0 as u64 - self.leases;
-        let deadline = Instant::now() + DELIVERY_TIMEOUT.min(IN_FLIGHT_TIMEOUT);
+    async fn wait_for_delivery(&self, workload: &SharedWorkload) -> Vec<String> {
+        let leases = workload.ledger.lease_and_return_counts().0 as u64 - self.leases;
+        let deadline = Instant::now() + EVENT_DELIVERY_TIMEOUT.min(IN_FLIGHT_TIMEOUT);
         loop {
             // An acquire that got no response may still have been granted, so extra events are acceptable.
             let behind = |received: &Arc<AtomicU64>| received.load(Ordering::SeqCst) < leases;

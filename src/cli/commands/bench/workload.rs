@@ -11,21 +11,21 @@ use remuda_client::{Client, Error, Outcome, Patience, Secret};
 use remuda_measure::{Call, Tally};
 use remuda_wire::v1;
 
-use super::fleet::Fleet;
-use super::ledger::{HeldLease, LeaseIndex, Ledger};
+use super::fleet::SimulatedFleet;
+use super::ledger::{HeldLease, LeaseIndex, LeaseLedger};
 
 /// Timeouts and sizes for the benchmark's calls.
 mod limits {
     use std::time::Duration;
 
     /// How long a returned worker may take to become Available again before its lease cycle counts as a failure.
-    pub(super) const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
+    pub(super) const WORKER_AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
     /// The number of workers per page in the `list` benchmark.
     pub(super) const LIST_PAGE_SIZE: i32 = 100;
     /// The minimum timeout of a waiting acquire, which is long enough for several elections.
-    pub(super) const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(super) const MIN_WAITING_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
     /// With `--several`, one in this many clients acquires multiple workers at once.
-    pub(super) const MULTI_ACQUIRE_EVERY: usize = 10;
+    pub(super) const CLIENTS_PER_MULTI_ACQUIRER: usize = 10;
 }
 
 /// The state shared by all calls in a benchmark run.
@@ -37,9 +37,9 @@ pub(super) struct Workload {
     /// The resource names of the simulated workers.
     pub(super) workers: Vec<String>,
     /// The simulated agents.
-    pub(super) fleet: Fleet,
+    pub(super) fleet: SimulatedFleet,
     /// The record of granted and returned leases.
-    pub(super) ledger: Ledger,
+    pub(super) ledger: LeaseLedger,
     /// How long an acquire waits if no worker is free.
     pub(super) wait: Duration,
     /// The number of workers that multi-worker clients acquire at once, if enabled.
@@ -78,7 +78,7 @@ impl Workload {
     }
 
     /// Returns a new job number and the unique job name made from it.
-    pub(super) fn next_job(&self) -> (u64, String) {
+    pub(super) fn next_job_name(&self) -> (u64, String) {
         let number = self.jobs.fetch_add(1, Ordering::Relaxed);
         (number, format!("bench-{number}"))
     }
@@ -102,7 +102,7 @@ impl Workload {
         let timeouts = if self.wait.is_zero() {
             Patience::default()
         } else {
-            Patience::waiting(self.wait.max(limits::MIN_WAIT_TIMEOUT))
+            Patience::waiting(self.wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
         };
         let answer = match self.client(caller).write_with(timeouts, request).await {
             Ok(answered) => answered.answer,
@@ -196,14 +196,16 @@ impl Workload {
 
     /// Runs one full lease cycle, timed from when the acquire was scheduled until all its workers are Available again.
     pub(super) async fn run_lease_cycle(&self, tally: &Tally, call: Call, job: String) {
-        if let Err(why) = self.try_cycle(tally, call, job).await {
+        if let Err(why) = self.try_lease_cycle(tally, call, job).await {
             tally.failed("cycle", &why);
         }
     }
 
-    async fn try_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), FailureReason> {
+    async fn try_lease_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), FailureReason> {
         let (name, count) = match self.several {
-            Some(several) if call.caller.is_multiple_of(limits::MULTI_ACQUIRE_EVERY) => ("acquire-several", several),
+            Some(several) if call.caller.is_multiple_of(limits::CLIENTS_PER_MULTI_ACQUIRER) => {
+                ("acquire-several", several)
+            }
             _ => ("acquire", 1),
         };
         let taken = record_outcome(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
@@ -223,7 +225,7 @@ impl Workload {
         }
         let mut last = call.due;
         for (epoch, sent, back) in returned {
-            if let Ok(Ok(at)) = tokio::time::timeout(limits::AVAILABLE_TIMEOUT, back).await {
+            if let Ok(Ok(at)) = tokio::time::timeout(limits::WORKER_AVAILABLE_TIMEOUT, back).await {
                 tally.succeeded("back", at.saturating_duration_since(sent));
                 last = last.max(at);
             } else {
@@ -324,7 +326,7 @@ impl LeaseQueue {
 }
 
 /// How long a call may remain in flight after the load has ended.
-pub(super) const IN_FLIGHT_TIMEOUT: Duration = limits::AVAILABLE_TIMEOUT;
+pub(super) const IN_FLIGHT_TIMEOUT: Duration = limits::WORKER_AVAILABLE_TIMEOUT;
 
 /// A handle for sharing the workload between tasks.
 pub(super) type SharedWorkload = Arc<Workload>;

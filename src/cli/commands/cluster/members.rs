@@ -18,24 +18,25 @@ use crate::output::streams::print_note;
 
 /// The timeout of one attempt to add or remove replicas. It leaves time to reach a replica that has just started, and
 /// to commit two Raft log entries.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+const MEMBERSHIP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The total timeout of a membership change. Removing the leader takes a leadership transfer and a retry at its
 /// successor.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long to wait for a new replica to become reachable. It may still be starting, or its name may not be in DNS yet.
-const REACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+const NEW_REPLICA_REACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which new replicas are polled while they start or catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-fn change_timeouts() -> Patience {
-    Patience { total: CHANGE_TIMEOUT, attempt: ATTEMPT_TIMEOUT, ..Patience::default() }.with_effect()
+fn membership_change_timeouts() -> Patience {
+    Patience { total: MEMBERSHIP_CHANGE_TIMEOUT, attempt: MEMBERSHIP_ATTEMPT_TIMEOUT, ..Patience::default() }
+        .with_effect()
 }
 
 pub(crate) async fn add_replicas(context: &Context, args: AddReplicaArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let request = AddReplicaRequest { peer_endpoints: args.replicas };
     if args.no_wait {
-        return output::print(context.output, &client.ask_with(change_timeouts(), request).await?.answer);
+        return output::print(context.output, &client.ask_with(membership_change_timeouts(), request).await?.answer);
     }
     let added = add_when_reachable(&client, request).await?;
     wait_until_voters(&client, &added.replica_ids).await?;
@@ -44,16 +45,16 @@ pub(crate) async fn add_replicas(context: &Context, args: AddReplicaArgs) -> Res
 
 /// Asks the leader to add the replicas, retrying while any of them is unreachable.
 async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Result<AddReplicaResponse, Error> {
-    let deadline = Instant::now() + REACHABLE_TIMEOUT;
+    let deadline = Instant::now() + NEW_REPLICA_REACHABLE_TIMEOUT;
     let mut notified = false;
     loop {
-        match client.ask_with(change_timeouts(), request.clone()).await {
+        match client.ask_with(membership_change_timeouts(), request.clone()).await {
             Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < deadline => {
                 if !notified {
                     print_note(format_args!(
                         "{}; waiting up to {} seconds for it",
                         error.message(),
-                        REACHABLE_TIMEOUT.as_secs()
+                        NEW_REPLICA_REACHABLE_TIMEOUT.as_secs()
                     ));
                     notified = true;
                 }
@@ -110,7 +111,7 @@ pub(crate) async fn remove_replica(context: &Context, args: RemoveReplicaArgs) -
         Ok(id) => id,
         Err(_) => find_replica_id(&client.ask(GetClusterStatusRequest {}).await?, &args.replica)?,
     };
-    let answered = client.ask_with(change_timeouts(), RemoveReplicaRequest { id }).await?;
+    let answered = client.ask_with(membership_change_timeouts(), RemoveReplicaRequest { id }).await?;
     output::print(context.output, &answered.answer)
 }
 

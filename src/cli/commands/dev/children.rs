@@ -44,7 +44,7 @@ mod limits {
 
 /// The replica and agent processes of a development cluster.
 #[derive(Debug)]
-pub(super) struct Children {
+pub(super) struct ChildSupervisor {
     directory: PathBuf,
     executable: PathBuf,
     restart: bool,
@@ -53,7 +53,7 @@ pub(super) struct Children {
     replicas: ChildGroup,
     startup_exits: AtomicU32,
     ready: AtomicBool,
-    startup_failed: Notify,
+    wait_for_startup_failure: Notify,
 }
 
 /// A set of child processes that are stopped together.
@@ -63,7 +63,7 @@ struct ChildGroup {
     stop: CancellationToken,
 }
 
-impl Children {
+impl ChildSupervisor {
     /// Creates a supervisor with no children. If `restart` is set, children that exit are restarted.
     pub(super) fn new(directory: PathBuf, restart: bool) -> Result<Self, Failure> {
         let executable =
@@ -77,7 +77,7 @@ impl Children {
             replicas: ChildGroup::default(),
             startup_exits: AtomicU32::new(0),
             ready: AtomicBool::new(false),
-            startup_failed: Notify::new(),
+            wait_for_startup_failure: Notify::new(),
         };
         children.update_process_list(|_| {});
         Ok(children)
@@ -97,8 +97,8 @@ impl Children {
     }
 
     /// Waits until children have exited too often during startup, and returns the error to report.
-    pub(super) async fn startup_failed(&self) -> Failure {
-        self.startup_failed.notified().await;
+    pub(super) async fn wait_for_startup_failure(&self) -> Failure {
+        self.wait_for_startup_failure.notified().await;
         Failure::Unhealthy(format!("replicas or agents keep exiting; see {}", self.directory.join("logs").display()))
     }
 
@@ -129,7 +129,7 @@ impl Children {
             if !self.ready.load(Ordering::Relaxed)
                 && self.startup_exits.fetch_add(1, Ordering::Relaxed) + 1 >= limits::MAX_STARTUP_EXITS
             {
-                self.startup_failed.notify_one();
+                self.wait_for_startup_failure.notify_one();
             }
             if !self.restart || !sleep_unless_cancelled(limits::RESTART_DELAY, stop).await {
                 return;

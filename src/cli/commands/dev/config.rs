@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn generated_server_and_agent_configs_load() {
         let directory = tempfile::tempdir().expect("a directory");
-        let ports = PortBlock::at_or_reserve(7400).expect("a good base");
+        let ports = PortBlock::from_base_port(7400).expect("a good base");
         let certificates = create_certificates(directory.path()).expect("made");
         let secure = Some(&certificates);
         let spec = configure_replica(directory.path(), &ports, 2, 3, secure).expect("written");

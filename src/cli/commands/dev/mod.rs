@@ -40,10 +40,10 @@ use crate::args::{DEFAULT_ENDPOINTS, DevArgs};
 use crate::daemon;
 use crate::error::Failure;
 use crate::output::formatting::format_count;
-use crate::output::tables::state_summary;
+use crate::output::tables::summarize_worker_state;
 use crate::output::{self, terminal};
-use crate::signals::Signals;
-use children::Children;
+use crate::signals::TerminationSignals;
+use children::ChildSupervisor;
 use ports::PortBlock;
 
 /// Timeouts and sizes for a development cluster.
@@ -117,25 +117,25 @@ pub(crate) async fn run_dev_command(args: DevArgs) -> ExitCode {
 }
 
 async fn run_cluster(args: DevArgs) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     daemon::set_close_on_exec_for_inherited_fds()?;
-    let ports = PortBlock::at_or_reserve(args.base_port)?;
+    let ports = PortBlock::from_base_port(args.base_port)?;
     tokio::select! {
         free = ports.ensure_free(args.replicas, args.workers) => free?,
         _ = signals.next() => return Ok(()),
     }
     let directory = DataDir::create(args.data_dir.clone())?;
     log::say(&format!("data and logs: {}", directory.path().display()));
-    let children = Arc::new(Children::new(directory.path().to_owned(), !args.no_restart)?);
+    let children = Arc::new(ChildSupervisor::new(directory.path().to_owned(), !args.no_restart)?);
     let result = tokio::select! {
         result = start_cluster(&args, &ports, directory.path(), &children) => match result {
             Ok(()) => tokio::select! {
                 _ = signals.next() => Ok(()),
-                why = children.startup_failed() => Err(why),
+                why = children.wait_for_startup_failure() => Err(why),
             },
             Err(failure) => Err(failure),
         },
-        why = children.startup_failed() => Err(why),
+        why = children.wait_for_startup_failure() => Err(why),
         _ = signals.next() => Ok(()),
     };
     children.stop().await;
@@ -148,7 +148,7 @@ async fn start_cluster(
     args: &DevArgs,
     ports: &PortBlock,
     directory: &Path,
-    children: &Arc<Children>,
+    children: &Arc<ChildSupervisor>,
 ) -> Result<(), Failure> {
     let secure = args.secure.then(|| config::create_certificates(directory)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
@@ -161,8 +161,9 @@ async fn start_cluster(
     for endpoint in endpoints.iter().filter(|_| !is_interactive) {
         print_line(endpoint);
     }
-    let mut variables =
-        Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
+    let mut variables = Vec::from_iter(
+        endpoints_env_assignment(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()),
+    );
     let mut client = Client::builder(&endpoints);
     let deadline = Instant::now() + limits::STARTUP_TIMEOUT;
     if let Some(ca) = ca {
@@ -182,7 +183,7 @@ async fn start_cluster(
     if is_interactive && root.is_ok() {
         log::say("preparing the jobs' root file systems, which is slow the first time; `--root off` skips this");
     }
-    root::share_templates(directory, args.workers)
+    root::share_root_templates(directory, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     for id in 1..=args.workers {
         children.start(config::configure_agent(directory, ports, id, &endpoints, secure.as_ref())?);
@@ -227,7 +228,7 @@ fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[Strin
 }
 
 /// Returns the `REMUDA_ENDPOINTS` assignment that clients need, or `None` if they would already reach this cluster.
-fn endpoints_variable(endpoints: &[String]) -> Option<String> {
+fn endpoints_env_assignment(endpoints: &[String]) -> Option<String> {
     let configured = std::env::var("REMUDA_ENDPOINTS").ok().filter(|configured| !configured.is_empty());
     let configured = configured.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
     let found = endpoints.iter().any(|endpoint| configured.contains(endpoint));
@@ -336,7 +337,7 @@ fn maintenance_notice(worker: &Worker) -> Option<String> {
     let line = format!(
         "waiting for {}, in maintenance: {}{evidence}{}",
         worker.name,
-        state_summary(worker),
+        summarize_worker_state(worker),
         maintenance.evidence
     );
     Some(escape::line(&line).into_owned())

@@ -23,17 +23,17 @@ mod limits {
     /// The maximum time that the children of a killed `remuda dev` take to exit and free their ports.
     pub(super) const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
     /// The distance between the first ports of consecutive replicas.
-    pub(super) const REPLICA_STRIDE: u16 = 10;
+    pub(super) const REPLICA_PORT_STRIDE: u16 = 10;
     /// The offset from a development cluster's base port after which the agents' ports begin.
-    pub(super) const AGENT_OFFSET: u16 = 100;
+    pub(super) const AGENT_PORT_OFFSET: u16 = 100;
     /// The number of ports in a block: the first hundred for up to nine replicas, and the rest for up to 64 agents.
-    pub(super) const BLOCK_SIZE: u16 = 200;
+    pub(super) const PORTS_PER_BLOCK: u16 = 200;
     /// The lowest port of an automatically chosen block.
-    pub(super) const FIRST_PORT: u16 = 10_000;
+    pub(super) const MIN_AUTO_BASE_PORT: u16 = 10_000;
     /// The start of the system's ephemeral port range.
     pub(super) const EPHEMERAL_RANGE_START: u16 = 32_768;
     /// The number of port ranges to try when looking for a free one.
-    pub(super) const MAX_ATTEMPTS: usize = 200;
+    pub(super) const MAX_BLOCKS_TRIED: usize = 200;
 }
 
 /// The block of ports that a development cluster uses.
@@ -45,21 +45,24 @@ pub(super) struct PortBlock {
 
 impl PortBlock {
     /// Returns the block that starts at `base`, or reserves a free block if `base` is 0.
-    pub(super) fn at_or_reserve(base: u16) -> Result<Self, Failure> {
+    pub(super) fn from_base_port(base: u16) -> Result<Self, Failure> {
         if base == 0 {
             return Self::reserve_free(&std::env::temp_dir());
         }
-        if base.checked_add(limits::BLOCK_SIZE).is_none() {
-            return Err(Failure::usage(format!("--base-port {base} is too high: the cluster needs {} consecutive ports", limits::BLOCK_SIZE)));
+        if base.checked_add(limits::PORTS_PER_BLOCK).is_none() {
+            return Err(Failure::usage(format!(
+                "--base-port {base} is too high: the cluster needs {} consecutive ports",
+                limits::PORTS_PER_BLOCK
+            )));
         }
         Ok(Self { base, _lock: None })
     }
 
-    fn reserve_free(locks: &Path) -> Result<Self, Failure> {
-        let blocks = (limits::EPHEMERAL_RANGE_START - limits::FIRST_PORT) / limits::BLOCK_SIZE;
-        for _ in 0..limits::MAX_ATTEMPTS {
-            let base = limits::FIRST_PORT + limits::BLOCK_SIZE * rand::random_range(0..blocks);
-            if let Some(lock) = PortBlockLock::try_acquire(locks, base)
+    fn reserve_free(lock_directory: &Path) -> Result<Self, Failure> {
+        let blocks = (limits::EPHEMERAL_RANGE_START - limits::MIN_AUTO_BASE_PORT) / limits::PORTS_PER_BLOCK;
+        for _ in 0..limits::MAX_BLOCKS_TRIED {
+            let base = limits::MIN_AUTO_BASE_PORT + limits::PORTS_PER_BLOCK * rand::random_range(0..blocks);
+            if let Some(lock) = PortBlockLock::try_acquire(lock_directory, base)
                 && is_block_free(base)
             {
                 return Ok(Self { base, _lock: Some(lock) });
@@ -67,7 +70,7 @@ impl PortBlock {
         }
         Err(Failure::other(format!(
             "could not find {} consecutive free ports; choose a range with --base-port",
-            limits::BLOCK_SIZE
+            limits::PORTS_PER_BLOCK
         )))
     }
 
@@ -123,18 +126,18 @@ impl PortBlock {
 
     /// Returns the address on which agent `id` accepts requests to run commands.
     pub(super) fn execution_address(&self, id: u16) -> String {
-        format!("127.0.0.1:{}", self.base + limits::AGENT_OFFSET + id)
+        format!("127.0.0.1:{}", self.base + limits::AGENT_PORT_OFFSET + id)
     }
 
     fn replica_address(&self, id: u16, offset: u16) -> String {
         assert!(id > 0, "replicas are counted from 1");
-        format!("127.0.0.1:{}", self.base + limits::REPLICA_STRIDE * (id - 1) + offset)
+        format!("127.0.0.1:{}", self.base + limits::REPLICA_PORT_STRIDE * (id - 1) + offset)
     }
 }
 
 /// Returns `true` if all ports in the block starting at `base` are free.
 fn is_block_free(base: u16) -> bool {
-    (base..base + limits::BLOCK_SIZE).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
+    (base..base + limits::PORTS_PER_BLOCK).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok())
 }
 
 /// A lock file that reserves a block of ports, and is deleted on drop.
@@ -167,11 +170,11 @@ mod tests {
 
     #[test]
     fn port_layout_matches_documentation() {
-        let ports = PortBlock::at_or_reserve(7400).expect("a good base");
+        let ports = PortBlock::from_base_port(7400).expect("a good base");
         assert_eq!((ports.client_address(1), ports.peer_address(1), ports.admin_address(1)), at([7400, 7401, 7402]));
         assert_eq!((ports.client_address(3), ports.peer_address(3), ports.admin_address(3)), at([7420, 7421, 7422]));
         assert_eq!(ports.execution_address(4), "127.0.0.1:7504");
-        assert_eq!(PortBlock::at_or_reserve(65_500).expect_err("no room").status(), 2);
+        assert_eq!(PortBlock::from_base_port(65_500).expect_err("no room").status(), 2);
     }
 
     fn at(ports: [u16; 3]) -> (String, String, String) {
@@ -200,7 +203,8 @@ mod tests {
         assert!(
             bases
                 .iter()
-                .all(|b| b % limits::BLOCK_SIZE == 0 && b + limits::BLOCK_SIZE <= limits::EPHEMERAL_RANGE_START)
+                .all(|b| b % limits::PORTS_PER_BLOCK == 0
+                    && b + limits::PORTS_PER_BLOCK <= limits::EPHEMERAL_RANGE_START)
         );
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn choose_fresh_root(requested: Option<&str>, directory: &Path) -> Fr
 
 /// Makes the agents share the directory of templates from which the jobs' root file systems are created, so that each
 /// template is built only once.
-pub(super) fn share_templates(directory: &Path, agents: u16) -> std::io::Result<()> {
+pub(super) fn share_root_templates(directory: &Path, agents: u16) -> std::io::Result<()> {
     remuda_daemon::files::make_private_folder(&directory.join("templates"))?;
     for state in (1..=agents).map(|id| directory.join(format!("agent-{id}"))) {
         remuda_daemon::files::make_private_folder(&state)?;

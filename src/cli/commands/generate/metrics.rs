@@ -17,7 +17,7 @@ const METRIC_SECTIONS: [(&str, &str); 4] = [
 ];
 
 /// The description of one metric family.
-struct Metric {
+struct MetricFamily {
     name: String,
     kind: String,
     labels: String,
@@ -29,7 +29,7 @@ pub(super) fn render_page() -> String {
     let mut page = Page::new("Metrics", PAGE_INTRO);
     page.section(2, "Replica");
     let metrics = parse_metrics(&remuda_server::metrics::Metrics::catalogue());
-    let group = |metric: &Metric| {
+    let group = |metric: &MetricFamily| {
         METRIC_SECTIONS.iter().find(|(prefix, _)| metric.name.starts_with(prefix)).map(|(_, title)| *title)
     };
     for (_, title) in METRIC_SECTIONS {
@@ -43,9 +43,9 @@ pub(super) fn render_page() -> String {
     page.finish()
 }
 
-fn add_metric_table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metric>) {
-    let row = |metric: &Metric| {
-        let (help, over_replicas) = split_help(&metric.help);
+fn add_metric_table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a MetricFamily>) {
+    let row = |metric: &MetricFamily| {
+        let (help, over_replicas) = split_aggregation_from_help(&metric.help);
         [
             inline_code(&metric.name),
             metric.kind.clone(),
@@ -58,18 +58,23 @@ fn add_metric_table<'a>(page: &mut Page, metrics: impl Iterator<Item = &'a Metri
 }
 
 /// Splits a metric's help text into its description and the function named in a trailing `aggregate by` clause.
-fn split_help(help: &str) -> (&str, &str) {
+fn split_aggregation_from_help(help: &str) -> (&str, &str) {
     let Some((before, after)) = help.split_once("aggregate by ") else { return (help, "") };
     let function = after.split(|character: char| !character.is_alphabetic()).next().unwrap_or_default();
     (&before[..before.rfind([';', '.']).unwrap_or(before.len())], function)
 }
 
 /// Parses the metric families in OpenMetrics text. Each family needs at least one series for its labels to be found.
-fn parse_metrics(text: &str) -> Vec<Metric> {
-    let mut metrics: Vec<Metric> = Vec::new();
+fn parse_metrics(text: &str) -> Vec<MetricFamily> {
+    let mut metrics: Vec<MetricFamily> = Vec::new();
     for line in text.lines() {
         if let Some((name, help)) = line.strip_prefix("# HELP ").and_then(|line| line.split_once(' ')) {
-            metrics.push(Metric { name: name.into(), kind: String::new(), labels: String::new(), help: help.into() });
+            metrics.push(MetricFamily {
+                name: name.into(),
+                kind: String::new(),
+                labels: String::new(),
+                help: help.into(),
+            });
             continue;
         }
         let Some(metric) = metrics.last_mut() else { continue };

@@ -15,7 +15,7 @@ use prost_types::FileDescriptorProto;
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
 use super::page::{Page, capitalize, inline_code, to_markdown_sentence};
-use crate::output::{DESCRIPTORS, NamedMessage as _};
+use crate::output::{API_DESCRIPTORS, NamedMessage as _};
 use crate::pool_spec::{self, DURATION_TYPE_NAME};
 
 const PAGE_INTRO: &str = "\
@@ -68,18 +68,18 @@ pub(super) fn render_page() -> String {
     let mut page = Page::new("Settings of pools", PAGE_INTRO);
     let tables = settings_tables();
     let defaults = default_values();
-    let words = name_map(&tables);
+    let names = build_proto_to_toml_names(&tables);
     for table in &tables {
         let title = table.places.join(", ");
         if !title.is_empty() {
             page.section(2 + table.places[0].matches('.').count().min(2), &title);
-            page.paragraph(&to_markdown_sentence(&translate_names(
+            page.paragraph(&to_markdown_sentence(&translate_proto_names(
                 &comment_at_path(table.message.parent_file_descriptor_proto(), table.message.path()),
-                &words,
+                &names,
             )));
         }
         let mut rows: Vec<_> =
-            table.message.fields().map(|field| setting_row(table, &field, &defaults, &words)).collect();
+            table.message.fields().map(|field| setting_row(table, &field, &defaults, &names)).collect();
         if title.is_empty() {
             rows.insert(0, pool_name_row());
         }
@@ -91,7 +91,7 @@ pub(super) fn render_page() -> String {
                     let comment = comment_at_path(choice.parent_file_descriptor_proto(), word.path());
                     [
                         inline_code(&pool_spec::enum_value_name(&choice, word)),
-                        to_markdown_sentence(&translate_names(&comment, &words)),
+                        to_markdown_sentence(&translate_proto_names(&comment, &names)),
                     ]
                 };
                 let values: Vec<_> = choice.values().filter(|word| word.number() != 0).map(|word| row(&word)).collect();
@@ -105,12 +105,17 @@ pub(super) fn render_page() -> String {
 /// Returns the reference table row for a pool's `name` key, which is not a field of the `PoolSpec` message and so needs
 /// a row of its own.
 fn pool_name_row() -> [String; 4] {
-    let request = DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
+    let request = API_DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
     let field = request.get_field_by_name("pool_id").expect("a pool has an id");
     [inline_code("name"), "string".to_owned(), "required".to_owned(), to_markdown_sentence(&field_comment(&field))]
 }
 
-fn setting_row(table: &SettingsTable, field: &FieldDescriptor, defaults: &Defaults, words: &NameMap) -> [String; 4] {
+fn setting_row(
+    table: &SettingsTable,
+    field: &FieldDescriptor,
+    defaults: &DefaultValues,
+    names: &ProtoToTomlNames,
+) -> [String; 4] {
     // A table that appears at several paths or inside a list has no single path for `--set`.
     let path = match table.places.as_slice() {
         [place] if !place.is_empty() && !place.contains('[') => format!("{place}.{}", field.name()),
@@ -118,16 +123,21 @@ fn setting_row(table: &SettingsTable, field: &FieldDescriptor, defaults: &Defaul
     };
     let filled = defaults.get(field.full_name()).map(format_default).unwrap_or_default();
     let comment = field_comment(field);
-    let (stated, meaning) = split_default(&comment);
+    let (stated, meaning) = split_default_from_comment(&comment);
     let default = match stated {
         _ if filled.is_empty() => filled,
-        Some(stated) => translate_names(stated, words).replace('`', ""),
+        Some(stated) => translate_proto_names(stated, names).replace('`', ""),
         None => filled,
     };
     let default =
         if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { inline_code(&default) };
     let meaning = if default.is_empty() { &comment } else { &meaning };
-    [inline_code(&path), describe_value_type(field), default, to_markdown_sentence(&translate_names(meaning, words))]
+    [
+        inline_code(&path),
+        describe_value_type(field),
+        default,
+        to_markdown_sentence(&translate_proto_names(meaning, names)),
+    ]
 }
 
 fn describe_value_type(field: &FieldDescriptor) -> String {
@@ -144,7 +154,7 @@ fn describe_value_type(field: &FieldDescriptor) -> String {
 
 /// Returns each kind of settings table once, in protocol order.
 fn settings_tables() -> Vec<SettingsTable> {
-    let spec = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
+    let spec = API_DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut tables = vec![SettingsTable { message: spec.clone(), places: vec![String::new()] }];
     collect_nested_tables(&spec, "", &mut tables);
     tables
@@ -169,52 +179,52 @@ fn collect_nested_tables(message: &MessageDescriptor, place: &str, tables: &mut 
 }
 
 /// The default values that replicas fill in, keyed by the field's full name.
-type Defaults = HashMap<String, Value>;
+type DefaultValues = HashMap<String, Value>;
 
-fn default_values() -> Defaults {
-    let mut defaults = Defaults::new();
+fn default_values() -> DefaultValues {
+    let mut defaults = DefaultValues::new();
     for pool in
         pool_spec::parse_file(Path::new("pools.toml"), MINIMAL_POOLS).expect("the minimal pools are well-formed")
     {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
         let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the minimal pools are valid");
-        let answered = remuda_wire::convert::pool::spec_out(&made);
-        collect_defaults(&to_dynamic_message(&pool.spec), &to_dynamic_message(&answered), &mut defaults);
+        let with_defaults = remuda_wire::convert::pool::spec_out(&made);
+        collect_defaults(&to_dynamic_message(&pool.spec), &to_dynamic_message(&with_defaults), &mut defaults);
     }
     defaults
 }
 
 fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
-    let descriptor = DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
+    let descriptor = API_DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut message = DynamicMessage::new(descriptor);
     message.transcode_from(spec).expect("a spec is a message of its descriptor");
     message
 }
 
 /// Records as defaults the fields that are set in `answered` but were omitted from `given`.
-fn collect_defaults(given: &DynamicMessage, answered: &DynamicMessage, defaults: &mut Defaults) {
-    for field in answered.descriptor().fields() {
-        if field.supports_presence() && !answered.has_field(&field) {
+fn collect_defaults(given: &DynamicMessage, with_defaults: &DynamicMessage, defaults: &mut DefaultValues) {
+    for field in with_defaults.descriptor().fields() {
+        if field.supports_presence() && !with_defaults.has_field(&field) {
             continue;
         }
-        match (given.get_field(&field).as_ref(), answered.get_field(&field).as_ref()) {
-            (Value::Message(given), Value::Message(answered))
+        match (given.get_field(&field).as_ref(), with_defaults.get_field(&field).as_ref()) {
+            (Value::Message(given), Value::Message(with_defaults))
                 if given.descriptor().full_name() != DURATION_TYPE_NAME =>
             {
-                collect_defaults(given, answered, defaults);
+                collect_defaults(given, with_defaults, defaults);
             }
-            (Value::List(given), Value::List(answered)) => {
-                for pair in given.iter().zip(answered) {
-                    if let (Value::Message(given), Value::Message(answered)) = pair {
-                        collect_defaults(given, answered, defaults);
+            (Value::List(given), Value::List(with_defaults)) => {
+                for pair in given.iter().zip(with_defaults) {
+                    if let (Value::Message(given), Value::Message(with_defaults)) = pair {
+                        collect_defaults(given, with_defaults, defaults);
                     }
                 }
             }
             (_, value) if !given.has_field(&field) => {
                 let word = |number, kind: Kind| {
-                    let words = kind.as_enum()?.clone();
-                    Some(Value::String(pool_spec::enum_value_name(&words, &words.get_value(number)?)))
+                    let names = kind.as_enum()?.clone();
+                    Some(Value::String(pool_spec::enum_value_name(&names, &names.get_value(number)?)))
                 };
                 let value =
                     value.as_enum_number().and_then(|number| word(number, field.kind())).unwrap_or(value.clone());
@@ -245,13 +255,13 @@ fn duration_from_message(message: &DynamicMessage) -> Option<Duration> {
 
 /// Extracts the default from a sentence such as `Default 30 s.`, and returns it with the rest of the comment. The
 /// sentence is kept if it goes on to explain the default.
-fn split_default(comment: &str) -> (Option<&str>, String) {
-    const DEFAULT_PREFIX: &str = "Default ";
+fn split_default_from_comment(comment: &str) -> (Option<&str>, String) {
+    const DEFAULT_SENTENCE_PREFIX: &str = "Default ";
     let begins = |at: &usize| *at == 0 || comment[..*at].ends_with(". ");
-    let Some(at) = comment.match_indices(DEFAULT_PREFIX).map(|(at, _)| at).find(begins) else {
+    let Some(at) = comment.match_indices(DEFAULT_SENTENCE_PREFIX).map(|(at, _)| at).find(begins) else {
         return (None, comment.to_owned());
     };
-    let rest = &comment[at + DEFAULT_PREFIX.len()..];
+    let rest = &comment[at + DEFAULT_SENTENCE_PREFIX.len()..];
     let end = rest.find([';', ':', ',']).unwrap_or(rest.len()).min(rest.find(". ").unwrap_or(rest.len()));
     let stated = rest[..end].trim_end_matches('.');
     let before = &comment[..at];
@@ -275,31 +285,31 @@ fn comment_at_path(file: &FileDescriptorProto, path: &[i32]) -> String {
 }
 
 /// A map from protobuf message and enum value names to their spelling in a pool file.
-type NameMap = HashMap<String, String>;
+type ProtoToTomlNames = HashMap<String, String>;
 
-fn name_map(tables: &[SettingsTable]) -> NameMap {
-    let mut words = NameMap::new();
+fn build_proto_to_toml_names(tables: &[SettingsTable]) -> ProtoToTomlNames {
+    let mut names = ProtoToTomlNames::new();
     for table in tables {
         // A single-word name such as `Step` could be an ordinary word, so it is not translated.
         let is_name = table.message.name().matches(char::is_uppercase).count() > 1;
         let place = table.places.iter().min_by_key(|place| place.len()).filter(|place| is_name && !place.is_empty());
-        words.extend(place.map(|place| (table.message.name().to_owned(), place.clone())));
+        names.extend(place.map(|place| (table.message.name().to_owned(), place.clone())));
         for choice in table.message.fields().filter_map(|field| field.kind().as_enum().cloned()) {
             for value in choice.values() {
                 let word = pool_spec::enum_value_name(&choice, &value);
                 // Comments may omit the prefix that all values of an enum share.
                 if word.contains('_') {
-                    words.insert(word.to_uppercase(), word.clone());
+                    names.insert(word.to_uppercase(), word.clone());
                 }
-                words.insert(value.name().to_owned(), word);
+                names.insert(value.name().to_owned(), word);
             }
         }
     }
-    words
+    names
 }
 
 /// Rewrites the protobuf names in a comment to their spelling in a pool file.
-fn translate_names(comment: &str, words: &NameMap) -> String {
+fn translate_proto_names(comment: &str, names: &ProtoToTomlNames) -> String {
     let is_name = |character: char| character.is_ascii_alphanumeric() || character == '_';
     let mut translated = String::new();
     let mut in_code = false;
@@ -311,7 +321,7 @@ fn translate_names(comment: &str, words: &NameMap) -> String {
             first.len_utf8()
         };
         let (part, after) = rest.split_at(end);
-        match words.get(part) {
+        match names.get(part) {
             Some(word) if in_code => translated.push_str(word),
             Some(word) => translated.push_str(&inline_code(word)),
             None => translated.push_str(part),
@@ -345,7 +355,9 @@ mod tests {
         for field in settings_tables().iter().flat_map(|table| table.message.fields().collect::<Vec<_>>()) {
             let comment = field_comment(&field);
             assert!(!comment.is_empty(), "{} has no comment", field.full_name());
-            if let (Some(stated), Some(value)) = (split_default(&comment).0, defaults.get(field.full_name())) {
+            if let (Some(stated), Some(value)) =
+                (split_default_from_comment(&comment).0, defaults.get(field.full_name()))
+            {
                 assert!(
                     matches_value(stated, value),
                     "{}: {stated:?} is stated, {} is filled in",
@@ -361,7 +373,7 @@ mod tests {
     #[test]
     fn removes_stated_default_unless_explained() {
         let split = |comment| {
-            let (stated, rest) = split_default(comment);
+            let (stated, rest) = split_default_from_comment(comment);
             (stated.unwrap_or("none").to_owned(), rest)
         };
         assert_eq!(split("A time. Default 30 s; 1 s to 24 h."), ("30 s".into(), "A time. 1 s to 24 h.".into()));
@@ -373,9 +385,9 @@ mod tests {
 
     #[test]
     fn translates_protobuf_names_to_file_names() {
-        let words = name_map(&settings_tables());
+        let names = build_proto_to_toml_names(&settings_tables());
         assert_eq!(
-            translate_names("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &words),
+            translate_proto_names("See KIND_HOOK, `KIND_HOOK` and BreakerSettings.", &names),
             "See `hook`, `hook` and `breaker`."
         );
     }

@@ -61,7 +61,7 @@ impl JobEntry {
     }
 
     /// Returns the job's unambiguous name, `NAME@NUMBER`.
-    pub(crate) fn exact_name(&self) -> String {
+    pub(crate) fn unambiguous_name(&self) -> String {
         format!("{}@{}", self.name(), self.number())
     }
 
@@ -226,7 +226,7 @@ pub(crate) async fn caller_team_and_role(client: &Client) -> Result<Option<(Stri
 
 /// Returns the jobs with the given name, best match first. Other teams' jobs are only considered if the caller's team
 /// has none.
-pub(crate) async fn find_by_name(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
+pub(crate) async fn find_jobs_by_name(client: &Client, name: &str, pool: &str) -> Result<Vec<JobEntry>, Failure> {
     let team = caller_team_and_role(client).await?.map(|(team, _)| team);
     let mut query =
         JobQuery { pool: pool.to_owned(), name: Some(name.to_owned()), team, ended: MAX_JOBS_PER_NAME, failed: false };
@@ -242,13 +242,13 @@ pub(crate) async fn find_by_name(client: &Client, name: &str, pool: &str) -> Res
 
 /// Returns the waiting or running job with the given name, or else the latest finished one. Fails if several are
 /// active.
-pub(crate) async fn resolve_one(client: &Client, name: &str) -> Result<JobEntry, Failure> {
-    let mut jobs = find_by_name(client, name, "").await?;
-    let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(JobEntry::exact_name).collect();
+pub(crate) async fn resolve_single_job(client: &Client, name: &str) -> Result<JobEntry, Failure> {
+    let mut jobs = find_jobs_by_name(client, name, "").await?;
+    let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(JobEntry::unambiguous_name).collect();
     if live.len() > 1 {
         return Err(Failure::usage(format!(
             "several jobs are called {name}, so name one: {}",
-            crate::output::formatting::join_limited(live, 8)
+            crate::output::formatting::join_names_with_limit(live, 8)
         )));
     }
     Ok(jobs.swap_remove(0))

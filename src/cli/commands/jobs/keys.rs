@@ -10,34 +10,38 @@ use crate::error::Failure;
 use crate::state::lease_file;
 
 /// Returns the job's lease from this user's lease files, updated with the agent's current endpoint.
-pub(crate) fn own_lease(job: &Job) -> Option<LeaseKey> {
+pub(crate) fn find_stored_lease(job: &Job) -> Option<LeaseKey> {
     let is_match = |key: &LeaseKey| key.epoch == job.epoch && key.worker.as_str() == job.worker;
-    let held = || lease_file::list_stored(None).ok()?.into_iter().map(|stored| stored.key).find(is_match);
-    let key = lease_file::find_archived(job.epoch).filter(is_match).or_else(held)?;
+    let held = || lease_file::list_stored_leases(None).ok()?.into_iter().map(|stored| stored.key).find(is_match);
+    let key = lease_file::find_archived_lease(job.epoch).filter(is_match).or_else(held)?;
     Some(LeaseKey { execution_endpoint: job.execution_endpoint.clone(), ..key })
 }
 
 /// Returns the credentials for accessing a job: this user's lease if there is one, or else temporary access (a visit)
 /// granted by the cluster. With `enter`, the visit also allows running commands.
-pub(crate) async fn obtain_job_key(client: &Client, job: &Job, enter: bool) -> Result<LeaseKey, Failure> {
-    match own_lease(job) {
+pub(crate) async fn obtain_job_access_key(
+    client: &Client,
+    job: &Job,
+    allow_commands: bool,
+) -> Result<LeaseKey, Failure> {
+    match find_stored_lease(job) {
         Some(key) => Ok(key),
-        None => Ok(client.visit(&job.worker.parse()?, job.epoch, enter, &user_at_host()).await?),
+        None => Ok(client.visit(&job.worker.parse()?, job.epoch, allow_commands, &user_at_host()).await?),
     }
 }
 
 /// Returns the credentials for running commands in the named job, or `None` if the caller cannot see a job with that
 /// name.
-pub(crate) async fn key_for_entering_job(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
-    let found = match find::resolve_one(client, name).await {
+pub(crate) async fn obtain_exec_access_key(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
+    let found = match find::resolve_single_job(client, name).await {
         Err(Failure::NotFound(_)) => return Ok(None),
         found => found?,
     };
     match &found {
-        JobEntry::Leased(job, _) if found.is_live() => obtain_job_key(client, job, true).await.map(Some),
+        JobEntry::Leased(job, _) if found.is_live() => obtain_job_access_key(client, job, true).await.map(Some),
         JobEntry::Leased(job, _) => Err(Failure::NotFound(format!(
             "{}, and its worker is cleaned; use `remuda logs` to see its output",
-            super::describe_ending(job)
+            super::describe_job_ending(job)
         ))),
         JobEntry::Waiting(_) => {
             Err(Failure::NotFound(format!("{name} has no worker yet; `remuda jobs {name}` says why")))
@@ -50,6 +54,7 @@ pub(crate) async fn key_for_entering_job(client: &Client, name: &str) -> Result<
 pub(crate) async fn latest_own_lease(client: &Client, name: Option<&str>) -> Result<Option<LeaseKey>, Failure> {
     let cluster = client.ask(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
     let is_match = |key: &LeaseKey| key.secret.is_of(&cluster) && name.is_none_or(|name| name == key.job.as_str());
-    let held = lease_file::list_stored(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_match);
-    Ok(held.chain(lease_file::all_archived().find(is_match)).max_by_key(|key| key.epoch))
+    let held =
+        lease_file::list_stored_leases(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_match);
+    Ok(held.chain(lease_file::list_archived_leases().find(is_match)).max_by_key(|key| key.epoch))
 }

@@ -18,14 +18,14 @@ use crate::output::{self, Format};
 
 /// The number of attempts to stop a job. Between the lookup and the request, a job may first get its worker and then
 /// finish.
-const MAX_ATTEMPTS: u32 = 3;
+const MAX_STOP_ATTEMPTS: u32 = 3;
 
 pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let mut failed = None::<Failure>;
     let mut stopped = Vec::new();
     for name in &args.jobs {
-        match stop_named(&client, name, &args.reason).await {
+        match stop_job_by_name(&client, name, &args.reason).await {
             Ok((job, sentence)) if context.output == Format::Table => {
                 stopped.extend(job);
                 output::print_line(&remuda_daemon::escape::line(&sentence))?;
@@ -43,13 +43,13 @@ pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), F
 
 /// Stops the named job. Returns its exact name, or `None` if it had already finished, along with a message for the
 /// user.
-async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option<String>, String), Failure> {
+async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(Option<String>, String), Failure> {
     let mut tries = 0;
     loop {
-        let job = find::resolve_one(client, name).await?;
+        let job = find::resolve_single_job(client, name).await?;
         let sentence = match &job {
             JobEntry::Leased(ended, _) if !job.is_live() => {
-                return Ok((None, format!("{}.", super::describe_ending(ended))));
+                return Ok((None, format!("{}.", super::describe_job_ending(ended))));
             }
             JobEntry::Leased(..) => {
                 format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.location())
@@ -58,8 +58,8 @@ async fn stop_named(client: &Client, name: &str, reason: &str) -> Result<(Option
         };
         tries += 1;
         match request_stop(client, &job, reason).await {
-            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < MAX_ATTEMPTS => {}
-            result => return Ok(result.map(|()| (Some(job.exact_name()), sentence))?),
+            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < MAX_STOP_ATTEMPTS => {}
+            result => return Ok(result.map(|()| (Some(job.unambiguous_name()), sentence))?),
         }
     }
 }
@@ -74,7 +74,11 @@ async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(
 }
 
 /// Stops the jobs of a removed account, or only warns about them. Detached jobs keep running without an account.
-pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_stop: bool) -> Result<(), Failure> {
+pub(crate) async fn stop_or_report_account_jobs(
+    client: &Client,
+    account: &str,
+    should_stop: bool,
+) -> Result<(), Failure> {
     let mut jobs = match find::list_jobs(client, &JobQuery::default()).await {
         // The caller may have removed its own account.
         Err(_) if !should_stop => return Ok(()),
@@ -82,7 +86,7 @@ pub(crate) async fn handle_account_jobs(client: &Client, account: &str, should_s
     };
     let holder = format!("accounts/{account}");
     jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
-    let names = formatting::join_limited(jobs.iter().map(|job| job.name().to_owned()), 8);
+    let names = formatting::join_names_with_limit(jobs.iter().map(|job| job.name().to_owned()), 8);
     let names = remuda_daemon::escape::line(&names);
     for job in jobs.iter().filter(|_| should_stop) {
         match request_stop(client, job, "its account was removed").await {

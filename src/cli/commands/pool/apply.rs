@@ -10,7 +10,7 @@ use remuda_daemon::settings::ConfigError;
 use remuda_wire::v1::{CreatePoolRequest, GetPoolRequest, Pool, PoolSpec, UpdatePoolRequest};
 use serde_json::{Value, json};
 
-use crate::args::{ApplyArgs, Context};
+use crate::args::{Context, PoolApplyArgs};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::output::{self, Format};
@@ -25,25 +25,25 @@ struct PoolChange {
     changes: Vec<String>,
 }
 
-pub(crate) async fn apply_pool_file(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
+pub(crate) async fn apply_pool_file(context: &Context, args: PoolApplyArgs) -> Result<(), Failure> {
     let name = files::name(&args.file);
     let text = files::read(&args.file).map_err(|e| Failure::usage(format!("{}: {e}", name.display())))?;
     let wanted = pool_spec::parse_file(&name, &text)
         .map_err(|problems| Failure::usage(ConfigError::Problems(problems).to_string()))?;
     let client = context.client()?;
-    let mut done = Vec::new();
+    let mut changes = Vec::new();
     for pool in wanted {
         let applied = apply_pool(&client, pool, args.dry_run, context.output).await;
         // On failure, still print the changes that were already applied.
         match applied {
-            Ok(applied) => done.push(applied),
+            Ok(applied) => changes.push(applied),
             Err(failure) => {
-                print_changes(context.output, &done, args.dry_run)?;
+                print_changes(context.output, &changes, args.dry_run)?;
                 return Err(failure);
             }
         }
     }
-    print_changes(context.output, &done, args.dry_run)
+    print_changes(context.output, &changes, args.dry_run)
 }
 
 async fn apply_pool(
@@ -52,7 +52,7 @@ async fn apply_pool(
     dry_run: bool,
     format: Format,
 ) -> Result<PoolChange, Failure> {
-    crate::commands::pool::check_supported(client, &wanted.spec).await?;
+    crate::commands::pool::check_pool_settings_supported(client, &wanted.spec).await?;
     let pool = wanted.name.clone();
     let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;
     let current = match found {
@@ -93,17 +93,17 @@ async fn apply_pool(
     Ok(PoolChange { pool, action: "updated", changes })
 }
 
-fn print_changes(format: Format, done: &[PoolChange], dry_run: bool) -> Result<(), Failure> {
+fn print_changes(format: Format, changes: &[PoolChange], dry_run: bool) -> Result<(), Failure> {
     if format == Format::Table {
         let note = if dry_run { " (dry run)" } else { "" };
-        for applied in done {
+        for applied in changes {
             output::print_line(&format!("{} {}{note}", applied.pool, applied.action))?;
             applied.changes.iter().try_for_each(|change| output::print_line(&format!("  {change}")))?;
         }
         return Ok(());
     }
     let to_json = |a: &PoolChange| json!({"pool": a.pool, "result": a.action, "changes": a.changes, "dryRun": dry_run});
-    output::print_value(format, &json!({"pools": done.iter().map(to_json).collect::<Vec<_>>()}), Some("pools"))
+    output::print_value(format, &json!({"pools": changes.iter().map(to_json).collect::<Vec<_>>()}), Some("pools"))
 }
 
 /// Lists the settings that differ between two pool specs, identified by their JSON paths.

@@ -35,7 +35,7 @@ use super::exit_status::shell_status;
 use super::forward::wait_until_lost;
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::error::Failure;
-use crate::signals::{CANCEL_GRACE_PERIOD, Signals};
+use crate::signals::{CANCEL_GRACE_PERIOD, TerminationSignals};
 
 mod chunks;
 mod errors;
@@ -55,25 +55,25 @@ pub(crate) use results::fetch_results;
 /// workers.
 const MAX_CHUNKS_IN_FLIGHT: usize = 3;
 /// How long an interrupted copy has to remove its partial local files.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+const PARTIAL_COPY_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The signal number of SIGTERM.
 const SIGTERM: i32 = rustix::process::Signal::TERM.as_raw();
 
 pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failure> {
     let paths = CopyPaths::new(&args.from, &args.to)?;
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let (client, mut lease) =
         find_and_hold_lease_blocking(context, &HeldWorkerArgs { worker: paths.worker.clone(), file: args.file })?;
     let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
-    let copied = copy.run(async |execution, busy| match paths.direction {
+    let copied = copy.run(async |execution, cleanup_guard| match paths.direction {
         // An upload leaves no local files to clean up.
         CopyDirection::ToWorker => upload(execution, &paths).await,
-        CopyDirection::FromWorker => download(execution, &paths, busy).await,
+        CopyDirection::FromWorker => download(execution, &paths, cleanup_guard).await,
     });
     if copied.await? {
         return Ok(());
     }
-    let (from, to) = script_paths(&lease, &paths)?;
+    let (from, to) = to_script_paths(&lease, &paths)?;
     let mut copy = CopyContext { client: &client, lease: &mut lease, signals: &mut signals, no_cache: false };
     let copied = copy.run(async |execution, _| match paths.direction {
         CopyDirection::ToWorker => script::upload(execution, &from, &to).await,
@@ -86,7 +86,7 @@ pub(crate) async fn copy(context: &Context, args: CopyArgs) -> Result<(), Failur
 struct CopyContext<'a> {
     client: &'a Client,
     lease: &'a mut Lease,
-    signals: &'a mut Signals,
+    signals: &'a mut TerminationSignals,
     /// Whether the job should start with empty caches. The copy must pass this on, because it may be the first command
     /// that runs under the lease.
     no_cache: bool,
@@ -101,19 +101,19 @@ impl CopyContext<'_> {
     ) -> Result<T, Failure> {
         let execution =
             self.client.execution_with_id(self.lease.key(), new_execution_id("cp"))?.without_cache(self.no_cache);
-        let (busy, mut idle) = mpsc::channel(1);
+        let (cleanup_guard, mut idle) = mpsc::channel(1);
         let copied = tokio::select! {
             biased;
             // Check signals first, because Ctrl-C also kills the copy's local subprocesses, which would look like a
             // failure.
             _ = self.signals.next() => Err(Failure::Interrupted),
-            copied = work(&execution, busy) => copied,
+            copied = work(&execution, cleanup_guard) => copied,
             failure = wait_until_lost(self.lease) => Err(failure),
         };
         if copied.is_err() {
             // Stop the worker's side, and let both sides remove their partial files.
             let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(SIGTERM)).await;
-            let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
+            let _ = tokio::time::timeout(PARTIAL_COPY_CLEANUP_TIMEOUT, idle.recv()).await;
         }
         remove_remote_output(&execution).await;
         copied
@@ -122,7 +122,7 @@ impl CopyContext<'_> {
 
 /// Converts the source and destination for the `tar` script, which is the fallback for agents that are too old to copy
 /// files themselves.
-fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPath, script::ScriptPath), Failure> {
+fn to_script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPath, script::ScriptPath), Failure> {
     let old = |what: &str| Failure::other(format!("the agent of {} runs an earlier release: {what}", lease.worker()));
     let place = |path: &OsStr| script::ScriptPath::new(path).ok_or_else(|| old("file names must be valid UTF-8"));
     let [from] = &paths.from[..] else { return Err(old("copy one file or directory at a time")) };
@@ -130,26 +130,26 @@ fn script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPath,
 }
 
 /// The result of a copy thread, with the number of files that it could not copy.
-type ThreadResult<T> = io::Result<(T, u64)>;
+type CopyThreadResult<T> = io::Result<(T, u64)>;
 
 /// Runs the local side of a copy in its own thread, because file I/O may be slow and a pipe may block indefinitely.
 fn spawn_copy_thread<T: Send + 'static>(
-    busy: Option<mpsc::Sender<()>>,
+    cleanup_guard: Option<mpsc::Sender<()>>,
     errors: &CopyErrors,
     work: impl FnOnce(&mut Report) -> io::Result<T> + Send + 'static,
-) -> oneshot::Receiver<ThreadResult<T>> {
+) -> oneshot::Receiver<CopyThreadResult<T>> {
     let (result_sender, result_receiver) = oneshot::channel();
     let errors = errors.clone();
     std::thread::spawn(move || {
         let mut report = Report::new(move |line| errors.report(line));
         let done = work(&mut report);
         let _ = result_sender.send(done.map(|done| (done, report.failures())));
-        drop(busy);
+        drop(cleanup_guard);
     });
     result_receiver
 }
 
-async fn join_copy_thread<T>(thread: oneshot::Receiver<ThreadResult<T>>) -> ThreadResult<T> {
+async fn join_copy_thread<T>(thread: oneshot::Receiver<CopyThreadResult<T>>) -> CopyThreadResult<T> {
     thread.await.unwrap_or_else(|_| Err(io::Error::other("the copy thread exited unexpectedly")))
 }
 
@@ -189,17 +189,17 @@ async fn upload(execution: &Execution, paths: &CopyPaths) -> Result<bool, Failur
 /// Either side may finish first. The worker exits on receiving the last chunk, and its exit status can arrive before
 /// the response to the call that carried that chunk.
 async fn wait_for_upload<T>(
-    fed: impl Future<Output = Result<T, Failure>>,
+    sending: impl Future<Output = Result<T, Failure>>,
     is_received: impl Future<Output = Result<bool, Failure>>,
 ) -> Result<Option<T>, Failure> {
-    let mut fed = pin!(fed);
+    let mut sending = pin!(sending);
     let mut is_received = pin!(is_received);
     tokio::select! {
         biased;
-        is_received = &mut is_received => if is_received? { fed.await.map(Some) } else { Ok(None) },
-        fed = &mut fed => {
-            let fed = fed?;
-            Ok(is_received.await?.then_some(fed))
+        is_received = &mut is_received => if is_received? { sending.await.map(Some) } else { Ok(None) },
+        sending = &mut sending => {
+            let sending = sending?;
+            Ok(is_received.await?.then_some(sending))
         }
     }
 }
@@ -208,7 +208,7 @@ async fn wait_for_upload<T>(
 async fn send_chunks<T>(
     execution: &Execution,
     read: mpsc::Receiver<Vec<u8>>,
-    reading: oneshot::Receiver<ThreadResult<T>>,
+    reading: oneshot::Receiver<CopyThreadResult<T>>,
 ) -> Result<(T, u64), Failure> {
     let chunks = stream::unfold((read, 0), |(mut read, offset)| async move {
         let chunk = read.recv().await?;
@@ -224,7 +224,7 @@ async fn send_chunks<T>(
 }
 
 /// Copies files from the worker. Returns `false` if the agent is too old to support copying.
-async fn download(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<()>) -> Result<bool, Failure> {
+async fn download(execution: &Execution, paths: &CopyPaths, cleanup_guard: mpsc::Sender<()>) -> Result<bool, Failure> {
     let files = SentFiles { paths: paths.from.iter().cloned().map(OsString::into_vec).collect() };
     if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
         return Ok(false);
@@ -235,7 +235,7 @@ async fn download(execution: &Execution, paths: &CopyPaths, busy: mpsc::Sender<(
     let several = paths.from.len() > 1;
     // Do not wait for the thread if the destination is a pipe. It could block forever, and has nothing to clean up.
     let is_stream = to == "-" || std::fs::metadata(&to).is_ok_and(|found| !found.is_dir() && !found.is_file());
-    let writing = spawn_copy_thread(Some(busy).filter(|_| !is_stream), &errors, move |report| {
+    let writing = spawn_copy_thread(Some(cleanup_guard).filter(|_| !is_stream), &errors, move |report| {
         let from = BufReader::new(ChunkReader::new(arrived));
         if to == "-" || to == "/dev/stdout" {
             let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);

@@ -13,9 +13,9 @@ use crate::error::Failure;
 use crate::output::streams;
 
 /// Parses `--env` values. `NAME=VALUE` sets a variable, and `NAME` alone forwards its local value if it has one.
-pub(crate) fn parse_env_args(sets: &[String]) -> Result<HashMap<String, String>, Failure> {
+pub(crate) fn parse_env_args(assignments: &[String]) -> Result<HashMap<String, String>, Failure> {
     let mut env = HashMap::new();
-    for set in sets {
+    for set in assignments {
         let (name, value) = match set.split_once('=') {
             Some(("", _)) => return Err(Failure::usage(format!("--env {set}: must be NAME=VALUE or NAME"))),
             Some((name, value)) => (name, value.to_owned()),
@@ -26,7 +26,9 @@ pub(crate) fn parse_env_args(sets: &[String]) -> Result<HashMap<String, String>,
                     continue;
                 }
                 Err(VarError::NotUnicode(_)) => {
-                    streams::print_note(format_args!("remuda: --env {set} has no effect: its local value is not UTF-8"));
+                    streams::print_note(format_args!(
+                        "remuda: --env {set} has no effect: its local value is not UTF-8"
+                    ));
                     continue;
                 }
             },
@@ -47,8 +49,9 @@ mod tests {
 
     #[test]
     fn variables_are_given_or_passed_on() {
-        let sets = ["A=1".to_owned(), "B=x=y".to_owned(), "PATH".to_owned(), "REMUDA_NO_SUCH_VARIABLE".to_owned()];
-        let env = parse_env_args(&sets).expect("good settings");
+        let assignments =
+            ["A=1".to_owned(), "B=x=y".to_owned(), "PATH".to_owned(), "REMUDA_NO_SUCH_VARIABLE".to_owned()];
+        let env = parse_env_args(&assignments).expect("good settings");
         assert_eq!((env["A"].as_str(), env["B"].as_str(), env.len()), ("1", "x=y", 3));
         assert!(env.contains_key("PATH"));
         assert!(parse_env_args(&["=1".to_owned()]).is_err());

@@ -13,14 +13,14 @@ use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::exit_status::{into_exit_code, signal_status};
+use super::exit_status::{exit_status_for_signal, into_exit_code};
 use super::forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
 use super::{JobFiles, parse_env_args, print_progress, reject_tty_flag};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::commands::jobs::keys;
 use crate::error::Failure;
-use crate::signals::Signals;
-use crate::state::lease_lookup::{self, LeaseUse};
+use crate::signals::TerminationSignals;
+use crate::state::lease_lookup::{self, LeaseLookupPurpose};
 
 /// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
 /// up anyway.
@@ -39,17 +39,17 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     reject_tty_flag(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
     let env = parse_env_args(&args.env)?;
     let mut files = JobFiles::new(directory.as_deref(), &args.fetch.paths)?;
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let (client, lease) = tokio::select! {
         held = find_and_hold_lease(context, &place) => held?,
-        signal = signals.next() => return Ok(signal_status(signal)),
+        signal = signals.next() => return Ok(exit_status_for_signal(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
     let execution =
         Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir()));
     let began = Instant::now();
     if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
-        return Ok(signal_status(signal));
+        return Ok(exit_status_for_signal(signal));
     }
     let job = JobCommand { command: args.command, env, input: !args.no_input };
     let ended = start_and_forward(&execution, (&client, lease.clone()), job, &mut signals).await;
@@ -66,7 +66,7 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     }
     let ended = match ended? {
         JobEnd::Exited(exit) => exit.final_status(files.fetch((&client, &lease), &mut signals).await, "command")?,
-        JobEnd::Signalled(signal, _) => signal_status(signal),
+        JobEnd::Signalled(signal, _) => exit_status_for_signal(signal),
     };
     let cleanup = async {
         if args.id.is_none() {
@@ -81,7 +81,7 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
 pub(super) async fn sync_project(
     files: &mut JobFiles,
     (client, lease): (&Client, &Lease),
-    signals: &mut Signals,
+    signals: &mut TerminationSignals,
 ) -> Result<Option<i32>, Failure> {
     match files.send((client, lease), signals).await {
         Err(Failure::Interrupted) => return Ok(Some(signals.first())),
@@ -96,10 +96,10 @@ pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs
     let client = context.client()?;
     let file = held.file.lease_file.as_deref();
     let name = held.worker.as_deref();
-    let key = match (lease_lookup::find_lease(&client, file, name, LeaseUse::Work).await, name) {
+    let key = match (lease_lookup::find_lease(&client, file, name, LeaseLookupPurpose::Work).await, name) {
         (Ok((_, key)), _) => key,
         (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
-            keys::key_for_entering_job(&client, name).await?.ok_or(no_lease)?
+            keys::obtain_exec_access_key(&client, name).await?.ok_or(no_lease)?
         }
         (Err(failure), _) => return Err(failure),
     };

@@ -29,13 +29,14 @@ pub(super) struct JobExit {
 impl JobExit {
     /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
     /// fetch results.
-    pub(super) fn final_status(&self, fetched: Result<(), Failure>, what: &str) -> Result<u8, Failure> {
+    pub(super) fn final_status(&self, fetched: Result<(), Failure>, command_kind: &str) -> Result<u8, Failure> {
         explain_start_failure(&self.status);
         match (shell_status(&self.status), fetched) {
             (0, Err(failure)) => Err(failure),
-            (0, Ok(())) if self.missing > 0 => {
-                Err(Failure::other(format!("the {what} succeeded, but {} bytes of its output were lost", self.missing)))
-            }
+            (0, Ok(())) if self.missing > 0 => Err(Failure::other(format!(
+                "the {command_kind} succeeded, but {} bytes of its output were lost",
+                self.missing
+            ))),
             (status, Ok(())) => Ok(status),
             (status, Err(failure)) => {
                 failure.print();
@@ -46,8 +47,8 @@ impl JobExit {
 }
 
 /// Converts a result into the exit code: the command's status, or 125 after printing the failure.
-pub(super) fn into_exit_code(ended: Result<u8, Failure>) -> ExitCode {
-    match ended {
+pub(super) fn into_exit_code(result: Result<u8, Failure>) -> ExitCode {
+    match result {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
             failure.print();
@@ -98,7 +99,7 @@ pub(crate) fn shell_status(exit: &ExitStatus) -> u8 {
         return EXIT_REMUDA_FAILED;
     }
     if exit.signal != 0 {
-        signal_status(exit.signal)
+        exit_status_for_signal(exit.signal)
     } else {
         u8::try_from(exit.code & 0xff).unwrap_or(EXIT_REMUDA_FAILED)
     }
@@ -109,7 +110,7 @@ pub(super) fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
     exit.failure.is_empty().then(|| shell_status(exit))
 }
 
-pub(super) fn signal_status(signal: i32) -> u8 {
+pub(super) fn exit_status_for_signal(signal: i32) -> u8 {
     u8::try_from(128 + (signal & 0x7f)).unwrap_or(EXIT_REMUDA_FAILED)
 }
 
@@ -129,7 +130,7 @@ mod tests {
         assert_eq!(shell_status(&exit(127, 0, "NOT_FOUND: nosuch")), 127);
         assert_eq!(shell_status(&exit(126, 0, "NOT_EXECUTABLE: /etc/passwd")), 126);
         assert_eq!(shell_status(&exit(0, 0, "no space left")), 125);
-        assert_eq!(signal_status(2), 130);
+        assert_eq!(exit_status_for_signal(2), 130);
     }
 
     #[test]

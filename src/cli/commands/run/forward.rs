@@ -17,7 +17,7 @@ use super::lease_terms::LeaseTerms;
 use super::output_writer::{self, OutputError, Stream};
 use super::relayed_signals::RelayedSignals;
 use crate::error::Failure;
-use crate::signals::Signals;
+use crate::signals::TerminationSignals;
 
 /// How a job ended, as observed by this process.
 pub(super) enum JobEnd {
@@ -47,7 +47,7 @@ pub(super) async fn start_and_forward(
     execution: &Arc<Execution>,
     (client, lease): (&Client, Lease),
     job: JobCommand,
-    signals: &mut Signals,
+    signals: &mut TerminationSignals,
 ) -> Result<JobEnd, Failure> {
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
@@ -64,7 +64,7 @@ pub(super) async fn forward_io(
     execution: &Arc<Execution>,
     (client, mut lease): (&Client, Lease),
     input: bool,
-    (mut signals, relayed): (Option<&mut Signals>, &mut RelayedSignals),
+    (mut signals, relayed): (Option<&mut TerminationSignals>, &mut RelayedSignals),
 ) -> Result<JobEnd, Failure> {
     let input = input.then(|| StdinForwarder::forward_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
@@ -94,10 +94,10 @@ pub(super) async fn forward_io(
                 Some(Err(error)) => return Err(error.into()),
                 None => return Err(Failure::other("the job's output ended without an exit status")),
             },
-            reserve_output = reserve_output(outputs.clone()), if waiting.is_some() => {
-                if let (Some(reserve_output), Some(output)) = (reserve_output, waiting.take()) {
+            reserve_output_slot = reserve_output_slot(outputs.clone()), if waiting.is_some() => {
+                if let (Some(reserve_output_slot), Some(output)) = (reserve_output_slot, waiting.take()) {
                     // `send` returns its sender, which is only a clone and can be dropped.
-                    drop(reserve_output.send(output));
+                    drop(reserve_output_slot.send(output));
                 }
             }
             error = errors.recv() => match (error, exited.take()) {
@@ -126,20 +126,20 @@ pub(super) async fn forward_io(
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }
-            () = grace_period_end(&mut grace_period) => return Ok(JobEnd::Signalled(received, exited)),
+            () = wait_for_grace_period_end(&mut grace_period) => return Ok(JobEnd::Signalled(received, exited)),
             failure = wait_until_lost(&mut lease), if exited.is_none() => return Err(failure),
         }
     }
 }
 
-async fn next_signal(signals: &mut Option<&mut Signals>) -> i32 {
+async fn next_signal(signals: &mut Option<&mut TerminationSignals>) -> i32 {
     match signals {
         Some(signals) => signals.next().await,
         None => std::future::pending().await,
     }
 }
 
-async fn grace_period_end(grace_period: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
+async fn wait_for_grace_period_end(grace_period: &mut Option<Pin<Box<impl Future<Output = ()>>>>) {
     match grace_period {
         Some(grace_period) => grace_period.await,
         None => std::future::pending().await,
@@ -164,6 +164,6 @@ pub(crate) async fn wait_until_lost(lease: &mut Lease) -> Failure {
 }
 
 /// Reserves space for one chunk in the output channel. Returns `None` if the channel is closed.
-async fn reserve_output(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
+async fn reserve_output_slot(outputs: Option<mpsc::Sender<Output>>) -> Option<mpsc::OwnedPermit<Output>> {
     outputs?.reserve_owned().await.ok()
 }

@@ -37,7 +37,7 @@ const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_READ_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for removing from the stdin pipe the bytes that the job has read, which were only peeked at before.
 /// Another reader may have taken them first.
-const CONSUME_TIMEOUT: Duration = Duration::from_secs(1);
+const PIPE_CONSUME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A message from the reader thread to the task that sends input to the job.
 enum InputMessage {
@@ -48,7 +48,7 @@ enum InputMessage {
 
 /// Input that has been sent to the job but not yet consumed from our standard input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lookahead {
+enum UnconsumedInput {
     Nothing,
     /// The unconsumed input is a range of a regular file, given as start offset and length.
     File(u64, u64),
@@ -60,13 +60,13 @@ enum Lookahead {
 
 /// A handle to the forwarding of standard input to a running job.
 #[derive(Debug)]
-pub(super) struct StdinForwarder(Arc<Mutex<Lookahead>>);
+pub(super) struct StdinForwarder(Arc<Mutex<UnconsumedInput>>);
 
 impl StdinForwarder {
     /// Starts forwarding standard input to `execution`.
     pub(super) fn forward_to(execution: Arc<Execution>) -> Self {
         let (send, messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let lookahead = Arc::new(Mutex::new(Lookahead::Nothing));
+        let lookahead = Arc::new(Mutex::new(UnconsumedInput::Nothing));
         let source = StdinReader { stdin: rustix::stdio::stdin(), send, lookahead: Arc::clone(&lookahead) };
         std::thread::spawn(move || source.read());
         tokio::spawn(forward_input(execution, messages));
@@ -79,11 +79,11 @@ impl StdinForwarder {
         let lookahead = Arc::clone(&self.0);
         let taking = tokio::task::spawn_blocking(move || {
             let mut lookahead = lookahead.lock();
-            consume_lookahead(rustix::stdio::stdin(), &mut lookahead, read);
-            *lookahead = Lookahead::Over;
+            consume_input_read_by_job(rustix::stdio::stdin(), &mut lookahead, read);
+            *lookahead = UnconsumedInput::Over;
         });
         // The read could block forever if another program is draining the same pipe.
-        let _ = tokio::time::timeout(CONSUME_TIMEOUT, taking).await;
+        let _ = tokio::time::timeout(PIPE_CONSUME_TIMEOUT, taking).await;
     }
 }
 
@@ -91,7 +91,7 @@ impl StdinForwarder {
 impl Drop for StdinForwarder {
     fn drop(&mut self) {
         if let Some(mut lookahead) = self.0.try_lock() {
-            *lookahead = Lookahead::Over;
+            *lookahead = UnconsumedInput::Over;
         }
     }
 }
@@ -146,15 +146,15 @@ async fn wait_until_job_reads(execution: &Execution) -> Result<(), remuda_client
 
 /// Advances standard input past the `read` bytes that the job has read. Those bytes were sent to the job without being
 /// consumed from the file or pipe.
-fn consume_lookahead(stdin: BorrowedFd<'_>, lookahead: &mut Lookahead, read: Option<u64>) {
-    match std::mem::replace(lookahead, Lookahead::Nothing) {
-        Lookahead::Nothing | Lookahead::Over => {}
-        Lookahead::File(begin, given) => {
+fn consume_input_read_by_job(stdin: BorrowedFd<'_>, lookahead: &mut UnconsumedInput, read: Option<u64>) {
+    match std::mem::replace(lookahead, UnconsumedInput::Nothing) {
+        UnconsumedInput::Nothing | UnconsumedInput::Over => {}
+        UnconsumedInput::File(begin, given) => {
             let after = begin + read.unwrap_or(given).min(given);
             // Seeking succeeded earlier, so it should not fail now.
             let _ = rustix::fs::seek(stdin, SeekFrom::Start(after));
         }
-        Lookahead::Pipe(given) => {
+        UnconsumedInput::Pipe(given) => {
             let mut left = read.unwrap_or(given).min(given);
             let mut bytes = vec![0; CHUNK_BYTES];
             // Another reader may have consumed the data, so do not block.
@@ -179,7 +179,7 @@ fn is_ready(file: BorrowedFd<'_>, wanted: PollFlags) -> bool {
 struct StdinReader {
     stdin: BorrowedFd<'static>,
     send: mpsc::Sender<InputMessage>,
-    lookahead: Arc<Mutex<Lookahead>>,
+    lookahead: Arc<Mutex<UnconsumedInput>>,
 }
 
 impl StdinReader {
@@ -189,14 +189,14 @@ impl StdinReader {
         let _ = match kind {
             Ok(FileType::RegularFile) => self.read_file(),
             Ok(FileType::Fifo) => self.read_pipe(),
-            Ok(_) | Err(_) => self.read_consuming(),
+            Ok(_) | Err(_) => self.read_and_consume(),
         };
     }
 
     /// Records the input that is about to be sent to the job. Returns `false` if the job has ended.
-    fn record_lookahead(&self, given: Lookahead) -> bool {
+    fn record_unconsumed_input(&self, given: UnconsumedInput) -> bool {
         let mut lookahead = self.lookahead.lock();
-        let runs = *lookahead != Lookahead::Over;
+        let runs = *lookahead != UnconsumedInput::Over;
         if runs {
             *lookahead = given;
         }
@@ -210,7 +210,7 @@ impl StdinReader {
 
     fn read_file(&self) -> Result<(), Errno> {
         // Some kernel-provided files are not seekable.
-        let Ok(begin) = rustix::fs::seek(self.stdin, SeekFrom::Current(0)) else { return self.read_consuming() };
+        let Ok(begin) = rustix::fs::seek(self.stdin, SeekFrom::Current(0)) else { return self.read_and_consume() };
         let mut given = 0;
         loop {
             let mut data = vec![0; CHUNK_BYTES];
@@ -221,7 +221,7 @@ impl StdinReader {
                 Ok(count) => data.truncate(count),
             }
             given += data.len() as u64;
-            if !self.record_lookahead(Lookahead::File(begin, given)) || !self.queue_chunk(data) {
+            if !self.record_unconsumed_input(UnconsumedInput::File(begin, given)) || !self.queue_chunk(data) {
                 return Ok(());
             }
         }
@@ -234,7 +234,7 @@ impl StdinReader {
                 // Another reader consumed the data first.
                 Err(Errno::AGAIN) => {}
                 // The copy can fail if the user's limit on pipe memory is reached, so fall back to plain reads.
-                Err(_) => return self.read_consuming(),
+                Err(_) => return self.read_and_consume(),
                 Ok(first) => break first,
             }
         };
@@ -242,7 +242,7 @@ impl StdinReader {
             return Ok(());
         }
         let given = first.len() as u64;
-        if !self.record_lookahead(Lookahead::Pipe(given)) || !self.queue_chunk(first) {
+        if !self.record_unconsumed_input(UnconsumedInput::Pipe(given)) || !self.queue_chunk(first) {
             return Ok(());
         }
         if is_ready(self.stdin, PollFlags::HUP) && rustix::io::ioctl_fionread(self.stdin)? <= given {
@@ -255,20 +255,20 @@ impl StdinReader {
         }
         {
             let mut lookahead = self.lookahead.lock();
-            if *lookahead == Lookahead::Over {
+            if *lookahead == UnconsumedInput::Over {
                 return Ok(());
             }
-            consume_lookahead(self.stdin, &mut lookahead, None);
+            consume_input_read_by_job(self.stdin, &mut lookahead, None);
         }
-        self.read_consuming()
+        self.read_and_consume()
     }
 
     /// Reads and consumes standard input normally, without leaving anything for other readers.
-    fn read_consuming(&self) -> Result<(), Errno> {
+    fn read_and_consume(&self) -> Result<(), Errno> {
         let is_terminal = rustix::termios::isatty(self.stdin);
         loop {
             wait_until_ready(self.stdin, PollFlags::IN)?;
-            if *self.lookahead.lock() == Lookahead::Over {
+            if *self.lookahead.lock() == UnconsumedInput::Over {
                 return Ok(());
             }
             if is_terminal && !may_read_terminal(self.stdin) {
@@ -324,8 +324,9 @@ mod tests {
         // The reader expects a descriptor that lives as long as the process.
         let shared: &'static PipeReader = Box::leak(Box::new(reader.try_clone().expect("a descriptor")));
         let (send, _pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        let source = StdinReader { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(Lookahead::Over)) };
-        source.read_consuming().expect("it ends at once");
+        let source =
+            StdinReader { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(UnconsumedInput::Over)) };
+        source.read_and_consume().expect("it ends at once");
         source.read();
         assert_eq!(std::io::read_to_string(reader).expect("text"), "next");
     }

@@ -23,15 +23,15 @@ mod limits {
     pub(super) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
     /// How long a job must run before the pool's maximum lease duration is fetched, so that short jobs never cause that
     /// call.
-    pub(super) const SHORT_JOB_DURATION: Duration = Duration::from_secs(2);
+    pub(super) const LEASE_LIMIT_FETCH_DELAY: Duration = Duration::from_secs(2);
     /// How long before the lease reaches its maximum duration (`lease.max`) the user is warned. For short leases, the
     /// warning comes when a tenth of the time is left instead.
-    pub(super) const EXPIRY_WARNING_LEAD: Duration = Duration::from_secs(15 * 60);
+    pub(super) const EXPIRY_WARNING_LEAD_TIME: Duration = Duration::from_secs(15 * 60);
     /// The allowance for clock differences when deciding whether a lease ended because it reached its maximum duration.
-    pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
+    pub(super) const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(2);
     /// How long to wait for a returned worker to be cleaned, so that the next job can reuse its caches. Cleaning takes
     /// about a tenth of this unless the pool runs custom hooks.
-    pub(super) const CACHE_RETURN_TIMEOUT: Duration = Duration::from_secs(1);
+    pub(super) const CACHED_WORKER_CLEANING_TIMEOUT: Duration = Duration::from_secs(1);
     /// The timeout for one request to the cluster.
     pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 }
@@ -61,14 +61,14 @@ impl LeaseTerms {
 
     /// Waits briefly for the returned worker to be cleaned if the pool keeps caches. Otherwise a script's next job
     /// would find that worker still being cleaned, and get one without the caches.
-    pub(super) async fn wait_for_caches(self, name: &str) {
+    pub(super) async fn wait_for_cleaning_if_cached(self, name: &str) {
         let wait = async {
             if self.fetch_pool_spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
                 // The outcome of cleaning does not affect this job.
-                let _ = self.client.wait_return(name, limits::CACHE_RETURN_TIMEOUT).await;
+                let _ = self.client.wait_return(name, limits::CACHED_WORKER_CLEANING_TIMEOUT).await;
             }
         };
-        let _ = timeout(limits::CACHE_RETURN_TIMEOUT, wait).await;
+        let _ = timeout(limits::CACHED_WORKER_CLEANING_TIMEOUT, wait).await;
     }
 
     /// Sleeps for the grace period that a job gets to exit after a signal.
@@ -86,22 +86,25 @@ impl LeaseTerms {
     }
 
     /// Runs `job`, warning shortly before `lease.max` is reached and explaining the failure if that limit ends the job.
-    pub(super) async fn watch_job<T>(&self, job: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let ended = tokio::select! {
-            ended = job => ended,
+    pub(super) async fn run_with_expiry_warning<T>(
+        &self,
+        job: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let result = tokio::select! {
+            result = job => result,
             never = self.warn_before_expiry() => match never {},
         };
-        self.explain_expiry(ended).await
+        self.explain_expiry(result).await
     }
 
     /// Adds an explanation to a failure if the lease ended because it reached `lease.max`. The return may be the first
     /// call to notice that.
-    pub(super) async fn explain_expiry<T>(&self, ended: Result<T, Failure>) -> Result<T, Failure> {
+    pub(super) async fn explain_expiry<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
         let explained = async |error: Error| {
             let message = self.append_expiry_note(error.message().to_owned()).await;
             Error::own(error.reason(), error.code(), error.outcome(), message)
         };
-        match ended {
+        match result {
             Err(Failure::JobLost { message, reason }) => {
                 Err(Failure::JobLost { message: self.append_expiry_note(message).await, reason })
             }
@@ -112,15 +115,15 @@ impl LeaseTerms {
             Err(Failure::Return(WorkerReturnError::Stale(error))) => {
                 Err(WorkerReturnError::Stale(explained(error).await).into())
             }
-            ended => ended,
+            result => result,
         }
     }
 
     /// Prints a warning shortly before the lease reaches `lease.max`. Never returns.
     async fn warn_before_expiry(&self) -> Infallible {
-        sleep(limits::SHORT_JOB_DURATION).await;
+        sleep(limits::LEASE_LIMIT_FETCH_DELAY).await;
         if let Some(max) = self.max_lease_duration().await {
-            let notice = (max / 10).min(limits::EXPIRY_WARNING_LEAD);
+            let notice = (max / 10).min(limits::EXPIRY_WARNING_LEAD_TIME);
             sleep_until(self.began + max.saturating_sub(notice)).await;
             let left = humantime::format_duration(truncate_to_seconds(notice));
             let max = humantime::format_duration(max);
@@ -132,7 +135,7 @@ impl LeaseTerms {
     /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long.
     async fn append_expiry_note(&self, why: String) -> String {
         match self.max_lease_duration().await {
-            Some(max) if self.began.elapsed() + limits::CLOCK_TOLERANCE >= max => {
+            Some(max) if self.began.elapsed() + limits::CLOCK_SKEW_TOLERANCE >= max => {
                 let max = humantime::format_duration(max);
                 format!(
                     "{why}. A lease of {} lasts {max} at most, however often it is renewed: see the pool's lease.max",
@@ -158,9 +161,9 @@ fn truncate_to_seconds(time: Duration) -> Duration {
 }
 
 /// Returns the failure to report if the cluster says that someone stopped the job.
-pub(super) async fn stopped_failure(client: &Client, key: &LeaseKey) -> Option<Failure> {
+pub(super) async fn failure_if_job_stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
     let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
     let job = timeout(limits::REQUEST_TIMEOUT, client.ask(request)).await.ok()?.ok()?.job?;
-    let message = remuda_daemon::escape::line(&crate::commands::jobs::describe_ending(&job)).into_owned();
+    let message = remuda_daemon::escape::line(&crate::commands::jobs::describe_job_ending(&job)).into_owned();
     (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })
 }

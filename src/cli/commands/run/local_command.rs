@@ -25,20 +25,20 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
 use super::exit_status::{
-    EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, into_exit_code, signal_status,
+    EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, exit_status_for_signal, into_exit_code,
 };
 use super::forward::wait_until_lost;
 use super::lease_terms::LeaseTerms;
 use super::program_name;
 use super::relayed_signals::RelayedSignals;
-use super::worker_return::{ReturnWait, return_worker};
+use super::worker_return::{CleaningWaitMode, return_worker};
 use crate::args::{AcquireArgs, Context};
 use crate::commands::leases::{DEFAULT_WAIT_TIMEOUT, acquire_without_renewal, build_acquire_request};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::output::streams::print_note;
 use crate::output::waiting;
-use crate::signals::{SIGHUP, SIGINT, Signals, is_in_foreground};
+use crate::signals::{SIGHUP, SIGINT, TerminationSignals, is_in_foreground};
 use crate::state::lease_file::{self, LeaseFileGuard};
 
 /// The signals that this process catches and forwards to the command.
@@ -48,8 +48,8 @@ const FORWARDED_SIGNALS: [Signal; 6] =
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The number of times to check whether the local command has removed the lease file, which would mean that it returned
 /// the worker itself.
-const REMOVAL_POLL_ATTEMPTS: u32 = 20;
-const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const LEASE_FILE_POLL_ATTEMPTS: u32 = 20;
+const LEASE_FILE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Acquires a worker, runs a local command while holding it, and returns the worker.
 pub(crate) async fn acquire_and_run(context: &Context, args: AcquireArgs) -> ExitCode {
@@ -66,7 +66,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let directory = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
     let directory = directory.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
     let file = directory.path().join("lease.json");
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let acquired = async {
         let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT), args.ttl);
         acquire_without_renewal(
@@ -80,7 +80,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
         held = acquired => held?,
         signal = signals.next() => {
             tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
-            return Ok(signal_status(signal));
+            return Ok(exit_status_for_signal(signal));
         }
     };
     let Some((key, _)) = held.into_iter().next() else {
@@ -89,12 +89,15 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let lease = client.hold(key);
     let terms = LeaseTerms::new(client, lease.worker());
     let mut spawned = false;
-    let ended = terms.watch_job(run_with_lease_file(&lease, &file, &args.command, &mut signals, &mut spawned)).await;
+    let ended = terms
+        .run_with_expiry_warning(run_with_lease_file(&lease, &file, &args.command, &mut signals, &mut spawned))
+        .await;
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     if lease.standing().ended.is_none() {
         let returned =
-            return_worker(client, &lease, spawned.then_some((outcome, status)), ReturnWait::No, &mut signals).await;
+            return_worker(client, &lease, spawned.then_some((outcome, status)), CleaningWaitMode::No, &mut signals)
+                .await;
         match (&ended, returned) {
             (Ok(_), Err(failure)) => return terms.explain_expiry(Err(failure)).await,
             (Err(_), Err(second)) => second.print(),
@@ -109,7 +112,7 @@ async fn run_with_lease_file(
     lease: &Lease,
     file: &Path,
     command: &[OsString],
-    signals: &mut Signals,
+    signals: &mut TerminationSignals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     // Also store the lease in the default location, so that `remuda exec` in another shell can find it by name.
@@ -122,7 +125,7 @@ async fn run_local_command(
     command: &[OsString],
     file: &Path,
     mut lease: Lease,
-    signals: &mut Signals,
+    signals: &mut TerminationSignals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     let mut relayed = RelayedSignals::listen()?;
@@ -155,7 +158,7 @@ async fn run_local_command(
             }
             ended = child.wait() => {
                 let status = local_shell_status(ended.map_err(|error| Failure::other(error.to_string()))?);
-                if status == signal_status(SIGINT) && !is_signalled && is_in_foreground() {
+                if status == exit_status_for_signal(SIGINT) && !is_signalled && is_in_foreground() {
                     // The same Ctrl-C is about to reach this process. Consume it so that it does not interrupt the
                     // return.
                     let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
@@ -163,7 +166,7 @@ async fn run_local_command(
                 return Ok(status);
             }
             failure = wait_until_lost(&mut lease), if is_held => {
-                if wait_for_removal(file).await {
+                if wait_for_lease_file_removal(file).await {
                     is_held = false;
                     continue;
                 }
@@ -176,12 +179,12 @@ async fn run_local_command(
 }
 
 /// Returns `true` if the lease file disappears shortly, which means that the command ran `remuda return` itself.
-async fn wait_for_removal(file: &Path) -> bool {
-    for _ in 0..REMOVAL_POLL_ATTEMPTS {
+async fn wait_for_lease_file_removal(file: &Path) -> bool {
+    for _ in 0..LEASE_FILE_POLL_ATTEMPTS {
         if !file.exists() {
             return true;
         }
-        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
+        tokio::time::sleep(LEASE_FILE_POLL_INTERVAL).await;
     }
     false
 }
@@ -221,6 +224,6 @@ async fn terminate(child: &mut Child) {
 fn local_shell_status(ended: ExitStatus) -> u8 {
     ended.signal().map_or_else(
         || ended.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_REMUDA_FAILED),
-        signal_status,
+        exit_status_for_signal,
     )
 }

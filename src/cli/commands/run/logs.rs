@@ -13,14 +13,14 @@ use remuda_wire::v1::job::State;
 use tokio::sync::mpsc;
 
 use super::escape_filter::EscapeFilter;
-use super::exit_status::{EXIT_REMUDA_FAILED, explain_start_failure, shell_status, signal_status};
+use super::exit_status::{EXIT_REMUDA_FAILED, exit_status_for_signal, explain_start_failure, shell_status};
 use super::output_writer::{self, OutputError, Stream};
 use super::reader::JobReader;
 use crate::args::{Context, LogsArgs};
 use crate::commands::jobs;
 use crate::error::Failure;
 use crate::output::{formatting, terminal};
-use crate::signals::Signals;
+use crate::signals::TerminationSignals;
 
 /// The interval at which a followed job is polled for new commands.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,11 +29,11 @@ const TAIL_SEARCH_BYTES: u64 = 8 << 20;
 
 pub(crate) async fn run_logs_command(context: &Context, args: LogsArgs) -> ExitCode {
     let shown = async {
-        let mut signals = Signals::new()?;
+        let mut signals = TerminationSignals::new()?;
         let (outputs, mut errors) = output_writer::start_output_writer();
         let shown = async move {
             let reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
-            print_job_output(reader, &args, &mut Printer::new(outputs)).await
+            print_job_output(reader, &args, &mut JobOutputPrinter::new(outputs)).await
         };
         let mut shown = std::pin::pin!(shown);
         let mut ended = None;
@@ -48,7 +48,7 @@ pub(crate) async fn run_logs_command(context: &Context, args: LogsArgs) -> ExitC
                     }
                     None => return ended.unwrap_or(Err(Failure::StdoutClosed)),
                 },
-                signal = signals.next() => return Ok(signal_status(signal)),
+                signal = signals.next() => return Ok(exit_status_for_signal(signal)),
             }
         }
     };
@@ -56,7 +56,11 @@ pub(crate) async fn run_logs_command(context: &Context, args: LogsArgs) -> ExitC
 }
 
 /// Prints the output of each of the job's commands, and returns the exit status for this process.
-async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut Printer) -> Result<u8, Failure> {
+async fn print_job_output(
+    mut reader: JobReader,
+    args: &LogsArgs,
+    printer: &mut JobOutputPrinter,
+) -> Result<u8, Failure> {
     let mut seen = HashSet::new();
     let commands = loop {
         let mut listed = match reader.commands().await {
@@ -93,7 +97,7 @@ async fn print_job_output(mut reader: JobReader, args: &LogsArgs, printer: &mut 
     own.into_iter().for_each(explain_start_failure);
     let job = reader.job().await.filter(|job| job.state() != State::Running);
     if let Some(job) = job.as_ref().filter(|job| terminal::stderr_is_terminal() && job.state() != State::Succeeded) {
-        printer.note(&format!("remuda: {}", jobs::describe_ending(job))).await?;
+        printer.note(&format!("remuda: {}", jobs::describe_job_ending(job))).await?;
     }
     Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
         _ if !args.follow => 0,
@@ -108,7 +112,7 @@ async fn print_command_output(
     reader: &mut JobReader,
     command: &JobCommand,
     args: &LogsArgs,
-    printer: &mut Printer,
+    printer: &mut JobOutputPrinter,
 ) -> Result<(), Failure> {
     if !command.readable {
         return printer.note("remuda: this command's output was not kept; it went only to its caller").await;
@@ -169,14 +173,14 @@ fn last_lines(data: &[u8], lines: usize) -> &[u8] {
 
 /// Writes a job's output and our own notes in order. On a terminal, control sequences other than colors are removed,
 /// because the job may be someone else's.
-struct Printer {
+struct JobOutputPrinter {
     outputs: mpsc::Sender<Output>,
     filters: [Option<EscapeFilter>; 2],
     /// Whether the last output written to the terminal ended with a newline.
     at_line_start: bool,
 }
 
-impl Printer {
+impl JobOutputPrinter {
     fn new(outputs: mpsc::Sender<Output>) -> Self {
         let filters = [terminal::stdout_is_terminal(), terminal::stderr_is_terminal()]
             .map(|shows| shows.then(EscapeFilter::default));

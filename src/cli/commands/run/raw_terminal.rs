@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::output_writer::wait_until_ready;
 
 /// The number of bytes read from the terminal at a time, which is enough for a pasted page.
-const READ_BYTES: usize = 4096;
+const TERMINAL_READ_BYTES: usize = 4096;
 /// The maximum number of reads waiting to be sent. This is more than anyone types at an unresponsive shell, and any
 /// excess stays in the terminal.
 const MAX_QUEUED_READS: usize = 4096;
@@ -63,9 +63,9 @@ fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>
     let mut without_eof = modes.clone();
     without_eof.special_codes[SpecialCodeIndex::VEOF] = 0;
     rustix::termios::tcsetattr(terminal, OptionalActions::Now, &without_eof)?;
-    let mut line = [0; READ_BYTES];
+    let mut line = [0; TERMINAL_READ_BYTES];
     // The terminal buffers no more than this, so the loop reads every line typed before the mode change.
-    while typed.len() < READ_BYTES {
+    while typed.len() < TERMINAL_READ_BYTES {
         let mut polled = [PollFd::from_borrowed_fd(terminal, PollFlags::IN)];
         let ready = rustix::event::poll(&mut polled, Some(&Timespec::default()));
         if ready.is_err() || polled[0].revents() != PollFlags::IN {
@@ -135,8 +135,8 @@ fn read_keystrokes(
     send: &mpsc::Sender<Vec<u8>>,
     leave: oneshot::Sender<()>,
 ) {
-    let mut escape = EscapeDetector::default();
-    let mut buffer = [0_u8; READ_BYTES];
+    let mut escape = DisconnectEscapeDetector::default();
+    let mut buffer = [0_u8; TERMINAL_READ_BYTES];
     let next_keys = || {
         while wait_until_ready(terminal, PollFlags::IN).is_ok() && !send.is_closed() {
             match rustix::io::read(terminal, &mut buffer) {
@@ -160,7 +160,7 @@ fn read_keystrokes(
 
 /// Detects the disconnect escape, `~.` at the start of a line.
 #[derive(Debug, Default)]
-struct EscapeDetector {
+struct DisconnectEscapeDetector {
     position: LinePosition,
 }
 
@@ -172,7 +172,7 @@ enum LinePosition {
     Within,
 }
 
-impl EscapeDetector {
+impl DisconnectEscapeDetector {
     /// Returns the keystrokes to send to the command, or `None` if the user typed the disconnect escape.
     fn filter_keys(&mut self, typed: &[u8]) -> Option<Vec<u8>> {
         let mut passed = Vec::with_capacity(typed.len() + 1);
@@ -215,7 +215,7 @@ mod tests {
     #[test]
     fn tilde_dot_disconnects_only_at_line_start() {
         let typed = |chunks: &[&str]| {
-            let mut escape = EscapeDetector::default();
+            let mut escape = DisconnectEscapeDetector::default();
             let passed = chunks.iter().map(|chunk| escape.filter_keys(chunk.as_bytes()));
             passed.collect::<Option<Vec<_>>>().map(|passed| String::from_utf8(passed.concat()).expect("text"))
         };

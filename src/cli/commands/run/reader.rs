@@ -22,7 +22,7 @@ use crate::output::waiting;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
 /// following a running job.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+const HOST_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A reader of one job's commands and output, holding the key that grants access to them.
 pub(super) struct JobReader {
@@ -45,7 +45,7 @@ impl JobReader {
                 )
             })?,
             Some(name) => match find_leased_job(&client, name, follows).await {
-                Ok(job) => keys::obtain_job_key(&client, &job, false).await?,
+                Ok(job) => keys::obtain_job_access_key(&client, &job, false).await?,
                 // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
                 // its upgrade is finished.
                 Err(unknown @ Failure::NotFound(_)) => {
@@ -105,9 +105,9 @@ impl JobReader {
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
             let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
-            if since.elapsed() > UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some()) {
+            if since.elapsed() > HOST_UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some()) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
-                let how = ended.map(|job| format!("; {}", jobs::describe_ending(job))).unwrap_or_default();
+                let how = ended.map(|job| format!("; {}", jobs::describe_job_ending(job))).unwrap_or_default();
                 let message = format!("{host} has the output but does not answer{how}");
                 return Err(Error::own(
                     reason::UNREACHABLE,
@@ -132,7 +132,7 @@ async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job
     let mut line = StatusLine::default();
     let mut waited_since = 0;
     loop {
-        match find::find_by_name(client, name, "").await?.swap_remove(0) {
+        match find::find_jobs_by_name(client, name, "").await?.swap_remove(0) {
             // Tokens only increase, so this is an earlier job with the same name.
             JobEntry::Leased(job, _) if job.epoch < waited_since => {
                 return Err(Failure::other(format!("{name} stopped waiting without getting a worker")));

@@ -26,11 +26,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::exec::{find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
-use super::exit_status::{explain_start_failure, into_exit_code, shell_status, signal_status};
+use super::exit_status::{exit_status_for_signal, explain_start_failure, into_exit_code, shell_status};
 use super::forward::{JobEnd, forward_io};
 use super::raw_terminal::RawTerminal;
 use super::relayed_signals::RelayedSignals;
-use super::worker_return::{ReturnWait, return_worker};
+use super::worker_return::{CleaningWaitMode, return_worker};
 use super::{JobFiles, acquire_worker, raw_terminal};
 use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::commands::leases;
@@ -38,7 +38,7 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::waiting;
-use crate::signals::{CANCEL_GRACE_PERIOD, SIGHUP, SIGINT, Signals, interrupt_foreground_group};
+use crate::signals::{CANCEL_GRACE_PERIOD, SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_group};
 use crate::state::lease_file::LeaseFileGuard;
 
 /// The default command, which starts bash if the worker has it and sh otherwise.
@@ -74,11 +74,11 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs, killed_by_ctrl_
         return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
     let shell = ShellOptions { id, command, files: JobFiles::new(directory.as_deref(), &[])?, killed_by_ctrl_c };
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     if !wants_new {
         let held = tokio::select! {
             held = find_and_hold_lease(context, &place) => held,
-            signal = signals.next() => return Ok(signal_status(signal)),
+            signal = signals.next() => return Ok(exit_status_for_signal(signal)),
         };
         // A named shell is meant to be reattached, so it needs a lease that outlives this command.
         let may_lease = place.worker.is_none() && place.file.lease_file.is_none() && shell.id.is_none();
@@ -101,14 +101,15 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs, killed_by_ctrl_
         lease = acquire_worker(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT), None)) => lease?,
         signal = signals.next() => {
             tokio::time::sleep(CANCEL_GRACE_PERIOD).await;
-            return Ok(signal_status(signal));
+            return Ok(exit_status_for_signal(signal));
         }
     };
     let stored = LeaseFileGuard::new(lease.key());
     let ended = run_remote_shell(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
     // The status of a shell's last command says nothing about the worker, so always report success.
-    let returned = return_worker(&client, &lease, (JobOutcome::Success, None), ReturnWait::No, &mut signals).await;
+    let returned =
+        return_worker(&client, &lease, (JobOutcome::Success, None), CleaningWaitMode::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (ended, _) => ended,
@@ -120,10 +121,10 @@ async fn run_remote_shell(
     client: &Client,
     lease: Lease,
     mut args: ShellOptions<'_>,
-    signals: &mut Signals,
+    signals: &mut TerminationSignals,
 ) -> Result<u8, Failure> {
     if let Some(signal) = sync_project(&mut args.files, (client, &lease), signals).await? {
-        return Ok(signal_status(signal));
+        return Ok(exit_status_for_signal(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
     let (rows, columns) = raw_terminal::terminal_size();
@@ -137,7 +138,7 @@ async fn run_remote_shell(
     let env = HashMap::from([("TERM".to_owned(), terminal)]);
     tokio::select! {
         started = execution.start(command, env, false) => started?,
-        signal = signals.next() => return Ok(signal_status(signal)),
+        signal = signals.next() => return Ok(exit_status_for_signal(signal)),
     };
 
     let (raw, typed_ahead) =
@@ -169,7 +170,7 @@ async fn run_remote_shell(
             explain_start_failure(&ended.status);
             shell_status(&ended.status)
         }
-        Ok(JobEnd::Signalled(signal, _)) => return Ok(signal_status(signal)),
+        Ok(JobEnd::Signalled(signal, _)) => return Ok(exit_status_for_signal(signal)),
         Err(failure) => {
             if is_reattachable {
                 crate::output::streams::print_note(

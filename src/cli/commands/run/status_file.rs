@@ -42,9 +42,9 @@ impl StatusReport {
     }
 
     /// Writes the outcome of the run to the status file, if there is one.
-    pub(super) fn write(self, ended: &Result<u8, Failure>) -> Result<(), Failure> {
+    pub(super) fn write(self, result: &Result<u8, Failure>) -> Result<(), Failure> {
         let Some(mut file) = self.file else { return Ok(()) };
-        let failure = match ended {
+        let failure = match result {
             Err(failure) => {
                 Some(json!({ "reason": failure.reason(), "status": failure.status(), "message": failure.message() }))
             }
@@ -53,7 +53,7 @@ impl StatusReport {
             ),
         };
         let text = json!({
-            "exitStatus": ended.as_ref().copied().unwrap_or(EXIT_REMUDA_FAILED),
+            "exitStatus": result.as_ref().copied().unwrap_or(EXIT_REMUDA_FAILED),
             "job": self.job,
             "worker": self.worker,
             "jobStatus": self.job_status,

@@ -9,22 +9,22 @@ use remuda_wire::v1::JobOutcome;
 use super::copy::JobFiles;
 use super::lease_terms::LeaseTerms;
 use crate::error::Failure;
-use crate::signals::Signals;
+use crate::signals::TerminationSignals;
 
 /// How long `--wait-clean` waits. This covers a pool's default number of cleaning attempts and the pauses between them.
 const WAIT_CLEAN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// How long to wait for a worker's cleaning after the cluster has accepted its return.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum ReturnWait {
+pub(super) enum CleaningWaitMode {
     No,
     /// Wait briefly, so that the next job can find this job's caches.
     Caches,
     Clean,
 }
 
-impl ReturnWait {
-    pub(super) fn for_files(files: &JobFiles) -> Self {
+impl CleaningWaitMode {
+    pub(super) fn for_job_files(files: &JobFiles) -> Self {
         if files.project().is_some() { Self::Caches } else { Self::No }
     }
 }
@@ -39,8 +39,8 @@ pub(super) async fn return_worker(
     client: &Client,
     lease: &Lease,
     result: impl Into<Option<(JobOutcome, Option<u8>)>>,
-    wait: ReturnWait,
-    signals: &mut Signals,
+    wait: CleaningWaitMode,
+    signals: &mut TerminationSignals,
 ) -> Result<Option<i32>, Failure> {
     let worker = lease.worker();
     let result = result.into();
@@ -64,9 +64,9 @@ pub(super) async fn return_worker(
     };
     let waited = async {
         match wait {
-            ReturnWait::No => {}
-            ReturnWait::Caches => LeaseTerms::new(client, worker).wait_for_caches(&name).await,
-            ReturnWait::Clean => return client.finish_return(&name, WAIT_CLEAN_TIMEOUT).await.map(drop),
+            CleaningWaitMode::No => {}
+            CleaningWaitMode::Caches => LeaseTerms::new(client, worker).wait_for_cleaning_if_cached(&name).await,
+            CleaningWaitMode::Clean => return client.finish_return(&name, WAIT_CLEAN_TIMEOUT).await.map(drop),
         }
         Ok(())
     };

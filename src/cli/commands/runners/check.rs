@@ -54,7 +54,9 @@ impl CheckResult {
                 "workers must be able to reach the server and trust its CA; pass any proxy settings with --env"
                     .to_owned()
             }
-            "docker" | "sudo" if !has_root => "needs a separate root file system for each job: set the pool's root.from".to_owned(),
+            "docker" | "sudo" if !has_root => {
+                "needs a separate root file system for each job: set the pool's root.from".to_owned()
+            }
             "docker" => {
                 "for `container:`, `services:` and `docker build`: start dockerd in the pool's root.start".to_owned()
             }

@@ -20,14 +20,14 @@ use crate::error::Failure;
 use crate::names;
 use crate::output::formatting::{self, short_name};
 use crate::output::streams;
-use crate::output::tables::{Tabular, state_summary};
+use crate::output::tables::{Tabular, summarize_worker_state};
 use crate::output::terminal::{self, StatusLine};
 use crate::output::{self, Format, NamedMessage};
 
 /// The interval at which draining workers are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of jobs or hosts listed in one message.
-const MAX_LISTED: usize = 8;
+const MAX_LISTED_NAMES: usize = 8;
 
 /// An operator action on a worker, such as a drain. A nonzero `epoch` restricts the action to the lease with that
 /// fencing token.
@@ -105,7 +105,7 @@ pub(crate) async fn apply_action(
     action: WorkerAction,
 ) -> Result<(), Failure> {
     let client = context.client()?;
-    let (responses, failure) = send_to_all(&client, args, action).await?;
+    let (responses, failure) = send_action_to_workers(&client, args, action).await?;
     print_responses(context.output, args, responses)?;
     failure.map_or(Ok(()), Err)
 }
@@ -128,22 +128,22 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
         return apply_action(context, &args.operation, wanted).await;
     }
     let client = context.client()?;
-    if let (responses, Some(failure)) = send_to_all(&client, &args.operation, wanted).await? {
+    if let (responses, Some(failure)) = send_action_to_workers(&client, &args.operation, wanted).await? {
         print_responses(context.output, &args.operation, responses)?;
         return Err(failure);
     }
-    let workers = wait_until_free(&client, &args.operation).await?;
+    let workers = wait_until_workers_free(&client, &args.operation).await?;
     print_workers(context.output, workers)
 }
 
 /// Applies an action to each selected worker. Returns the responses and the first failure, and prints any later
 /// failures.
-async fn send_to_all(
+async fn send_action_to_workers(
     client: &Client,
     args: &WorkerOperationArgs,
     action: WorkerAction,
 ) -> Result<(Vec<ActionResponse>, Option<Failure>), Failure> {
-    let names = target_workers(client, args, action).await?;
+    let names = resolve_target_workers(client, args, action).await?;
     let mut responses = Vec::new();
     let mut first = None;
     for name in names {
@@ -159,7 +159,7 @@ async fn send_to_all(
 }
 
 /// Returns the full names of the workers that the action should be applied to.
-async fn target_workers(
+async fn resolve_target_workers(
     client: &Client,
     args: &WorkerOperationArgs,
     action: WorkerAction,
@@ -199,7 +199,8 @@ async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure 
     let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
         return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
     };
-    let hosts = formatting::join_limited(names::list_hosts(client).await.unwrap_or_default(), MAX_LISTED);
+    let hosts =
+        formatting::join_names_with_limit(names::list_hosts(client).await.unwrap_or_default(), MAX_LISTED_NAMES);
     let others = if hosts.is_empty() {
         "agents of earlier releases do not set this label".to_owned()
     } else {
@@ -208,7 +209,7 @@ async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure 
     Failure::NotFound(format!("no worker has the label host={host}; {others}"))
 }
 
-async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
+async fn wait_until_workers_free(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
     let mut line = StatusLine::default();
     loop {
         let workers = list_selected_workers(client, args).await?;
@@ -217,7 +218,7 @@ async fn wait_until_free(client: &Client, args: &WorkerOperationArgs) -> Result<
             Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
             None => format!("the cleaning of {}", short_name(&worker.name)),
         };
-        match formatting::join_limited(in_use.map(describe), MAX_LISTED) {
+        match formatting::join_names_with_limit(in_use.map(describe), MAX_LISTED_NAMES) {
             in_use if in_use.is_empty() => return Ok(workers),
             in_use => line.show(&format!("waiting for {in_use}")),
         }
@@ -242,7 +243,9 @@ fn print_workers(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
     if !output::is_interactive(format) {
         return output::print(format, &ListWorkersResponse { workers, ..Default::default() });
     }
-    output::print_line(&terminal::fit_to_width(&workers.iter().map(describe_status).collect::<Vec<_>>().join("\n")))
+    output::print_line(&terminal::fit_to_terminal_width(
+        &workers.iter().map(describe_status).collect::<Vec<_>>().join("\n"),
+    ))
 }
 
 /// Describes a worker's status after an operator action, in one line.
@@ -253,8 +256,8 @@ fn describe_status(worker: &Worker) -> String {
         _ => "is cordoned",
     });
     let describe_status = match (worker.state(), then) {
-        (State::Busy, Some(then)) => format!("{then} after {}", state_summary(worker)),
-        (State::Busy, None) => format!("is in service, and has {}", state_summary(worker)),
+        (State::Busy, Some(then)) => format!("{then} after {}", summarize_worker_state(worker)),
+        (State::Busy, None) => format!("is in service, and has {}", summarize_worker_state(worker)),
         (State::Cleaning, then) => format!("is being cleaned, and then {}", then.unwrap_or("offered again")),
         (State::Ready, Some(_)) => "is free, and cordoned".to_owned(),
         (State::Available | State::Ready, _) => "is offered again".to_owned(),

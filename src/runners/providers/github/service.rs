@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::error::Error;
-use crate::http::{HttpClient, ServerError, Token};
+use crate::http::{CiServerError, CiToken, HttpClient};
 use crate::settings::GithubSettings;
 
 /// The tolerated difference between our clock and GitHub's, in seconds.
@@ -34,7 +34,7 @@ pub(super) struct ActionsService {
     api: String,
     /// The API path of the scope that owns the runners: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
     pub(super) scope: String,
-    secret: Token,
+    secret: CiToken,
     /// The GitHub App's ID and installation ID. If set, `secret` is the app's private key.
     app: Option<(String, u64)>,
     admin: RefCell<Option<AdminCredentials>>,
@@ -61,14 +61,14 @@ impl ActionsService {
         })?;
         url.set_path(&path);
         let secret = match &settings.app_key_file {
-            Some(file) => Token::from_file(file, "--app-key-file")?,
-            None => Token::load(settings.token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
+            Some(file) => CiToken::from_file(file, "--app-key-file")?,
+            None => CiToken::load(settings.token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
         };
         let app = settings.app_id.clone().zip(settings.app_installation);
         Ok(Self { http, url, api, scope, secret, app, admin: RefCell::default() })
     }
 
-    async fn admin_credentials(&self) -> Result<AdminCredentials, ServerError> {
+    async fn admin_credentials(&self) -> Result<AdminCredentials, CiServerError> {
         if let Some(admin) = self.admin.borrow().clone().filter(|admin| !expires_soon(&admin.token)) {
             return Ok(admin);
         }
@@ -88,14 +88,14 @@ impl ActionsService {
             self.http.send::<AdminCredentials>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
                 // A new registration token takes a moment to propagate, so an authentication error is retryable.
                 let is_early = error.has_status(StatusCode::UNAUTHORIZED) || error.has_status(StatusCode::FORBIDDEN);
-                ServerError { is_refusal: error.is_refusal && !is_early, ..error }
+                CiServerError { is_refusal: error.is_refusal && !is_early, ..error }
             })?;
         self.admin.replace(Some(admin.clone()));
         Ok(admin)
     }
 
     /// Builds a request to a path of the Actions service.
-    pub(super) async fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, ServerError> {
+    pub(super) async fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, CiServerError> {
         let url = format!("{}/_apis/{path}", self.admin_credentials().await?.url.trim_end_matches('/'));
         Ok(self.http.request(method, &url).query(&[("api-version", "6.0-preview")]))
     }
@@ -106,7 +106,7 @@ impl ActionsService {
         method: Method,
         path: &str,
         fill: impl Fn(RequestBuilder) -> RequestBuilder,
-    ) -> Result<T, ServerError> {
+    ) -> Result<T, CiServerError> {
         let once = async || {
             let request = fill(self.request(method.clone(), path).await?);
             self.http.send(request, ("Bearer", &self.admin_credentials().await?.token)).await
@@ -137,9 +137,9 @@ fn parse_github_url(url: &Url) -> Option<(String, String, String)> {
 }
 
 /// Creates a JSON Web Token for a GitHub App, valid for a few minutes.
-fn sign_app_jwt(app: &str, pem: &str) -> Result<String, ServerError> {
+fn sign_app_jwt(app: &str, pem: &str) -> Result<String, CiServerError> {
     let invalid_key =
-        || ServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
+        || CiServerError::refusal("--app-key-file: must contain the app's private key (the .pem file from GitHub)");
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| invalid_key())?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| invalid_key())?;
     let signer = key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256]).ok_or_else(invalid_key)?;

@@ -48,7 +48,7 @@ impl History {
     }
 
     fn violations(&self) -> Vec<String> {
-        let ledger = Ledger::default();
+        let ledger = LeaseLedger::default();
         for lease in &self.held {
             ledger.record_grant(lease.clone());
         }

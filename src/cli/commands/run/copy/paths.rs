@@ -35,8 +35,8 @@ struct PathArg<'a> {
 }
 
 impl<'a> PathArg<'a> {
-    fn new(typed: &'a OsStr) -> Self {
-        let bytes = typed.as_bytes();
+    fn new(argument: &'a OsStr) -> Self {
+        let bytes = argument.as_bytes();
         let colon = bytes.iter().position(|byte| *byte == b':');
         let parted = colon.and_then(|colon| {
             let worker = std::str::from_utf8(&bytes[..colon]).ok()?;
@@ -47,7 +47,7 @@ impl<'a> PathArg<'a> {
         let is_worker = |worker: &str| {
             !worker.starts_with(['.', '/', '~']) && (slashes < 2 || slashes == 3 && worker.starts_with("pools/"))
         };
-        Self { typed, remote: parted.filter(|(worker, _)| is_worker(worker)), is_ambiguous: slashes > 0 }
+        Self { typed: argument, remote: parted.filter(|(worker, _)| is_worker(worker)), is_ambiguous: slashes > 0 }
     }
 
     fn is_local(self) -> bool {
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn distinguishes_local_and_remote_paths() {
-        for (typed, to_worker, worker, from, to) in [
+        for (argument, to_worker, worker, from, to) in [
             (&["src", "w-1:out"][..], true, Some("w-1"), &["src"][..], "out"),
             (&["src", "default/w-1:/tmp/"], true, Some("default/w-1"), &["src"], "/tmp/"),
             (&["a", "b", ":"], true, None, &["a", "b"], "."),
@@ -143,16 +143,16 @@ mod tests {
         ] {
             let from = from.iter().map(|path| (*path).to_owned()).collect();
             let expected = Some((to_worker, worker.map(str::to_owned), from, to.to_owned()));
-            assert_eq!(places(typed), expected, "{typed:?}");
+            assert_eq!(places(argument), expected, "{argument:?}");
         }
-        for typed in [
+        for argument in [
             &["a", "b"][..],
             &["w-1:a", "w-1:b"],
             &["w-1:a", "w-2:b", "c"],
             &["w-1:a", "b", "c"],
             &["a", "w-1:b", "w-1:"],
         ] {
-            assert_eq!(places(typed), None, "{typed:?}");
+            assert_eq!(places(argument), None, "{argument:?}");
         }
     }
 }

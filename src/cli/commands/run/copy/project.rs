@@ -30,8 +30,8 @@ use crate::error::Failure;
 use crate::output::formatting::{self, format_size};
 use crate::output::streams::print_note;
 use crate::output::terminal::{self, StatusLine};
-use crate::project::{Project, result_path};
-use crate::signals::Signals;
+use crate::project::{Project, resolve_fetch_path};
+use crate::signals::TerminationSignals;
 
 mod limits {
     use std::time::Duration;
@@ -40,9 +40,9 @@ mod limits {
     /// unintended.
     pub(super) const LARGE_UPLOAD_BYTES: u64 = 500_000_000;
     /// The maximum number of files or directories listed in one message.
-    pub(super) const MAX_LISTED: usize = 4;
+    pub(super) const MAX_LISTED_PATHS: usize = 4;
     /// The age at which the file list is rebuilt, because the user may keep editing while the job waits for a worker.
-    pub(super) const MAX_LISTING_AGE: Duration = Duration::from_secs(1);
+    pub(super) const MAX_FILE_LIST_AGE: Duration = Duration::from_secs(1);
     /// The interval at which upload progress is refreshed.
     pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 }
@@ -66,7 +66,7 @@ impl JobFiles {
         let began = SystemTime::now();
         let project = directory.map(Project::find).transpose()?;
         let within = project.as_ref().map_or("", |project| &project.work_dir);
-        let results = fetch.iter().map(|typed| result_path(within, typed)).collect::<Result<_, _>>()?;
+        let results = fetch.iter().map(|typed| resolve_fetch_path(within, typed)).collect::<Result<_, _>>()?;
         let listed = project.as_ref().map(Project::list_files).transpose()?.map(|source| (source, Instant::now()));
         Ok(Self { project, listed, results, began, no_cache: false })
     }
@@ -89,10 +89,10 @@ impl JobFiles {
     pub(in crate::commands::run) async fn send(
         &mut self,
         (client, lease): (&Client, &Lease),
-        signals: &mut Signals,
+        signals: &mut TerminationSignals,
     ) -> Result<Option<String>, Failure> {
         let (Some(project), Some((mut source, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
-        if listed.elapsed() > limits::MAX_LISTING_AGE {
+        if listed.elapsed() > limits::MAX_FILE_LIST_AGE {
             self.began = SystemTime::now();
             source = tokio::task::block_in_place(|| project.list_files())?;
         }
@@ -100,12 +100,12 @@ impl JobFiles {
         let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
-            sent = copy.run(async |execution, _| upload_project(execution, source, (Arc::clone(&progress), warn_if_large)).await) => sent?,
+            sent = copy.run(async |execution, _| upload_project(execution, source, (Arc::clone(&progress), warn_if_upload_is_large)).await) => sent?,
             never = show_progress(lease, &progress) => match never {},
         };
-        let sent = sent.ok_or_else(|| agent_too_old(lease))?;
+        let sent = sent.ok_or_else(|| agent_too_old_error(lease))?;
         let took = began.elapsed();
-        let is_slow = sent.changed == sent.files && took > limits::MAX_LISTING_AGE && terminal::stderr_is_terminal();
+        let is_slow = sent.changed == sent.files && took > limits::MAX_FILE_LIST_AGE && terminal::stderr_is_terminal();
         if is_slow && caching_is_disabled(client, lease).await {
             print_note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
@@ -117,7 +117,7 @@ impl JobFiles {
     pub(in crate::commands::run) async fn fetch(
         &self,
         (client, lease): (&Client, &Lease),
-        signals: &mut Signals,
+        signals: &mut TerminationSignals,
     ) -> Result<(), Failure> {
         if self.results.is_empty() {
             return Ok(());
@@ -127,10 +127,13 @@ impl JobFiles {
             Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| download_results(execution, wanted, busy).await).await?;
-        let fetched = fetched.ok_or_else(|| agent_too_old(lease))?;
+        let fetched = fetched.ok_or_else(|| agent_too_old_error(lease))?;
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
         if !fetched.is_empty() {
-            print_progress(lease, &format!("{} fetched", formatting::join_limited(names, limits::MAX_LISTED)));
+            print_progress(
+                lease,
+                &format!("{} fetched", formatting::join_names_with_limit(names, limits::MAX_LISTED_PATHS)),
+            );
         }
         Ok(())
     }
@@ -159,7 +162,7 @@ async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
     pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
 }
 
-fn agent_too_old(lease: &Lease) -> Failure {
+fn agent_too_old_error(lease: &Lease) -> Failure {
     let message =
         format!("the agent of {} runs an earlier release, which supports neither projects nor --fetch", lease.worker());
     Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
@@ -192,7 +195,7 @@ async fn show_progress(lease: &Lease, progress: &Progress) -> Infallible {
 }
 
 /// Warns about a large upload, listing its largest top-level files and directories.
-fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
+fn warn_if_upload_is_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
     let mut sizes: HashMap<&[u8], u64> = HashMap::new();
     for (path, size) in files {
         *sizes.entry(path.split_inclusive(|byte| *byte == b'/').next().unwrap_or(path)).or_default() += size;
@@ -203,7 +206,7 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
         sizes.sort_by_key(|(name, size)| (std::cmp::Reverse(*size), *name));
         let named =
             |(name, bytes): &(&[u8], u64)| format!("{} ({})", String::from_utf8_lossy(name), format_size(*bytes));
-        let largest = sizes.iter().take(limits::MAX_LISTED).map(named).collect::<Vec<_>>().join(", ");
+        let largest = sizes.iter().take(limits::MAX_LISTED_PATHS).map(named).collect::<Vec<_>>().join(", ");
         let largest = remuda_daemon::escape::line(&largest);
         print_note(format_args!(
             "remuda: sending {}, most of it {largest}; use .remudaignore to exclude files",
@@ -215,7 +218,10 @@ fn warn_if_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
 /// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
 pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
     let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
-    upload_project(&execution, source, (Arc::default(), |_| ())).await?.map(drop).ok_or_else(|| agent_too_old(lease))
+    upload_project(&execution, source, (Arc::default(), |_| ()))
+        .await?
+        .map(drop)
+        .ok_or_else(|| agent_too_old_error(lease))
 }
 
 /// A callback that receives the path and size of each file about to be uploaded.

@@ -17,33 +17,37 @@ use tokio::sync::mpsc;
 use super::chunks::ChunkReader;
 use super::errors::CopyErrors;
 use super::project::conflict_suffix;
-use super::{CLEANUP_TIMEOUT, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, spawn_copy_thread};
-use crate::args::{Context, JobArgs};
+use super::{MAX_CHUNKS_IN_FLIGHT, PARTIAL_COPY_CLEANUP_TIMEOUT, copy_failure, join_copy_thread, spawn_copy_thread};
+use crate::args::{Context, JobNameArgs};
 use crate::commands::run::reader::JobReader;
 use crate::commands::run::shell_status;
 use crate::error::Failure;
 use crate::output;
 use crate::output::formatting;
 use crate::output::terminal::StatusLine;
-use crate::project::{Project, result_path};
-use crate::signals::Signals;
+use crate::project::{Project, resolve_fetch_path};
+use crate::signals::TerminationSignals;
 
 /// The interval at which an unfinished job is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(crate) async fn fetch_results(context: &Context, args: JobArgs) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
-    let (busy, mut idle) = mpsc::channel(1);
+pub(crate) async fn fetch_results(context: &Context, args: JobNameArgs) -> Result<(), Failure> {
+    let mut signals = TerminationSignals::new()?;
+    let (cleanup_guard, mut idle) = mpsc::channel(1);
     let fetched = tokio::select! {
-        fetched = download_results(context, args, busy) => fetched,
+        fetched = download_results(context, args, cleanup_guard) => fetched,
         _ = signals.next() => Err(Failure::Interrupted),
     };
     // Wait for the copy thread to remove any partial files.
-    let _ = tokio::time::timeout(CLEANUP_TIMEOUT, idle.recv()).await;
+    let _ = tokio::time::timeout(PARTIAL_COPY_CLEANUP_TIMEOUT, idle.recv()).await;
     fetched
 }
 
-async fn download_results(context: &Context, args: JobArgs, busy: mpsc::Sender<()>) -> Result<(), Failure> {
+async fn download_results(
+    context: &Context,
+    args: JobNameArgs,
+    cleanup_guard: mpsc::Sender<()>,
+) -> Result<(), Failure> {
     let mut reader = JobReader::find(context.client()?, args.job.as_deref(), true).await?;
     let (results, since) = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
@@ -52,12 +56,12 @@ async fn download_results(context: &Context, args: JobArgs, busy: mpsc::Sender<(
     }
     // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
     // trusted.
-    let paths = results.results.iter().map(|path| result_path("", Path::new(&OsString::from_vec(path.clone()))));
+    let paths = results.results.iter().map(|path| resolve_fetch_path("", Path::new(&OsString::from_vec(path.clone()))));
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
     let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
-    let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
+    let writing = spawn_copy_thread(Some(cleanup_guard), &errors, move |report| {
         project::fetch(&wanted, ChunkReader::new(arrived), report)
     });
     let mut offsets = [0; 2];

@@ -106,7 +106,7 @@ fn enlarge_pipe(pipe: impl AsFd) {
 
 /// Copies a file or directory from the worker.
 pub(super) async fn download(execution: &Execution, from: &ScriptPath, to: &ScriptPath) -> Result<(), Failure> {
-    let mut download = Download::new(&to.path, from.name())?;
+    let mut download = StagedDownload::new(&to.path, from.name())?;
     start_remote_script(execution, &["send", &from.path], false).await?;
     read_script_output(execution, async |data| download.write_chunk(&data).await).await?;
     download.finish().await
@@ -150,7 +150,7 @@ async fn read_script_output(
 }
 
 /// A download in progress, which is unpacked into a staging directory.
-struct Download {
+struct StagedDownload {
     /// The unpacking process. It is declared before `part` so that it is killed before the directory is removed.
     tar: Option<Child>,
     part: StagingDir,
@@ -163,7 +163,7 @@ struct Download {
     kind: Vec<u8>,
 }
 
-impl Download {
+impl StagedDownload {
     fn new(to: &str, name: &str) -> Result<Self, Failure> {
         let to = Path::new(to);
         let into_directory = to.is_dir();
@@ -261,7 +261,7 @@ mod tests {
         std::os::unix::fs::symlink("../notes", path("out/notes")).unwrap();
         let sent = Command::new("sh").args(["-c", COPY_SCRIPT, "sh", "send"]).arg(path("source/notes")).output().await;
 
-        let mut download = Download::new(path("out").to_str().unwrap(), "notes").unwrap();
+        let mut download = StagedDownload::new(path("out").to_str().unwrap(), "notes").unwrap();
         download.write_chunk(&sent.unwrap().stdout).await.unwrap();
         assert!(download.finish().await.is_err());
         assert_eq!(std::fs::read_to_string(path("notes")).unwrap(), "mine");
@@ -271,7 +271,8 @@ mod tests {
     fn stages_download_inside_the_destination_directory() {
         let directory = tempfile::tempdir().expect("a directory");
         for name in [".", "out"] {
-            let download = Download::new(directory.path().to_str().expect("text"), name).expect("one can write there");
+            let download =
+                StagedDownload::new(directory.path().to_str().expect("text"), name).expect("one can write there");
             assert_eq!(download.part.0.parent(), Some(directory.path()), "{name}");
         }
     }
