@@ -1,4 +1,5 @@
-//! The engine behind `remuda runners`, which runs the jobs of a CI system on leased workers, one job per lease.
+//! The autoscaling engine behind `remuda runners`, which runs the jobs of a CI system on leased workers, one job per
+//! lease.
 //!
 //! ```text
 //!   CI server <──poll── engine ──plan──> one runner for each waiting job:
@@ -6,7 +7,7 @@
 //! ```
 //!
 //! The engine is an ordinary client of the cluster. `engine.rs` keeps as many runners as `plan.rs` asks for,
-//! `runner/` handles the lifecycle of one runner, and each CI system in `providers/` implements `Source`. Workflows are
+//! `runner/` handles the lifecycle of one runner, and each CI system in `providers/` implements `CiSystem`. Workflows are
 //! interpreted by the CI system's own runner program. All runners are futures in a single task, so their shared state
 //! needs no locks.
 //!

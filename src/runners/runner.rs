@@ -1,4 +1,4 @@
-//! The state of one runner, which its lifecycle future shares with the control loop.
+//! The state of one CI runner, which is shared between the future that manages the runner and the autoscaling loop.
 //!
 //! `lifecycle` drives a runner through the phases in `start`, `monitor` and `finish`.
 
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::plan::RunnerState;
-use crate::source::{Job, RunnerRegistration};
+use crate::source::{CiJob, RunnerRegistration};
 
 /// A runner's position in its lifecycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,41 +32,41 @@ pub(crate) enum RunnerStage {
 
 /// Measures how long a condition has held continuously across repeated checks.
 #[derive(Debug, Default)]
-pub(crate) struct Stopwatch(Cell<Option<Instant>>);
+pub(crate) struct ConditionTimer(Cell<Option<Instant>>);
 
-impl Stopwatch {
+impl ConditionTimer {
     /// Records whether the condition holds now. Returns how long it has held, or `None` if it does not.
-    pub(crate) fn held_for(&self, holds: bool) -> Option<Duration> {
+    pub(crate) fn update_and_get_duration(&self, holds: bool) -> Option<Duration> {
         self.0.set(holds.then(|| self.0.get().unwrap_or_else(Instant::now)));
         self.0.get().map(|since| since.elapsed())
     }
 }
 
-/// The state of one runner, shared between its lifecycle future and the control loop.
+/// The state of one CI runner, shared between the future that manages the runner and the autoscaling loop.
 #[derive(Debug, Default)]
 pub(crate) struct Runner {
     pub(crate) registration: RefCell<RunnerRegistration>,
-    /// The lease of a runner that was taken over from an earlier run of the engine.
+    /// The lease of a runner that an earlier `remuda runners` process started and this one took over.
     adopted: Option<Lease>,
     stage: Cell<RunnerStage>,
     is_dismissed: Cell<bool>,
-    /// Whether the source refused to dismiss the runner because it may be busy.
+    /// Whether an attempt to remove the runner was refused because it may be running a job.
     is_removal_refused: Cell<bool>,
-    /// Whether the server says that the runner's job is over, without having reported a result.
+    /// Whether the CI server says that the runner's job is over, without having reported a result.
     has_job_ended: Cell<bool>,
     /// Whether the worker's agent has stopped responding to the cluster.
     is_agent_silent: Cell<bool>,
     /// The last bytes of the runner's output.
     tail: RefCell<Vec<u8>>,
-    /// Wakes the lifecycle future when the runner gets a job or a result, or is dismissed.
+    /// Wakes the future that manages this runner when it gets a job or a result, or is asked to shut down.
     wakeup: Notify,
-    pub(crate) surplus: Stopwatch,
-    pub(crate) idle: Stopwatch,
-    pub(crate) needed: Stopwatch,
+    pub(crate) surplus: ConditionTimer,
+    pub(crate) idle: ConditionTimer,
+    pub(crate) needed: ConditionTimer,
 }
 
 impl Runner {
-    pub(crate) fn new(wanted: Job) -> Self {
+    pub(crate) fn new(wanted: CiJob) -> Self {
         Self {
             registration: RefCell::new(RunnerRegistration { wanted, ..RunnerRegistration::default() }),
             ..Self::default()
@@ -75,7 +75,7 @@ impl Runner {
 
     pub(crate) fn adopted(mut registration: RunnerRegistration, lease: Lease) -> Self {
         // Earlier releases recorded a refused removal as an empty job.
-        let is_removal_refused = registration.job.take_if(|job| *job == Job::default()).is_some();
+        let is_removal_refused = registration.job.take_if(|job| *job == CiJob::default()).is_some();
         Self {
             is_dismissed: Cell::new(is_removal_refused),
             is_removal_refused: Cell::new(is_removal_refused),
@@ -100,7 +100,7 @@ impl Runner {
         !self.has_job_ended.get() && self.registration.borrow().job.as_ref().is_some_and(|job| job.result.is_none())
     }
 
-    /// Returns `true` if the source considers the runner busy without having named a job.
+    /// Returns `true` if the CI system considers the runner busy but has not said which job it is running.
     pub(crate) fn may_have_job(&self) -> bool {
         self.is_removal_refused.get() && self.registration.borrow().job.is_none()
     }
@@ -124,7 +124,7 @@ impl Runner {
     }
 
     /// Records the runner's job. A known result is never overwritten, because a poll may return older data.
-    pub(crate) fn set_job(&self, job: Job) {
+    pub(crate) fn set_job(&self, job: CiJob) {
         if self.job().is_none_or(|known| known != job && known.result.is_none()) {
             self.registration.borrow_mut().job = Some(job);
             self.wakeup.notify_one();
@@ -136,7 +136,7 @@ impl Runner {
         if tail.is_empty() { "nothing".to_owned() } else { line(&tail).into_owned() }
     }
 
-    fn job(&self) -> Option<Job> {
+    fn job(&self) -> Option<CiJob> {
         self.registration.borrow().job.clone()
     }
 

@@ -1,5 +1,5 @@
-//! The interface between the runner engine and a CI system, and the types that they exchange. Nothing here is specific
-//! to one CI system.
+//! The interface that each CI system implements, and the types that it exchanges with the autoscaling loop. Nothing
+//! here is specific to one CI system.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,57 +8,65 @@ use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::http::{ServerError, is_loopback};
+use crate::http::{CiServerError, is_loopback};
 use crate::store::StateStore;
 
 /// A CI system that supplies jobs to single-use runners.
-pub(crate) trait Source {
-    /// Returns a string that distinguishes this source from others on the machine, such as its URL. It must not contain
-    /// secrets.
+pub(crate) trait CiSystem {
+    /// Returns a string that distinguishes this CI system's configuration from others on the machine, such as its URL.
+    /// It must not contain secrets.
     fn identity(&self) -> String;
 
     /// Describes the CI system's runner program.
     fn program(&self) -> RunnerProgram;
 
     /// Verifies the URL and token, and returns a description of the jobs that will be run.
-    async fn connect(&self) -> Result<String, ServerError>;
+    async fn connect(&self) -> Result<String, CiServerError>;
 
-    /// Waits for the poll interval or for an update, and returns the server's current demand. Calls never overlap.
-    async fn poll(&self, asked: PollRequest<'_>) -> Result<JobDemand, ServerError>;
+    /// Waits for the poll interval or for an update, and returns the jobs that the CI server wants to run. Calls never
+    /// overlap.
+    async fn poll(&self, request: PollRequest<'_>) -> Result<PolledJobs, CiServerError>;
 
-    /// Registers a runner with the server and returns how to launch it, or `None` if its job is no longer available.
-    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, ServerError>;
+    /// Registers a runner with the CI server and returns how to launch it, or `None` if its job is no longer available.
+    async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError>;
 
     /// Prevents an apparently idle runner from taking any further job.
-    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<Dismissal, ServerError>;
+    async fn dismiss(&self, runner: &RunnerRegistration) -> Result<DismissalResult, CiServerError>;
 
-    /// Asks the server about the job that a runner is believed to have. The default suits sources whose polls report every job.
-    async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, ServerError> {
+    /// Asks the CI server about the job that a runner is believed to have. The default implementation suits CI systems
+    /// whose polls report every job.
+    async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, CiServerError> {
         Ok(JobStatus::Unknown)
     }
 
     /// Returns the job of a runner that exited with `status` or was lost, or `None` if it had no job. A missing result
     /// may be filled in by a later call or poll.
-    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<Job>, ServerError>;
+    async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<CiJob>, CiServerError>;
 
-    /// Removes a runner's registration from the server, if it still exists.
-    async fn unregister(&self, _runner: &RunnerRegistration) -> Result<(), ServerError> {
+    /// Removes a runner's registration from the CI server, if it still exists.
+    async fn unregister(&self, _runner: &RunnerRegistration) -> Result<(), CiServerError> {
         Ok(())
     }
 
-    /// Tells the server that a job will not get a worker, if the server supports that.
-    async fn refuse(&self, _job: &Job, _why: &str) -> Result<(), ServerError> {
+    /// Tells the CI server that a job will not get a worker, if the server supports that.
+    async fn refuse(&self, _job: &CiJob, _why: &str) -> Result<(), CiServerError> {
         Ok(())
     }
 
-    /// Handles a runner that was launched but never took its job. A source that can fail a job does so after a few attempts,
-    /// unless other runners are working: then the worker is at fault, and the job should wait for another one.
-    async fn start_failed(&self, _job: &Job, _why: &str, _others_work: bool) -> Result<(), ServerError> {
+    /// Handles a runner that was launched but never took its job. A CI system that can fail a job does so after a few
+    /// attempts, unless other runners are working: then the worker is at fault, and the job should wait for another
+    /// one.
+    async fn report_failed_start(
+        &self,
+        _job: &CiJob,
+        _why: &str,
+        _other_runners_work: bool,
+    ) -> Result<(), CiServerError> {
         Ok(())
     }
 
-    /// Releases any server-side resources when the engine shuts down.
-    async fn close(&self, _store: &StateStore) -> Result<(), ServerError> {
+    /// Releases any resources held at the CI server when `remuda runners` shuts down.
+    async fn close(&self, _store: &StateStore) -> Result<(), CiServerError> {
         Ok(())
     }
 }
@@ -71,21 +79,21 @@ pub struct RunnerProgram {
     pub(crate) relative_paths: &'static [&'static str],
     /// The names or paths under which the program may be installed on a worker.
     pub(crate) installed: Vec<String>,
-    /// The URL of the server that the runner connects to, or empty if there is none.
+    /// The URL of the CI server that the runner connects to, or empty if there is none.
     pub server: String,
     /// The programs that most jobs need on the worker.
     pub needs: &'static [&'static str],
-    /// The oldest version that supports the flags that the engine passes.
+    /// The oldest version of the runner program that supports the flags with which it is started.
     pub min_version: [u32; 3],
 }
 
 impl RunnerProgram {
-    /// Returns `true` if the server's URL refers to the local machine.
+    /// Returns `true` if the CI server's URL refers to the local machine.
     pub fn has_loopback_server(&self) -> bool {
         self.server.parse().is_ok_and(|url| is_loopback(&url))
     }
 
-    /// Returns the server's host, without brackets, and its port. They are empty and zero if there is no server.
+    /// Returns the CI server's host, without brackets, and its port. They are empty and zero if there is no server.
     pub fn server_address(&self) -> (String, u16) {
         let url = Url::parse(&self.server).ok();
         let host = url.as_ref().and_then(Url::host_str).unwrap_or_default().trim_matches(['[', ']']);
@@ -96,22 +104,23 @@ impl RunnerProgram {
 /// A job in the CI system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Job {
-    /// The job's ID at the server, or empty if the job is not known yet.
+pub(crate) struct CiJob {
+    /// The job's ID at the CI server, or empty if the job is not known yet.
     pub(crate) id: String,
-    /// The job's name at the server.
+    /// The job's name at the CI server.
     pub(crate) name: String,
-    /// The job's group. A runner started for one job can take any job in the same group, but no others.
+    /// The name of the group of interchangeable jobs that this job belongs to. A runner started for one job can take
+    /// any job in the same group, but no others.
     pub(crate) group: String,
     /// The labels that the job gets in the Remuda cluster.
     pub(crate) labels: BTreeMap<String, String>,
-    /// The amount added to the engine's base priority for this job.
+    /// The amount added to the `--priority` value when a worker is leased for this job.
     pub(crate) priority: u32,
     /// The job's result, once it has finished.
     pub(crate) result: Option<JobResult>,
 }
 
-impl Job {
+impl CiJob {
     /// Adds a label, converting `text` into a valid label value. An empty value is skipped.
     pub(crate) fn with_label(mut self, key: &str, text: &str) -> Self {
         let value = to_label_value(text);
@@ -121,7 +130,7 @@ impl Job {
 
     /// Gives the job the caches of a repository or pipeline. Use this only if the runner cannot take jobs from
     /// elsewhere, because jobs can leave anything in caches.
-    pub(crate) fn with_caches_of(self, server: &str, name: &str) -> Self {
+    pub(crate) fn with_repository_caches(self, server: &str, name: &str) -> Self {
         self.with_label(
             "job-key",
             &build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes()).to_hex()),
@@ -153,21 +162,21 @@ impl JobResult {
     }
 }
 
-/// The identity and job of a runner. It is passed to the source, and persisted so that a restarted engine can take the
-/// runner over.
+/// The name and job of a runner. It is passed to the CI system's integration, and saved so that `remuda runners` can
+/// take the runner over after a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunnerRegistration {
-    /// The runner's name at the server: its worker's ID plus eight random hex digits. Empty until it has a worker.
+    /// The runner's name at the CI server: its worker's ID plus eight random hex digits. Empty until it has a worker.
     pub(crate) name: String,
     /// The job that the runner was started for.
-    pub(crate) wanted: Job,
+    pub(crate) wanted: CiJob,
     /// The job that the runner actually took, if any.
-    pub(crate) job: Option<Job>,
+    pub(crate) job: Option<CiJob>,
 }
 
-/// The engine's state that a source may need for a poll.
+/// The information about the current runners that is needed to poll a CI server for jobs.
 pub(crate) struct PollRequest<'a> {
-    /// The maximum number of jobs that the server may assign at a time.
+    /// The maximum number of jobs that the CI server may assign at a time.
     pub(crate) capacity: usize,
     /// The runners that have been started on workers.
     pub(crate) runners: Vec<RunnerRegistration>,
@@ -176,15 +185,16 @@ pub(crate) struct PollRequest<'a> {
 
 /// The jobs that a CI server currently wants to run.
 #[derive(Debug, Default)]
-pub(crate) struct JobDemand {
+pub(crate) struct PolledJobs {
     /// The known jobs that are waiting for one of our runners, in queue order.
-    pub(crate) waiting: Vec<Job>,
-    /// The number of further jobs that are known only as a count. It includes running jobs.
+    pub(crate) waiting: Vec<CiJob>,
+    /// The number of further jobs that the CI server reports only as a count, without details. It includes running
+    /// jobs.
     pub(crate) counted: usize,
     /// The placeholder job for a runner that is not started for a specific job.
-    pub(crate) any: Job,
+    pub(crate) any: CiJob,
     /// The jobs that have started or finished, each with the name of its runner.
-    pub(crate) taken: Vec<(String, Job)>,
+    pub(crate) taken: Vec<(String, CiJob)>,
 }
 
 /// The instructions for starting a runner on a worker.
@@ -197,13 +207,13 @@ pub(crate) struct LaunchSpec {
     /// The runner's environment variables. Secrets must be passed here.
     pub(crate) env: HashMap<String, String>,
     /// The runner's job, if it can only take that one.
-    pub(crate) job: Option<Job>,
+    pub(crate) job: Option<CiJob>,
 }
 
-/// The result of asking a source to dismiss a runner.
+/// The result of trying to stop an idle runner from taking jobs, so that it can be shut down.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Dismissal {
-    /// The server removed the runner and will not give it a job.
+pub(crate) enum DismissalResult {
+    /// The CI server removed the runner and will not give it a job.
     Removed,
     /// The runner exits on this signal, after finishing any job that it has received in the meantime.
     Signal(rustix::process::Signal),
@@ -214,12 +224,12 @@ pub(crate) enum Dismissal {
 /// The status of a runner's job according to the CI server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum JobStatus {
-    /// The server does not say, or the runner still has time to take the job.
+    /// The CI server does not say, or the runner still has time to take the job.
     Unknown,
     Running,
     /// The job is over, so the runner should exit by itself.
     Ended,
-    /// The runner never took the job, which is back in the server's queue.
+    /// The runner never took the job, which is back in the CI server's queue.
     Requeued,
 }
 

@@ -1,9 +1,7 @@
-//! Keeps log filters working that name a module which has since moved.
-//!
-//! A module's path is its log target, so operators may have written the paths of earlier releases into `REMUDA_LOG`.
+//! Translates the old module paths in a log filter, so that operators' filters keep working after a module has moved.
 
-/// The released and current paths of the moved modules that write to the log.
-const MOVED_TARGETS: [(&str, &str); 13] = [
+/// The modules that write to the log and have moved, each as its path in earlier releases and its current path.
+const MOVED_LOG_TARGETS: [(&str, &str); 13] = [
     ("remuda::bench", "remuda::commands::bench"),
     ("remuda::runners", "remuda::commands::runners"),
     ("remuda::runners", "remuda_runners"),
@@ -19,11 +17,12 @@ const MOVED_TARGETS: [(&str, &str); 13] = [
     ("remuda_server::liveness", "remuda_server::tasks::liveness"),
 ];
 
-/// Returns `filter` with an extra directive for each one that names a released path, so that it selects the same code.
-pub(super) fn with_moved_targets(filter: &str) -> String {
+/// Returns the log `filter` with an extra directive for each one that names a module's old path, so that it also
+/// matches the module's current path.
+pub(super) fn add_moved_log_targets(filter: &str) -> String {
     let mut extended = filter.to_owned();
     for directive in filter.split(',') {
-        for (released, current) in MOVED_TARGETS {
+        for (released, current) in MOVED_LOG_TARGETS {
             if let Some(rest) = directive.strip_prefix(released) {
                 extended.push_str(&format!(",{current}{rest}"));
             }
@@ -38,9 +37,9 @@ mod tests {
 
     #[test]
     fn released_targets_also_select_their_current_modules() {
-        assert_eq!(with_moved_targets("info,openraft=warn"), "info,openraft=warn");
+        assert_eq!(add_moved_log_targets("info,openraft=warn"), "info,openraft=warn");
         assert_eq!(
-            with_moved_targets("remuda_server::guard=off,warn,remuda_agent::roots::keeper=info"),
+            add_moved_log_targets("remuda_server::guard=off,warn,remuda_agent::roots::keeper=info"),
             "remuda_server::guard=off,warn,remuda_agent::roots::keeper=info,\
              remuda_server::tasks::watchdog=off,remuda_agent::rootfs::keeper=info"
         );

@@ -1,5 +1,5 @@
-//! Reports the status of fresh roots for `worker get` and `pool get`, based on the `root` step of each worker's latest
-//! receipt.
+//! Reports the status of the jobs' throwaway root file systems for `worker get` and `pool get`, based on the `root`
+//! step in each worker's latest cleaning report.
 
 use std::collections::BTreeMap;
 
@@ -8,28 +8,29 @@ use remuda_client::Client;
 use remuda_wire::convert::root::{FAILED, MAKING};
 use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
-use crate::output::formatting::{format_count, join_limited};
+use crate::output::formatting::{format_count, join_names_with_limit};
 
-/// The number of receipts to fetch concurrently.
-const FETCH_CONCURRENCY: usize = 16;
+/// The number of workers whose cleaning reports are fetched concurrently.
+const RECEIPT_FETCH_CONCURRENCY: usize = 16;
 /// The maximum number of hosts listed in one line.
 const MAX_HOSTS_LISTED: usize = 5;
 
-/// Returns the name of the cleaning step that prepares a pool's fresh root, if it has one.
+/// Returns the name of the cleaning step that prepares the next job's root file system, or `None` if the pool has no
+/// such step.
 fn root_step_name(pool: &v1::Pool) -> Option<&str> {
     let steps = &pool.spec.as_ref()?.cleaning.as_ref()?.steps;
     steps.iter().find(|step| step.kind() == Kind::Root).map(|step| step.name.as_str())
 }
 
-/// Fetches the result of `step` from a worker's latest receipt.
+/// Fetches the result of the cleaning step named `step` from the report on a worker's latest cleaning.
 async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
     let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
     let receipt = client.ask(request).await.ok()?.ret?.receipt?;
     receipt.steps.into_iter().find(|result| result.name == step)
 }
 
-/// Describes the fresh root that a worker's next job will get. Returns an empty string if there is none or it is
-/// unknown.
+/// Describes the throwaway root file system that a worker's next job will get. Returns an empty string if there is none
+/// or it is unknown.
 pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -> String {
     let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
     let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
@@ -38,7 +39,8 @@ pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -
     result.map(|result| result.evidence).unwrap_or_default()
 }
 
-/// Describes whether each host's fresh root matches the pool's settings, with one line per distinct status.
+/// Describes whether the root file system that each host gives its jobs is up to date with the pool's settings, with
+/// one line per distinct status.
 pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec<String> {
     let Some(step) = root_step_name(pool) else { return Vec::new() };
     let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };
@@ -51,18 +53,22 @@ pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec
     });
     let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
     let statuses = stream::iter(hosts)
-        .map(async |(host, worker)| (describe_status(fetch_step_result(client, worker, step).await), host));
+        .map(async |(host, worker)| (describe_root_status(fetch_step_result(client, worker, step).await), host));
     let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (status, host) in statuses.buffered(FETCH_CONCURRENCY).collect::<Vec<_>>().await {
+    for (status, host) in statuses.buffered(RECEIPT_FETCH_CONCURRENCY).collect::<Vec<_>>().await {
         hosts_by_status.entry(status).or_default().push(host.clone());
     }
     let line = |(status, hosts): (String, Vec<String>)| {
-        format!("root on {} ({}): {status}", format_count(hosts.len(), "host"), join_limited(hosts, MAX_HOSTS_LISTED))
+        format!(
+            "root on {} ({}): {status}",
+            format_count(hosts.len(), "host"),
+            join_names_with_limit(hosts, MAX_HOSTS_LISTED)
+        )
     };
     hosts_by_status.into_iter().map(line).collect()
 }
 
-fn describe_status(result: Option<v1::StepResult>) -> String {
+fn describe_root_status(result: Option<v1::StepResult>) -> String {
     let Some(result) = result else { return "not reported yet".to_owned() };
     match (result.outcome(), result.evidence.split_once(FAILED)) {
         (Outcome::Done, Some((_, why))) => format!("outdated; building the new root failed: {why}"),

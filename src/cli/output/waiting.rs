@@ -29,18 +29,20 @@ mod limits {
     use std::time::Duration;
 
     /// The timeout for fetching the explanation of a failed acquire.
-    pub(super) const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
+    pub(super) const EXPLANATION_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
     /// The delay before the status line first appears, and the interval between its updates.
-    pub(super) const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-    /// The number of waiters or workers fetched for an explanation, which is one page.
+    pub(super) const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(1);
+    /// The number of waiting jobs or workers that are fetched to explain why a job has no worker. Only one page is
+    /// read.
     pub(super) const PAGE_SIZE: i32 = 1000;
     /// The maximum number of labels listed in an explanation.
     pub(super) const MAX_LABELS_LISTED: usize = 12;
-    /// The longest wait that replicas of release 0.1.0 accept.
+    /// The longest time that replicas of release 0.1.0 let a request wait for a worker.
     pub(super) const LEGACY_MAX_WAIT: Duration = Duration::from_secs(3600);
 }
 
-/// The default wait in a terminal, where the user can press Ctrl-C. This is the longest that the cluster allows.
+/// How long to wait for a worker by default in a terminal, where the user can press Ctrl-C. This is the longest that
+/// the cluster allows.
 const INTERACTIVE_WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3600 - 1);
 
 /// Returns how long to wait for a worker: the `requested` time, else the maximum in a terminal, else `default`.
@@ -48,8 +50,8 @@ pub(crate) fn wait_timeout(requested: Option<Duration>, default: Duration) -> Du
     requested.unwrap_or(if terminal::is_interactive_session() { INTERACTIVE_WAIT_TIMEOUT } else { default })
 }
 
-/// Runs an acquire for `count` workers. Shows the queue status on a terminal meanwhile, and adds an explanation to any
-/// error.
+/// Waits for a request for `count` workers to complete. Shows the queue status on a terminal meanwhile, and adds an
+/// explanation to any error.
 pub(crate) async fn acquire_with_status<T>(
     client: &Client,
     (request, count): (&Acquire, u32),
@@ -76,7 +78,7 @@ pub(crate) async fn acquire_with_status<T>(
         return Err(Error::own(error.reason(), error.code(), error.outcome(), message).into());
     }
     let Ok(Some(why)) =
-        timeout(limits::EXPLAIN_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
+        timeout(limits::EXPLANATION_FETCH_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
     else {
         return Err(error.into());
     };
@@ -89,11 +91,11 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
         return std::future::pending().await;
     }
     let mut line = StatusLine::default();
-    let pool = pool_of(request);
+    let pool = requested_pool(request);
     let begin = format!("waiting for a worker of {}", formatting::short_name(pool));
     let holder = crate::commands::worker::user_at_host();
     loop {
-        sleep(limits::STATUS_INTERVAL).await;
+        sleep(limits::STATUS_LINE_INTERVAL).await;
         let pool = pool.to_owned();
         let job_id = request.job.to_string();
         let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE_SIZE, ..Default::default() };
@@ -106,12 +108,12 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
     }
 }
 
-fn pool_of(request: &Acquire) -> &str {
+fn requested_pool(request: &Acquire) -> &str {
     request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
 }
 
-/// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any effect
-/// of pool sharing.
+/// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any delay
+/// that comes from sharing the pool with other teams.
 pub(crate) fn explain_wait(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
     let all = total_workers(&fits);
@@ -120,9 +122,11 @@ pub(crate) fn explain_wait(waiter: &Waiter) -> String {
         0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
         0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
         0 => "the pool has no workers".to_owned(),
-        _ if all < count => format!("only {all} would fit, and the job wants {count} at once"),
-        _ if waiter.stuck && count == 1 => format!("none that fits is in service: {}", format_state_counts(&fits)),
-        _ if waiter.stuck => format!("fewer than {count} that fit are in service: {}", format_state_counts(&fits)),
+        _ if all < count => format!("the job needs {count} workers at once, but only {all} can match"),
+        _ if waiter.stuck && count == 1 => format!("no matching worker is in service: {}", format_state_counts(&fits)),
+        _ if waiter.stuck => {
+            format!("fewer than {count} matching workers are in service: {}", format_state_counts(&fits))
+        }
         _ if waiter.place == 0 => format_state_counts(&fits),
         _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
         _ => {
@@ -151,8 +155,8 @@ fn format_expected_wait(seconds: i64) -> Option<String> {
     }
 }
 
-/// Returns the key that sorts waiters into the order in which they will be served. Waiters in an unshared pool keep
-/// their listed order.
+/// Returns the key that sorts waiting jobs into the order in which they will get workers. Jobs in a pool that is not
+/// shared between teams keep their listed order.
 pub(crate) fn queue_sort_key(waiter: &Waiter) -> (String, bool, u32) {
     if waiter.reason.is_empty() {
         return (waiter.pool.clone(), false, 0);
@@ -173,7 +177,7 @@ pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -
     let pairs = pairs.map(|(key, value)| (!waiter.selector.contains(key.as_str()), key, value));
     let pairs: BTreeSet<_> = pairs.filter(|(is_other, key, _)| !is_other || *key != "host").collect();
     let named = pairs.into_iter().map(|(_, key, value)| format!("{key}={value}"));
-    match formatting::join_limited(named, limits::MAX_LABELS_LISTED) {
+    match formatting::join_names_with_limit(named, limits::MAX_LABELS_LISTED) {
         named if named.is_empty() => why,
         named => format!("{why}. Labels there: {named}"),
     }
@@ -215,12 +219,12 @@ async fn first_page_of_workers(
 /// Returns an explanation for a failed acquire, if one can be found.
 async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
     if error.is(POOL_NOT_FOUND.name) {
-        return names::missing_pool_hint(client, pool_of(request)).await;
+        return names::missing_pool_hint(client, requested_pool(request)).await;
     }
     if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
         return None;
     }
-    if let Some(why) = explain_limit(client, request).await {
+    if let Some(why) = explain_blocking_limit(client, request).await {
         return Some(why);
     }
     if request.pool.contains("/workers/") {
@@ -248,8 +252,8 @@ async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u3
 }
 
 /// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.
-async fn explain_limit(client: &Client, request: &Acquire) -> Option<String> {
-    let pool = client.ask(GetPoolRequest { name: pool_of(request).to_owned(), read: None }).await.ok()?.pool?;
+async fn explain_blocking_limit(client: &Client, request: &Acquire) -> Option<String> {
+    let pool = client.ask(GetPoolRequest { name: requested_pool(request).to_owned(), read: None }).await.ok()?.pool?;
     let mut labels = request.job_labels.clone();
     if pool.spec.as_ref()?.limits.is_empty() {
         return None;
@@ -297,8 +301,11 @@ mod tests {
             (waiter(fits(0, 0)), "the pool has no workers"),
             (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
             (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),
-            (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "none that fits is in service: 2 in Maintenance"),
-            (Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) }, "only 2 would fit, and the job wants 3 at once"),
+            (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "no matching worker is in service: 2 in Maintenance"),
+            (
+                Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) },
+                "the job needs 3 workers at once, but only 2 can match",
+            ),
         ] {
             assert_eq!(explain_wait(&waiter), sentence);
         }

@@ -1,5 +1,5 @@
-//! The calls that benchmark clients make: acquire, renew, return, get and list. Grants and returns are recorded in the
-//! ledger.
+//! The calls that benchmark clients make: acquire, renew, return, get and list. Every lease and return is recorded, so
+//! that it can be checked against the cluster's events.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,35 +11,35 @@ use remuda_client::{Client, Error, Outcome, Patience, Secret};
 use remuda_measure::{Call, Tally};
 use remuda_wire::v1;
 
-use super::fleet::Fleet;
-use super::ledger::{HeldLease, LeaseIndex, Ledger};
+use super::fleet::SimulatedFleet;
+use super::ledger::{HeldLease, LeaseIndex, LeaseLedger};
 
 /// Timeouts and sizes for the benchmark's calls.
 mod limits {
     use std::time::Duration;
 
-    /// The time allowed from a return until its worker is Available. A slower cycle counts as a failure.
-    pub(super) const AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
+    /// How long a returned worker may take to become Available again before its lease cycle counts as a failure.
+    pub(super) const WORKER_AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
     /// The number of workers per page in the `list` benchmark.
     pub(super) const LIST_PAGE_SIZE: i32 = 100;
     /// The minimum timeout of a waiting acquire, which is long enough for several elections.
-    pub(super) const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(super) const MIN_WAITING_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
     /// With `--several`, one in this many clients acquires multiple workers at once.
-    pub(super) const MULTI_ACQUIRE_EVERY: usize = 10;
+    pub(super) const CLIENTS_PER_MULTI_ACQUIRER: usize = 10;
 }
 
 /// The state shared by all calls in a benchmark run.
 pub(super) struct Workload {
-    /// One client per connection. Callers are spread over them evenly.
+    /// One API client per connection. The simulated callers are spread over them evenly.
     pub(super) clients: Vec<Client>,
     /// The pool's resource name, `pools/{pool}`.
     pub(super) pool: String,
     /// The resource names of the simulated workers.
     pub(super) workers: Vec<String>,
     /// The simulated agents.
-    pub(super) fleet: Fleet,
+    pub(super) fleet: SimulatedFleet,
     /// The record of granted and returned leases.
-    pub(super) ledger: Ledger,
+    pub(super) ledger: LeaseLedger,
     /// How long an acquire waits if no worker is free.
     pub(super) wait: Duration,
     /// The number of workers that multi-worker clients acquire at once, if enabled.
@@ -48,7 +48,7 @@ pub(super) struct Workload {
     pub(super) stale: bool,
     /// The leases that still have to be returned, for example because their return failed.
     pub(super) unreturned: Mutex<Vec<ClientLease>>,
-    /// The secrets of acquires that got no response and may have been granted, by job.
+    /// The lease secrets of the acquire requests that got no response and may have been granted, by job name.
     pub(super) unknown: Mutex<HashMap<String, Secret>>,
     /// The number of job names generated so far.
     pub(super) jobs: AtomicU64,
@@ -72,13 +72,13 @@ impl Workload {
         &self.clients[caller % self.clients.len()]
     }
 
-    /// Returns the highest revision that any client or agent has seen in a response.
+    /// Returns the highest revision (Raft log index) that any client or agent has seen in a response.
     pub(super) fn last_revision(&self) -> u64 {
         self.ledger.last_revision().max(self.fleet.accepted_reports().1)
     }
 
     /// Returns a new job number and the unique job name made from it.
-    pub(super) fn next_job(&self) -> (u64, String) {
+    pub(super) fn next_job_name(&self) -> (u64, String) {
         let number = self.jobs.fetch_add(1, Ordering::Relaxed);
         (number, format!("bench-{number}"))
     }
@@ -102,7 +102,7 @@ impl Workload {
         let timeouts = if self.wait.is_zero() {
             Patience::default()
         } else {
-            Patience::waiting(self.wait.max(limits::MIN_WAIT_TIMEOUT))
+            Patience::waiting(self.wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
         };
         let answer = match self.client(caller).write_with(timeouts, request).await {
             Ok(answered) => answered.answer,
@@ -125,7 +125,7 @@ impl Workload {
         Err("BAD_ANSWER".to_owned())
     }
 
-    /// Records a granted lease in the ledger.
+    /// Records a granted lease for the final consistency check, and returns the client's handle to it.
     fn record_grant(&self, job: &str, secret: &Secret, lease: v1::Lease) -> ClientLease {
         let entry = self.ledger.record_grant(HeldLease {
             worker: lease.worker.clone(),
@@ -196,14 +196,16 @@ impl Workload {
 
     /// Runs one full lease cycle, timed from when the acquire was scheduled until all its workers are Available again.
     pub(super) async fn run_lease_cycle(&self, tally: &Tally, call: Call, job: String) {
-        if let Err(why) = self.try_cycle(tally, call, job).await {
+        if let Err(why) = self.try_lease_cycle(tally, call, job).await {
             tally.failed("cycle", &why);
         }
     }
 
-    async fn try_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), FailureReason> {
+    async fn try_lease_cycle(&self, tally: &Tally, call: Call, job: String) -> Result<(), FailureReason> {
         let (name, count) = match self.several {
-            Some(several) if call.caller.is_multiple_of(limits::MULTI_ACQUIRE_EVERY) => ("acquire-several", several),
+            Some(several) if call.caller.is_multiple_of(limits::CLIENTS_PER_MULTI_ACQUIRER) => {
+                ("acquire-several", several)
+            }
             _ => ("acquire", 1),
         };
         let taken = record_outcome(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
@@ -223,7 +225,7 @@ impl Workload {
         }
         let mut last = call.due;
         for (epoch, sent, back) in returned {
-            if let Ok(Ok(at)) = tokio::time::timeout(limits::AVAILABLE_TIMEOUT, back).await {
+            if let Ok(Ok(at)) = tokio::time::timeout(limits::WORKER_AVAILABLE_TIMEOUT, back).await {
                 tally.succeeded("back", at.saturating_duration_since(sent));
                 last = last.max(at);
             } else {
@@ -324,7 +326,7 @@ impl LeaseQueue {
 }
 
 /// How long a call may remain in flight after the load has ended.
-pub(super) const IN_FLIGHT_TIMEOUT: Duration = limits::AVAILABLE_TIMEOUT;
+pub(super) const IN_FLIGHT_TIMEOUT: Duration = limits::WORKER_AVAILABLE_TIMEOUT;
 
 /// A handle for sharing the workload between tasks.
 pub(super) type SharedWorkload = Arc<Workload>;

@@ -40,10 +40,10 @@ use crate::args::{DEFAULT_ENDPOINTS, DevArgs};
 use crate::daemon;
 use crate::error::Failure;
 use crate::output::formatting::format_count;
-use crate::output::tables::state_summary;
+use crate::output::tables::summarize_worker_state;
 use crate::output::{self, terminal};
-use crate::signals::Signals;
-use children::Children;
+use crate::signals::TerminationSignals;
+use children::ChildSupervisor;
 use ports::PortBlock;
 
 /// Timeouts and sizes for a development cluster.
@@ -61,7 +61,7 @@ mod limits {
 /// The name of the pool that all workers join.
 const POOL_NAME: &str = "default";
 
-/// The fresh root settings for the pool's jobs, or the reason why they have no fresh root.
+/// The settings for giving each job a throwaway root file system, or the reason why jobs do not get one.
 type FreshRootChoice = Result<RootSettings, String>;
 
 /// The cluster's data directory: either one that the user chose, which is kept, or a temporary one.
@@ -117,25 +117,25 @@ pub(crate) async fn run_dev_command(args: DevArgs) -> ExitCode {
 }
 
 async fn run_cluster(args: DevArgs) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
+    let mut signals = TerminationSignals::new()?;
     daemon::set_close_on_exec_for_inherited_fds()?;
-    let ports = PortBlock::at_or_reserve(args.base_port)?;
+    let ports = PortBlock::from_base_port(args.base_port)?;
     tokio::select! {
         free = ports.ensure_free(args.replicas, args.workers) => free?,
         _ = signals.next() => return Ok(()),
     }
     let directory = DataDir::create(args.data_dir.clone())?;
     log::say(&format!("data and logs: {}", directory.path().display()));
-    let children = Arc::new(Children::new(directory.path().to_owned(), !args.no_restart)?);
+    let children = Arc::new(ChildSupervisor::new(directory.path().to_owned(), !args.no_restart)?);
     let result = tokio::select! {
         result = start_cluster(&args, &ports, directory.path(), &children) => match result {
             Ok(()) => tokio::select! {
                 _ = signals.next() => Ok(()),
-                why = children.startup_failed() => Err(why),
+                why = children.wait_for_startup_failure() => Err(why),
             },
             Err(failure) => Err(failure),
         },
-        why = children.startup_failed() => Err(why),
+        why = children.wait_for_startup_failure() => Err(why),
         _ = signals.next() => Ok(()),
     };
     children.stop().await;
@@ -148,7 +148,7 @@ async fn start_cluster(
     args: &DevArgs,
     ports: &PortBlock,
     directory: &Path,
-    children: &Arc<Children>,
+    children: &Arc<ChildSupervisor>,
 ) -> Result<(), Failure> {
     let secure = args.secure.then(|| config::create_certificates(directory)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
@@ -161,8 +161,9 @@ async fn start_cluster(
     for endpoint in endpoints.iter().filter(|_| !is_interactive) {
         print_line(endpoint);
     }
-    let mut variables =
-        Vec::from_iter(endpoints_variable(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()));
+    let mut variables = Vec::from_iter(
+        endpoints_env_assignment(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()),
+    );
     let mut client = Client::builder(&endpoints);
     let deadline = Instant::now() + limits::STARTUP_TIMEOUT;
     if let Some(ca) = ca {
@@ -180,9 +181,9 @@ async fn start_cluster(
         create_pool(&client, root::choose_fresh_root(args.root.as_deref(), directory), args.root.is_some(), deadline)
             .await?;
     if is_interactive && root.is_ok() {
-        log::say("preparing fresh roots, which takes a while the first time; use `--root off` to skip this");
+        log::say("preparing the jobs' root file systems, which is slow the first time; `--root off` skips this");
     }
-    root::share_templates(directory, args.workers)
+    root::share_root_templates(directory, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     for id in 1..=args.workers {
         children.start(config::configure_agent(directory, ports, id, &endpoints, secure.as_ref())?);
@@ -227,7 +228,7 @@ fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[Strin
 }
 
 /// Returns the `REMUDA_ENDPOINTS` assignment that clients need, or `None` if they would already reach this cluster.
-fn endpoints_variable(endpoints: &[String]) -> Option<String> {
+fn endpoints_env_assignment(endpoints: &[String]) -> Option<String> {
     let configured = std::env::var("REMUDA_ENDPOINTS").ok().filter(|configured| !configured.is_empty());
     let configured = configured.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
     let found = endpoints.iter().any(|endpoint| configured.contains(endpoint));
@@ -250,8 +251,8 @@ async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> 
     Ok(())
 }
 
-/// Creates the pool and returns its effective root settings. A pool from an earlier start keeps its settings unless
-/// `--root` was given.
+/// Creates the pool and returns its settings for the jobs' root file systems. A pool from an earlier start keeps its
+/// settings unless `--root` was given.
 async fn create_pool(
     client: &Client,
     root: FreshRootChoice,
@@ -278,7 +279,8 @@ async fn create_pool(
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 
-/// Sets the source of the pool's fresh roots, or disables them if `from` is `None`.
+/// Sets the source from which each job's throwaway root file system is copied, or disables that feature if `from` is
+/// `None`.
 async fn set_fresh_root_source(client: &Client, from: Option<String>) -> Result<(), Failure> {
     let spec = PoolSpec { root: from.map(|from| RootSettings { from, ..Default::default() }), ..Default::default() };
     let pool = Some(Pool { name: format!("pools/{POOL_NAME}"), spec: Some(spec), ..Default::default() });
@@ -287,7 +289,8 @@ async fn set_fresh_root_source(client: &Client, from: Option<String>) -> Result<
     Ok(())
 }
 
-/// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up its fresh root.
+/// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up the root file system
+/// for its jobs.
 async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> Result<Option<String>, Failure> {
     let wanted: Vec<String> =
         (1..=workers).map(|id| format!("pools/{POOL_NAME}/workers/{}", config::worker_id(id))).collect();
@@ -316,7 +319,7 @@ async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> R
                     let late: Vec<_> = wanted.into_iter().filter(|name| !available(name)).collect();
                     let late = late.join(", ");
                     return Err(Failure::Unhealthy(format!(
-                        "not available after {:?}: {late}",
+                        "workers not available after {:?}: {late}",
                         limits::STARTUP_TIMEOUT
                     )));
                 }
@@ -327,14 +330,14 @@ async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> R
     }
 }
 
-/// Returns a message explaining the delay if `worker` is in Maintenance.
+/// Returns a message that explains why startup is delayed if `worker` is in Maintenance, and `None` otherwise.
 fn maintenance_notice(worker: &Worker) -> Option<String> {
     let maintenance = worker.maintenance.as_ref().filter(|_| worker.state() == State::Maintenance)?;
     let evidence = if maintenance.evidence.is_empty() { "" } else { ": " };
     let line = format!(
         "waiting for {}, in maintenance: {}{evidence}{}",
         worker.name,
-        state_summary(worker),
+        summarize_worker_state(worker),
         maintenance.evidence
     );
     Some(escape::line(&line).into_owned())

@@ -20,7 +20,7 @@ const MAX_OUTPUT_BYTES: usize = 64 << 10;
 pub(super) const LOOPBACK_ADVICE: &str = "jobs with their own network cannot reach the host's loopback interface: use a server \
     address that other machines can reach, or set the pool's root.network=host";
 
-/// The result of one check.
+/// The result of one test that `remuda runners check` performs, such as whether a required program is installed.
 struct CheckResult {
     name: String,
     passed: bool,
@@ -54,7 +54,9 @@ impl CheckResult {
                 "workers must be able to reach the server and trust its CA; pass any proxy settings with --env"
                     .to_owned()
             }
-            "docker" | "sudo" if !has_root => "needs a fresh root".to_owned(),
+            "docker" | "sudo" if !has_root => {
+                "needs a separate root file system for each job: set the pool's root.from".to_owned()
+            }
             "docker" => {
                 "for `container:`, `services:` and `docker build`: start dockerd in the pool's root.start".to_owned()
             }
@@ -154,7 +156,7 @@ async fn inspect_worker(
     Ok(script_output.lines().filter_map(finding).collect())
 }
 
-/// Passes the output of `--version` through, or fails if it names a version older than `minimum`.
+/// Returns the runner program's `--version` output unchanged, or an error if it names a version older than `minimum`.
 fn check_version(output: &str, minimum: [u32; 3]) -> Result<String, String> {
     let parse = |word: &str| {
         let numbers: Option<Vec<u32>> = word.split('.').take(3).map(|number| number.parse().ok()).collect();

@@ -39,8 +39,8 @@ impl CopyErrors {
         self.0.lock().lines == 0
     }
 
-    /// Prints any held-back message when the copy finishes. Returns an error if `has_failed`, which means that some
-    /// file was not copied.
+    /// Ends the reporting for a copy. Returns an error if `has_failed`, which means that some file was not copied. If
+    /// only one problem was reported, it becomes the error message or is printed as a warning.
     pub(super) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
         let first = self.0.lock().first.take();
         match first {
@@ -48,6 +48,6 @@ impl CopyErrors {
             Some(line) => print_note(format_args!("warning: {line}")),
             None => {}
         }
-        if has_failed { Err(Failure::other("not everything was copied: see above")) } else { Ok(()) }
+        if has_failed { Err(Failure::other("some files were not copied: see the messages above")) } else { Ok(()) }
     }
 }
