@@ -66,7 +66,7 @@ fn check_reports_a_full_disk(cluster: &Cluster) -> Result<()> {
     let said = cluster.machine.types(&format!("mkdir small; unshare --mount --propagation private sh -c '{lines}'"))?;
     let denied = said.err.contains("unshare") || said.status.code() == Some(77);
     ensure!(
-        denied || said.status.code() == Some(1) && said.err.contains("no room"),
+        denied || said.status.code() == Some(1) && said.err.contains("enough free space"),
         "the backup seems to be bad: {said:?}"
     );
     Ok(())
