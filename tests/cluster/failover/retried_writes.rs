@@ -238,7 +238,7 @@ fn check_digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
     let (status, body) = get(cluster, 0, "/digest?revision=1000000")?;
     let error: Value = serde_json::from_str(&body)?;
     ensure!(status == 404 && error["error"] == "REVISION_UNKNOWN", "{body}");
-    ensure!(error["message"].as_str().is_some_and(|message| message.contains("is ahead")), "{body}");
+    ensure!(error["message"].as_str().is_some_and(|message| message.contains("has not applied revision")), "{body}");
     ensure!(error["last"].as_u64() >= Some(number(&last["revision"])), "{body}");
     Ok(())
 }
