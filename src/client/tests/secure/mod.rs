@@ -69,7 +69,7 @@ async fn tls_mismatch_fails_immediately() {
     assert_tls_fails(client(&secure, &other_ca), "not signed by a CA that is trusted here").await;
     assert_tls_fails(Client::new([secure.url()]).unwrap(), "this port takes TLS only").await;
     let without = Client::new([format!("https://{}", secure.address)]).unwrap_err();
-    assert!(without.message().contains("needs the cluster's CA"), "{without}");
+    assert!(without.message().contains("requires the cluster's CA"), "{without}");
     assert!(Client::builder(["a:1"]).ca_file("/nowhere/ca.pem").build().is_err());
 
     // One replica with working TLS is enough.
