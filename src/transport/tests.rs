@@ -185,7 +185,7 @@ async fn explains_problems_in_third_party_certificates() {
     fs::write(ours.path("ca.key"), &ours.ca.key).unwrap();
     assert_fails_with(
         connect_and_read_greeting(&ours.trusted(), &serve(ours.door("ca")).await).await,
-        "that of a CA, which may only sign others",
+        "a CA certificate, which may only sign others",
     );
     let refused = Dialer::trusting(&ours.path("nameless.pem")).unwrap_err().to_string();
     assert!(refused.contains("it contains a server certificate but no CA certificate"), "{refused}");
@@ -300,7 +300,7 @@ async fn peer_port_accepts_only_replicas_of_its_cluster() {
     fs::write(other.path("ca.pem"), both).unwrap();
     assert_fails_with(
         connect_and_read_greeting(&Dialer::to_replicas(&other.files("c"), false).unwrap(), &uri).await,
-        "it does not accept",
+        "it rejected this host's certificate",
     );
 
     // A replica of another cluster is rejected even under the same CA.
