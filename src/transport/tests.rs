@@ -392,10 +392,10 @@ async fn connection_error_mentions_failed_ca_reload() {
     let uri = serve(other.door("r")).await;
     fs::write(ours.path("ca.pem"), &other.ca.cert[..99]).unwrap();
     let why = retry_until_some(async || {
-        connect_and_read_greeting(&client, &uri).await.err().filter(|why| why.contains("not in use"))
+        connect_and_read_greeting(&client, &uri).await.err().filter(|why| why.contains("could not be loaded"))
     })
     .await;
-    assert!(why.contains("not signed by a CA that is trusted here; changed files"), "{why}");
+    assert!(why.contains("not signed by a CA that is trusted here; the updated certificate files"), "{why}");
     assert!(why.contains("ca.pem: line 1: this BEGIN line has no matching END line"), "{why}");
 }
 
