@@ -191,10 +191,10 @@ async fn explains_problems_in_third_party_certificates() {
     assert!(refused.contains("it contains a server certificate but no CA certificate"), "{refused}");
     write_third_party_certificate(&ours, "server", &[REPLICA_NAME], ExtendedKeyUsagePurpose::ServerAuth);
     let refused = Door::for_replicas(&ours.files("server")).unwrap_err().to_string();
-    assert!(refused.contains("is not for client authentication"), "{refused}");
+    assert!(refused.contains("does not allow client authentication"), "{refused}");
     // Otherwise a reload would use it for calls to the other replicas, which refuse it.
     let refused = Dialer::to_replicas(&ours.files("server"), false).unwrap_err().to_string();
-    assert!(refused.contains("is not for client authentication"), "{refused}");
+    assert!(refused.contains("does not allow client authentication"), "{refused}");
 }
 
 #[tokio::test]
