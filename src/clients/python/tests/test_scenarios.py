@@ -1,6 +1,6 @@
 """What holders of leases do, step by step: the scenarios that all clients share.
 
-`tests/cluster/failover/scenarios.rs` plays them with the Rust library, and these beside it, while one leader after another dies.
+`tests/cluster/failover/scenarios.rs` plays them with the Rust library and with these tests, while leaders are killed.
 """
 
 import json
