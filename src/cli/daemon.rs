@@ -14,6 +14,7 @@ use remuda_server::config::ServerConfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
 use crate::args::{AgentArgs, Command, ReplicaSettingsArgs, RunnersCommand, ServerArgs};
 use crate::error::{self, Failure};
@@ -46,7 +47,8 @@ pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
 /// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.
 pub(crate) fn init_subscriber(is_long_running: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
     log::start(is_long_running).map_err(|e| Failure::other(format!("cannot start logging: {e}")))?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::Lines).with_ansi(false);
+    let writer = (|| log::Lines).with_filter(shutdown_noise::is_worth_logging);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false);
     // The subscriber could panic while reporting its own errors.
     let builder = builder.log_internal_errors(false);
     if json {
@@ -78,6 +80,7 @@ pub(crate) async fn run_server(args: ServerArgs) -> Result<(), Failure> {
         .map_err(|e| Failure::usage(e.to_string()))?;
     let shutdown = CancellationToken::new();
     shut_down_on_signal(&shutdown)?;
+    shutdown_noise::drop_after(&shutdown);
     if args.exit_with_parent {
         let shutdown = shutdown.clone();
         parent::at_end(move || {
@@ -150,5 +153,6 @@ mod deployments;
 mod log_targets;
 #[cfg(test)]
 mod shipped_settings;
+mod shutdown_noise;
 #[cfg(test)]
 mod tests;
