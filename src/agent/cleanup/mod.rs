@@ -20,6 +20,7 @@
 //! * Nothing that belongs to a lease newer than the run is touched.
 //! * When [`run`] resolves, everything that it started has ended.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -30,8 +31,8 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::directories::links;
-use crate::host::job_access;
 use crate::host::job_access::HostWriteAccess;
+use crate::host::{Roots, job_access};
 use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, truncate};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::rootfs::TemplateManager;
@@ -120,6 +121,21 @@ pub(crate) async fn run_plan_with_templates(
     })
 }
 
+/// Returns the epochs of the worker's leases. A job that runs as the agent's user can lock the agent out of the worker's
+/// directories, so this reopens them if necessary. The `files` step restores their exact modes.
+fn list_leases(worker: &Roots) -> std::io::Result<Vec<u64>> {
+    match worker.epochs() {
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            for directory in [worker.folder(), worker.leases()] {
+                let mode = std::fs::symlink_metadata(&directory)?.permissions().mode();
+                std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(mode | 0o700))?;
+            }
+            worker.epochs()
+        }
+        result => result,
+    }
+}
+
 /// Runs a cleaning plan on the current thread, which must be allowed to block.
 async fn run_plan_blocking(
     (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
@@ -127,7 +143,7 @@ async fn run_plan_blocking(
     cancel: &CancellationToken,
 ) -> Result<CleaningReceipt, CleaningError> {
     let started = Instant::now();
-    match target.roots.epochs() {
+    match list_leases(&target.roots) {
         Ok(epochs) => {
             if let Some(epoch) = epochs.last().copied().filter(|epoch| *epoch > target.run) {
                 return Err(CleaningError::Superseded { epoch });

@@ -34,6 +34,8 @@ fn helper() {
         workers: vec![worker],
         ..AgentConfig::default()
     };
+    // The real agent does this too. Without cgroups or dedicated users, it cannot otherwise find a job's processes.
+    crate::adopt_orphans();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let never = CancellationToken::new();

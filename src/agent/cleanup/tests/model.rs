@@ -146,6 +146,8 @@ fn flag(path: &Path, flag: IFlags) {
 /// Clears immutable flags and restores permissions throughout a tree, so that it can be traversed by path. Skips mount
 /// points.
 fn make_accessible(directory: &Path, mounts: &[PathBuf]) {
+    // An ordinary user needs the permissions to open the directory, while root must first clear the flag.
+    let _ = fs::set_permissions(directory, fs::Permissions::from_mode(0o700));
     let Ok(file) = rustix::fs::open(directory, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty()) else { return };
     if let Ok(flags) = rustix::fs::ioctl_getflags(&file) {
         let _ = rustix::fs::ioctl_setflags(&file, flags - IFlags::IMMUTABLE);
