@@ -469,6 +469,10 @@ class _Placer:
     def merge(self, new: Path, to: Path, like: os.stat_result | None) -> None:
         """Move what is in a folder into another one."""
         new.chmod(0o700)
+        if like:
+            # An earlier copy may have made the directory read-only. It gets its final mode below.
+            with suppress(OSError):
+                to.chmod(stat.S_IMODE(to.stat().st_mode) | 0o700)
         for each in list(new.iterdir()):
             self.put(each, to / each.name)
         if like:
