@@ -78,8 +78,9 @@ async fn retry_tries_other_replicas_with_the_same_request_id() {
         replica.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
     }
     let client = Client::new([a.url(), b.url()]).unwrap();
-    let tried = client.write_with(Patience::within(Duration::from_millis(400)), return_request()).await;
-    let failed = tried.unwrap_err();
+    // A short timeout instead could expire during an attempt, whose outcome would then be unknown.
+    let four_attempts = Patience { attempts: 4, ..Patience::within(Duration::from_secs(60)) };
+    let failed = client.write_with(four_attempts, return_request()).await.unwrap_err();
     assert_eq!((failed.reason(), failed.outcome()), ("NO_LEADER", Outcome::Absent));
     let at_a = a.scripts.return_worker.seen();
     let at_b = b.scripts.return_worker.seen();
