@@ -49,6 +49,8 @@ pub mod limits {
     pub const JOB_MEMORY_MAX: u64 = 1 << 50;
     /// The maximum number of supplementary groups in a `groups` setting.
     pub const GROUPS_MAX: usize = 64;
+    /// The maximum number of directories in `tools`. Each one costs every job a mount.
+    pub const TOOLS_MAX: usize = 256;
     /// The maximum of `finish_seconds`, which equals the default maximum duration of a lease.
     pub const FINISH_MAX: u64 = 24 * 3_600;
     /// The maximum of `keep_output_seconds`, which equals the time for which the cluster remembers a job.
@@ -97,6 +99,14 @@ const GROUP_NAMES_VALUE_FORMAT: Form = Form::List {
     check: |list| match list.iter().find(|name| name.is_empty() || !name.chars().all(is_group_name_char)) {
         Some(invalid) => Err(format!("must hold names or numbers of groups, not {invalid:?}")),
         None if list.len() > limits::GROUPS_MAX => Err(format!("must list at most {} groups", limits::GROUPS_MAX)),
+        None => Ok(()),
+    },
+};
+const TOOLS_VALUE_FORMAT: Form = Form::List {
+    between: &[',', ':'],
+    check: |list| match list.iter().find(|path| !path.starts_with('/') || path.split('/').any(|part| part == "..")) {
+        Some(invalid) => Err(format!("must hold absolute paths without `..`, not {invalid:?}")),
+        None if list.len() > limits::TOOLS_MAX => Err(format!("must list at most {} directories", limits::TOOLS_MAX)),
         None => Ok(()),
     },
 };
@@ -172,6 +182,10 @@ remuda_daemon::settings! {
         /// that starts a job take precedence.
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
+        /// Directories that jobs see read-only at the same paths, even if they are inside a private directory or the job
+        /// has a fresh root. Jobs keep the parts of the agent's PATH that are inside them.
+        #[serde(default)]
+        tools: Vec<String> = TOOLS_VALUE_FORMAT, Unset::Allowed;
         /// End all jobs and stop the agent when its standard input closes. This ties the agent to a parent process that
         /// holds it open.
         exit_with_parent: bool = Form::Flag, Unset::Default("false");

@@ -300,7 +300,7 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
     }
     let names = without.split(',').map(str::trim).filter(|name| !name.is_empty());
     let switches = Switches::without(names).map_err(|error| anyhow::anyhow!("REMUDA_WITHOUT: {error}"))?;
-    let job_defaults = JobDefaults::from_config(config).context("cannot give jobs their groups (setting `groups`)")?;
+    let job_defaults = JobDefaults::from_config(config).context("cannot apply the settings for jobs")?;
     let switches = switches.with_uids_from(config.uids_from).with_job_defaults(job_defaults);
     Host::open(&config.state_dir, &switches, launcher.keeping(config.job_output_bytes))
         .with_context(|| format!("cannot prepare the workers' directories in {}", config.state_dir.display()))

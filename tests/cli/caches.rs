@@ -53,6 +53,39 @@ fn the_next_job_of_a_project_finds_its_caches() -> Result<()> {
 }
 
 #[test]
+fn caches_come_back_at_the_same_paths() -> Result<()> {
+    // Like CMake or a virtual environment, the job records its resolved paths and uses them the next time.
+    let recorded_paths = r#"echo build > .gitignore
+        record='mkdir -p build ~/.cache; pwd -P > build/work; (cd ~/.cache; pwd -P) > build/cache; echo kept > ~/.cache/file'
+        remuda run . --wait-clean -- sh -c "$record"
+        for turn in 1 2; do remuda run . --wait-clean -- sh -c 'cat "$(cat build/work)/README" "$(cat build/cache)/file"'; done"#;
+    // A container that one job leaves behind must not find another cache at its path.
+    let paths_on_host = r#"cp -r . ../blog; remuda acquire --job-label job-key=shop > /dev/null
+        path=$(remuda exec . -- pwd -P); cat $path/README; remuda return --wait-clean > /dev/null
+        [ "$(remuda run ../blog --wait-clean -- sh -c "test -e $path || pwd -P")" ] && echo different; ls $path 2> /dev/null"#;
+    let package_managers = r#"print='echo $UV_LINK_MODE ${pnpm_config_store_dir#$HOME} ${npm_config_store_dir#$HOME}'
+        echo "$print" > print; remuda run . -- sh print; touch pnpm-lock.yaml; remuda run . -- sh print"#;
+    for containment in ["strongest", "namespaces"] {
+        let machine = Machine::with_dev_in(&[("REMUDA_AGENT__CONTAINMENT", containment)], &["--workers", "1"])?;
+        if !machine.has_namespaces()? {
+            return Ok(());
+        }
+        machine.shows(&[
+            (containment, recorded_paths, "x\nkept\nx\nkept\n"),
+            (containment, package_managers, "copy /.cache/pnpm/store\ncopy /.cache/pnpm/store /.cache/pnpm/store\n"),
+        ])?;
+        if containment == "namespaces" {
+            machine.shows(&[(
+                "the path is valid on the host only during the lease",
+                paths_on_host,
+                "x\ndifferent\n",
+            )])?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn caches_stay_within_their_size_limit() -> Result<()> {
     let helpers = "fill() { remuda run --wait-clean --job-label job-key=$1 -- sh -c \"mkdir -p ~/.cache/$2; head -c $3 /dev/urandom > ~/.cache/$2/f\"; }
         has() { remuda run --wait-clean --job-label job-key=$1 -- sh -c 'echo $(ls ~/.cache 2> /dev/null)'; }

@@ -32,7 +32,7 @@ use super::walk::{TreeDeleter, is_disk_space_low};
 use crate::directories::attributes::DirectoryAttributes;
 use crate::directories::{aside, attributes};
 use crate::failpoint;
-use crate::host::Roots;
+use crate::host::{CACHE_LINK_PREFIX, Roots};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
@@ -77,6 +77,7 @@ pub(crate) fn remove_lease_directories(
     let mut removal = LeaseFileRemoval::begin(worker_paths, run_token, (control, wait))?;
     let is_unexpected = |name: &CStr| !AGENT_CREATED_ENTRIES.contains(&name.to_bytes());
     removal.set_aside_matching_entries(None, &is_unexpected, tally)?;
+    removal.remove_cache_links()?;
     removal.set_aside_ended_leases("leases", tally)?;
     failpoint::hit("agent.files.after_aside");
     removal.delete_and_count_leftovers(Some("leases"), &is_unexpected, tally)
@@ -183,6 +184,18 @@ impl<'a> LeaseFileRemoval<'a> {
         let worker = open::open_directory(&worker_paths.folder(), openat2)?.ok_or_else(missing)?;
         let aside = open_subdirectory(worker.as_fd(), "aside", control, openat2)?;
         Ok(Self { roots: worker_paths, worker, aside, run: run_token, control, wait, openat2, moved: 0 })
+    }
+
+    /// Removes the links that gave caches their stable paths. They are the agent's own and do not count as leftovers.
+    fn remove_cache_links(&self) -> Result<(), StepError> {
+        let leases = open_subdirectory(self.worker.as_fd(), "leases", self.control, self.openat2)?;
+        for name in entry_names(leases.as_fd())? {
+            if name.to_bytes().starts_with(CACHE_LINK_PREFIX.as_bytes()) {
+                // An entry that cannot be unlinked is removed like any other unexpected one.
+                let _ = rustix::fs::unlinkat(&leases, &name, AtFlags::empty());
+            }
+        }
+        Ok(())
     }
 
     /// Moves the directories of ended leases out of the worker's subdirectory `name` (`leases` or `tmp`) and into its

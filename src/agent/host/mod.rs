@@ -57,7 +57,7 @@ use covering_mounts::lock_ignoring_poison;
 use detection::DetectedCapabilities;
 
 pub use distance::Distance;
-pub(crate) use short_paths::ShortPaths;
+pub(crate) use short_paths::{CACHE_LINK_PREFIX, ShortPaths};
 
 /// The environment variable that identifies the processes of a lease or a cleaning run.
 pub const MARK: &str = "REMUDA_LEASE_MARK";

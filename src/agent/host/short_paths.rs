@@ -7,6 +7,7 @@
 //! /run/remuda/{work, home, run, tmp}                       fixed paths, for jobs whose paths need not be valid on the host
 //! <state>/l/<tag>  ──> workers/<pool.worker>/leases        HOME=<state>/l/<tag>/<epoch>/home
 //! <state>/t/<tag>  ──> workers/<pool.worker>/tmp           TMPDIR=<state>/t/<tag>/<epoch>
+//! leases/c-<cache> ──> <epoch>                             HOME=<state>/l/<tag>/c-<cache>/home, if the job has a cache
 //! ```
 //!
 //! The fixed paths are the same for every job on every host. Compilers embed the working directory in their output, so
@@ -17,6 +18,10 @@
 //! daemon that is asked to mount `$HOME/.m2`. Inside the job's mount namespace they are real directories, because
 //! programs resolve symlinks before they create a socket. The links hold no data and last as long as the state
 //! directory.
+//!
+//! Build directories and virtual environments record their own path, so a cache must come back where it was. A job with
+//! a cache therefore gets paths that are named after the cache instead of the epoch. They differ between caches, so that
+//! a container that one team has left behind cannot restart into another team's job. Cleaning removes this link.
 //!
 //! # Invariants
 //!
@@ -37,6 +42,11 @@ const FIXED_PATHS_DIR: &str = "/run/remuda";
 
 /// The possible lengths of a link's name. The shortest one that does not collide with another worker's link is used.
 const LINK_NAME_LENGTHS: std::ops::RangeInclusive<usize> = 4..=64;
+
+/// The prefix of the link, in a worker's `leases` directory, through which a job with a cache reaches its directories.
+pub(crate) const CACHE_LINK_PREFIX: &str = "c-";
+/// The number of hexadecimal digits of the hash of a cache's name that its link has.
+const CACHE_LINK_DIGITS: usize = 16;
 
 /// The paths at which a job sees its directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,6 +106,36 @@ impl LeasePaths {
             }
         }
         ShortPaths::from_links(links, self)
+    }
+
+    /// Returns the paths of a job that uses the cache with this name. Its working directory and home are the same for all
+    /// of the cache's jobs on this worker, provided that jobs have their own namespaces.
+    pub(crate) fn short_paths_for_cache(&self, cache: &str) -> ShortPaths {
+        let paths = self.short_paths();
+        if cache.is_empty() || !self.roots.host.capabilities().namespaces || paths.work != self.work() {
+            return paths;
+        }
+        match self.create_cache_link(cache) {
+            Ok(link) => {
+                let stable = vec![(link.join("work"), self.work()), (link.join("home"), self.home())];
+                ShortPaths::from_links([stable, paths.ends].concat(), self)
+            }
+            Err(error) => {
+                let worker = self.roots.worker();
+                tracing::warn!(worker, %error, "cannot give a job's cache its earlier path; cached builds may fail");
+                paths
+            }
+        }
+    }
+
+    /// Links the name of a cache to this lease's directory, and returns the link's short path.
+    fn create_cache_link(&self, cache: &str) -> io::Result<PathBuf> {
+        let name = format!("{CACHE_LINK_PREFIX}{}", &blake3::hash(cache.as_bytes()).to_hex()[..CACHE_LINK_DIGITS]);
+        let link = self.roots.leases().join(&name);
+        // The link exists if an earlier attempt to start the job has failed. Any other problem makes `symlink` fail.
+        let _ = fs::remove_file(&link);
+        symlink(self.epoch.to_string(), link)?;
+        Ok(self.create_short_link("l", "leases")?.join(name))
     }
 
     fn fixed_paths(&self) -> io::Result<Vec<(PathBuf, PathBuf)>> {

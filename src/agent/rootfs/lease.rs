@@ -66,14 +66,16 @@ pub(crate) fn build_root_spec(
             host,
         )?;
     }
+    let tools = host.job_defaults().tools().into_iter().filter(|tool| !show.iter().any(|it| tool.starts_with(it)));
+    let show = [show.clone(), tools.collect()].concat();
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
     let mut path: Vec<String> = Vec::new();
-    let own = std::env::var("PATH")
-        .ok()
-        .filter(|_| template.is_of_host)
-        .map(|own| supervisor::world_accessible_search_path(&own));
-    for directory in own.iter().flat_map(|own| own.split(':')).chain(DEFAULT_PATH.split(':')) {
+    let own = supervisor::accessible_search_path(&std::env::var("PATH").unwrap_or_default(), &show);
+    // On another system, only the directories that are mounted from the host have the host's programs.
+    let is_from_host =
+        |directory: &&str| template.is_of_host || show.iter().any(|it| Path::new(directory).starts_with(it));
+    for directory in own.split(':').filter(is_from_host).chain(DEFAULT_PATH.split(':')) {
         if directory.starts_with('/') && !path.iter().any(|known| known == directory) {
             path.push(directory.to_owned());
         }

@@ -1,15 +1,16 @@
-//! The settings that the operator gives a host's jobs apart from containment: environment variables, groups, and
-//! process and memory limits.
+//! The settings that the operator gives a host's jobs apart from containment: environment variables, tools, groups
+//! and process and memory limits.
 //!
 //! # Invariants
 //!
 //! * Every group named in the settings exists when the agent starts.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::thread::available_parallelism;
 use std::time::Duration;
+use std::{fs, io};
 
 use crate::config::{AgentConfig, WorkerConfig};
 
@@ -31,6 +32,7 @@ pub(crate) struct JobDefaults {
     /// How long a job's commands and output are kept after it ends.
     pub(crate) output_kept: Duration,
     env: BTreeMap<String, String>,
+    tools: Vec<PathBuf>,
     groups: Vec<u32>,
     /// The additional environment variables and groups of individual workers, by worker name.
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
@@ -39,9 +41,10 @@ pub(crate) struct JobDefaults {
 }
 
 impl JobDefaults {
-    /// Builds the defaults from the agent's settings. Fails if they name a group that the host does not have.
+    /// Builds the defaults from the agent's settings. Fails if they name a group that the host does not have, or a
+    /// directory of tools that jobs cannot be given.
     pub(crate) fn from_config(config: &AgentConfig) -> io::Result<Self> {
-        let table = std::fs::read_to_string("/etc/group").unwrap_or_default();
+        let table = fs::read_to_string("/etc/group").unwrap_or_default();
         let groups = |names: &[String]| names.iter().map(|name| group_id(name, &table)).collect::<io::Result<Vec<_>>>();
         let workers = config.workers.iter().map(|worker| {
             let own = (worker.env.clone(), groups(&worker.groups)?);
@@ -52,6 +55,7 @@ impl JobDefaults {
             memory: config.job_memory_bytes,
             output_kept: Duration::from_secs(config.keep_output_seconds),
             env: config.env.clone(),
+            tools: config.tools.iter().map(|tool| check_tool(tool, &config.state_dir)).collect::<io::Result<_>>()?,
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,
             about: config.workers.iter().map(|worker| (worker.name.clone(), metadata_variables(worker))).collect(),
@@ -71,6 +75,12 @@ impl JobDefaults {
         all
     }
 
+    /// Returns the directories that jobs see read-only. Those that have been removed since the agent started are left
+    /// out, so that uninstalling one tool does not fail all jobs.
+    pub(crate) fn tools(&self) -> Vec<PathBuf> {
+        self.tools.iter().filter(|directory| directory.is_dir()).cloned().collect()
+    }
+
     /// Returns the sorted supplementary groups for a worker's jobs.
     pub(crate) fn groups(&self, worker: &str) -> Vec<u32> {
         let own = self.workers.get(worker_short_name(worker)).map(|(_, groups)| groups.as_slice()).unwrap_or_default();
@@ -87,6 +97,17 @@ impl JobDefaults {
         let cores = || *CORES.get_or_init(|| available_parallelism().map_or(1, |cores| cores.get() as u64));
         self.processes.unwrap_or_else(|| process_limit_for(cores()))
     }
+}
+
+/// Checks that an entry of the `tools` setting is a directory that reveals nothing in `state_dir`.
+fn check_tool(tool: &str, state_dir: &Path) -> io::Result<PathBuf> {
+    let with_context = |error: io::Error| io::Error::new(error.kind(), format!("tools: {tool}: {error}"));
+    let real = fs::canonicalize(format!("{tool}/.")).map_err(with_context)?;
+    let state_dir = fs::canonicalize(state_dir).or_else(|_| std::path::absolute(state_dir))?;
+    if real.starts_with(&state_dir) || state_dir.starts_with(&real) {
+        return Err(with_context(io::Error::other("it overlaps the agent's state_dir, which contains secrets")));
+    }
+    Ok(Path::new(tool).components().collect())
 }
 
 fn process_limit_for(cores: u64) -> u64 {
@@ -118,7 +139,7 @@ fn group_id(name: &str, table: &str) -> io::Result<u32> {
     let found = lines.find_map(|mut fields| (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()));
     found.flatten().or_else(|| name.parse().ok()).ok_or_else(|| {
         let message = format!(
-            "there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID"
+            "groups: there is no group `{name}` in /etc/group; for a group from a directory service, use its numeric ID"
         );
         io::Error::new(io::ErrorKind::NotFound, message)
     })

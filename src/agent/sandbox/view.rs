@@ -13,28 +13,30 @@
 //!                        nscd's socket directory, since nscd does not know that user
 //!   <lease>/work, home, run, $TMPDIR, extra directories ──> their own paths
 //!   <lease>/home, run, $TMPDIR ──> short paths too
+//!   the directories in the `tools` setting ──> their own paths, read-only
 //! ```
 //!
 //! # Invariants
 //!
 //! * No mount made here or later by the job is visible outside the namespace. The host's own mounts still propagate in.
-//! * Directories to expose are opened before anything is hidden, without following symlinks.
+//! * Directories to expose are opened before anything is hidden, without following symlinks. Only the paths of
+//!   tools, which the operator names, may contain symlinks.
 
 use std::collections::BTreeSet;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use rustix::fs::CWD;
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
+use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::thread::UnshareFlags;
 use serde::{Deserialize, Serialize};
 
 use super::privileges::UMASK;
 use super::{trial, user_names};
-use crate::os::open;
+use crate::os::{open, syscalls};
 
 /// The paths at which a job gets a private directory on disk, each with that directory's name in
 /// [`FilesystemView::private`].
@@ -61,6 +63,9 @@ pub(crate) struct FilesystemView {
     /// Additional short paths for exposed directories, as pairs of the short path and the directory.
     #[serde(default)]
     pub(crate) short_paths: Vec<(PathBuf, PathBuf)>,
+    /// The directories to expose read-only at their own paths.
+    #[serde(default)]
+    pub(crate) tools: Vec<PathBuf>,
 }
 
 /// Enters new mount and IPC namespaces and builds the job's view of the file system in them. `uid` is the job's user,
@@ -79,6 +84,9 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
     let short_paths = view.short_paths.iter().map(|(short, directory)| (short, directory));
     for (point, directory) in view.shown.iter().map(|directory| (directory, directory)).chain(short_paths) {
         shown.push((point.clone(), clone_mount_tree(directory)?));
+    }
+    for directory in &view.tools {
+        shown.push((directory.clone(), clone_read_only(directory)?));
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
     let mut own = Vec::new();
@@ -119,6 +127,8 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
     for (point, clone_mount_tree) in &shown {
         // This only creates directories under a hidden path. Elsewhere they already exist.
         fs::create_dir_all(point).map_err(|error| path_error("way to", point, error))?;
+        // The operator's path to a tool may end in a symlink, on which nothing can be mounted.
+        let point = if view.tools.contains(point) { &fs::canonicalize(point)? } else { point };
         attach_mount(clone_mount_tree, point)?;
     }
     if let Some(queues) = resolve_directory(MQUEUE_DIRECTORY) {
@@ -131,7 +141,7 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
 /// may not enter. Nested results are dropped, since hiding a directory hides everything below it.
 fn directories_to_hide(view: &FilesystemView, runs_as_other_user: bool) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
-    for directory in view.shown.iter().filter(|_| runs_as_other_user) {
+    for directory in view.shown.iter().chain(&view.tools).filter(|_| runs_as_other_user) {
         let mut ancestors: Vec<&Path> = directory.ancestors().skip(1).collect();
         ancestors.reverse();
         for part in ancestors {
@@ -173,6 +183,17 @@ fn clone_mount_tree(directory: &Path) -> io::Result<OwnedFd> {
         | OpenTreeFlags::AT_EMPTY_PATH
         | OpenTreeFlags::AT_RECURSIVE;
     rustix::mount::open_tree(&opened, c"", flags).map_err(|error| path_error("copy", directory, error.into()))
+}
+
+/// Returns a detached, read-only clone of a directory that the operator has named.
+fn clone_read_only(directory: &Path) -> io::Result<OwnedFd> {
+    let real = fs::canonicalize(directory).map_err(|error| path_error("open", directory, error))?;
+    let tree = clone_mount_tree(&real)?;
+    match syscalls::mount_setattr(tree.as_fd(), MountAttrFlags::MOUNT_ATTR_RDONLY, None) {
+        // Before Linux 5.12, only the permissions of the files protect them.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOSYS) => Ok(tree),
+        result => result.map(|()| tree).map_err(|error| path_error("make read-only", directory, error)),
+    }
 }
 
 /// Returns a detached bind mount of a file.

@@ -62,7 +62,9 @@ pub(crate) mod executions;
 pub(crate) mod finished;
 mod follower;
 mod input;
+mod package_managers;
 mod pumps;
+mod search_path;
 mod serve;
 mod spare;
 mod spec;
@@ -75,13 +77,12 @@ use spec::ExecutionSpec;
 pub use changes::Changes;
 pub(crate) use close_lease::{close_lease, is_lease_closed};
 pub use executions::remove_output;
+pub(crate) use search_path::accessible_search_path;
 pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]
 pub(crate) use spec::write_spec_for_test;
-pub(crate) use spec::{
-    chown_extra_directories, extra_directories, has_prepared_execution, world_accessible_search_path,
-};
+pub(crate) use spec::{chown_extra_directories, extra_directories, has_prepared_execution};
 pub use spool::Chunk;
 #[cfg(test)]
 pub(crate) use streams::read_output;
@@ -250,7 +251,7 @@ pub(crate) async fn start(
     directories: Vec<PathBuf>,
     root: Option<LeaseRootFs>,
 ) -> Result<StartOutcome, StartError> {
-    let containment = spec::containment_for_execution(lease, &directories, root)?;
+    let containment = spec::containment_for_execution(lease, &directories, root, &job.cache)?;
     start_with_containment(lease, job, directories, containment).await
 }
 
@@ -404,7 +405,7 @@ pub(crate) async fn start_contained_for_test(
     job: &JobSpec,
     containment: Containment,
 ) -> Result<StartOutcome, StartError> {
-    spec::create_job_directories(lease, &[])?;
+    spec::create_job_directories(lease, &[], "")?;
     start_with_containment(lease, job, Vec::new(), containment).await
 }
 

@@ -11,7 +11,6 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
@@ -20,13 +19,15 @@ use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::{JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, commands, terminal};
+use super::{
+    JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers, terminal,
+};
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, ShortPaths, job_access, outcome_file};
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
-use crate::sandbox::root::{self, LeaseRootFs, RootSpec};
+use crate::sandbox::root::{self, LeaseRootFs};
 use crate::sandbox::view::PRIVATE_DIRECTORIES;
 use crate::sandbox::{Containment, FilesystemView, Launcher, ProcessSpec, user_names};
 use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
@@ -175,11 +176,12 @@ pub(crate) fn has_prepared_execution(lease: &LeasePaths) -> io::Result<bool> {
 }
 
 /// Returns the isolation settings for a command. Reuses those of the lease's first command, or creates the job's
-/// directories if this is the first.
+/// directories if this is the first. `cache` is the name of the lease's cache, or empty if it has none.
 pub(super) fn containment_for_execution(
     lease: &LeasePaths,
     directories: &[PathBuf],
     root: Option<LeaseRootFs>,
+    cache: &str,
 ) -> io::Result<Containment> {
     if let Some(SharedLeaseSetup { mut containment, .. }) = read_shared_lease_setup(lease) {
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
@@ -192,7 +194,7 @@ pub(super) fn containment_for_execution(
     }
     let containment = match root {
         Some(root) => create_job_directories_for_root(lease, root)?,
-        None => create_job_directories(lease, directories)?,
+        None => create_job_directories(lease, directories, cache)?,
     };
     if lease.execution_id().is_some() {
         let shared_setup = SharedLeaseSetup { folders: directories.to_vec(), containment: containment.clone() };
@@ -218,8 +220,7 @@ pub(super) fn build_execution_spec(
         (None, Some(view)) => ShortPaths::from_links(view.short_paths.clone(), lease),
         (None, None) => lease.short_paths(),
     };
-    let mut env =
-        build_job_environment(lease, job, &directories, &paths, containment.root.as_ref().map(|root| &root.spec))?;
+    let mut env = build_job_environment(lease, job, &directories, &paths, &containment)?;
     let mut output_bytes = lease.roots().host().launcher().output_bytes();
     if lease.execution_id() == Some(commands::RESULTS_EXECUTION_ID) {
         let limit = output_bytes.saturating_mul(RESULT_FILES_LIMIT_FACTOR);
@@ -248,13 +249,17 @@ pub(super) fn build_execution_spec(
     })
 }
 
-/// Returns the standard environment variables of a user session.
-fn standard_environment(worker_paths: &Roots, paths: &ShortPaths) -> io::Result<BTreeMap<String, String>> {
+/// Returns the standard environment variables of a user session. `tools` lists the directories that are mounted for the job.
+fn standard_environment(
+    worker_paths: &Roots,
+    paths: &ShortPaths,
+    tools: &[PathBuf],
+) -> io::Result<BTreeMap<String, String>> {
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
     let home = path_to_string(&paths.home)?;
     let user = user_names::user_name(worker_paths.uid());
     let mut env: BTreeMap<String, String> = [
-        ("PATH", if worker_paths.uid().is_some() { world_accessible_search_path(&path) } else { path }),
+        ("PATH", if worker_paths.uid().is_some() { accessible_search_path(&path, tools) } else { path }),
         // Keep Kerberos tickets in the job's own file, because daemons cache them by uid, where the next job would find
         // them.
         ("KRB5CCNAME", format!("FILE:{home}/.krb5cc")),
@@ -281,10 +286,16 @@ fn build_job_environment(
     job: &JobSpec,
     directories: &[PathBuf],
     paths: &ShortPaths,
-    root: Option<&RootSpec>,
+    containment: &Containment,
 ) -> io::Result<BTreeMap<String, String>> {
     let roots = lease.roots();
-    let mut env = root.map_or_else(|| standard_environment(roots, paths), |root| Ok(root.env.clone()))?;
+    let root = containment.root.as_ref().map(|root| &root.spec);
+    let tools = containment.view.as_ref().map(|view| view.tools.as_slice()).unwrap_or_default();
+    let mut env = root.map_or_else(|| standard_environment(roots, paths, tools), |root| Ok(root.env.clone()))?;
+    if root.is_some() || containment.view.is_some() {
+        let home = path_to_string(&paths.home)?;
+        env.extend(package_managers::variables(&home, &lease.work(), &job.folder, &job.command));
+    }
     if root.is_some() && job.terminal.is_none() {
         // Otherwise, packages such as tzdata wait for interactive input.
         env.insert("DEBIAN_FRONTEND".to_owned(), "noninteractive".to_owned());
@@ -328,14 +339,6 @@ fn build_job_environment(
     Ok(env)
 }
 
-/// Removes the directories that other users cannot enter from a search path. Searching them would fail with a
-/// permission error, so a missing command would be reported as not executable.
-pub(crate) fn world_accessible_search_path(path: &str) -> String {
-    let closed = |part: &Path| fs::metadata(part).is_ok_and(|found| found.is_dir() && found.mode() & 0o001 == 0);
-    let open = path.split(':').filter(|directory| !Path::new(directory).ancestors().any(closed));
-    open.collect::<Vec<_>>().join(":")
-}
-
 fn path_to_string(path: &Path) -> io::Result<String> {
     let text =
         path.to_str().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "a directory path is not valid UTF-8"));
@@ -343,7 +346,11 @@ fn path_to_string(path: &Path) -> io::Result<String> {
 }
 
 /// Creates the job's directories and returns its isolation settings. Safe to retry until a job has started.
-pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]) -> io::Result<Containment> {
+pub(super) fn create_job_directories(
+    lease: &LeasePaths,
+    directories: &[PathBuf],
+    cache: &str,
+) -> io::Result<Containment> {
     let host = lease.roots().host();
     let uid = lease.roots().uid();
     fs::create_dir_all(lease.folder())?;
@@ -361,13 +368,14 @@ pub(super) fn create_job_directories(lease: &LeasePaths, directories: &[PathBuf]
         sandbox::chown_to_job_user(directory, uid)?;
     }
     let shown = [own.to_vec(), chown_extra_directories(lease.roots(), directories, uid)?].concat();
-    let paths = lease.short_paths();
+    let paths = lease.short_paths_for_cache(cache);
     let view = host.capabilities().namespaces.then(|| FilesystemView {
         hidden: host.state().to_path_buf(),
         shown,
         private: lease.folder(),
         home: paths.home,
         short_paths: paths.ends,
+        tools: host.job_defaults().tools(),
     });
     if view.is_some() {
         for (_, name) in PRIVATE_DIRECTORIES {
@@ -451,23 +459,4 @@ pub(crate) fn write_spec_for_test(lease: &LeasePaths, directories: &[&str]) {
     let directories = directories.iter().map(PathBuf::from).collect();
     let spec = build_execution_spec(lease, &JobSpec::default(), directories, Containment::default()).unwrap();
     record::write(&lease.folder().join("spec.json"), &spec).unwrap();
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
-    use super::*;
-
-    #[test]
-    fn search_path_omits_directories_that_other_users_cannot_enter() {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let [open, closed] = ["open", "closed"].map(|name| temp_dir.path().join(name).join("bin"));
-        fs::create_dir_all(&open).unwrap();
-        fs::create_dir_all(&closed).unwrap();
-        fs::set_permissions(temp_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        fs::set_permissions(closed.parent().unwrap(), fs::Permissions::from_mode(0o700)).unwrap();
-        let path = format!("{}:{}:/usr/bin:/not/there", closed.display(), open.display());
-        assert_eq!(world_accessible_search_path(&path), format!("{}:/usr/bin:/not/there", open.display()));
-    }
 }
