@@ -103,6 +103,9 @@ remuda_daemon::settings! {
         /// Whether callers need an account. If unset, they do unless `listen.client` is a loopback address or
         /// `insecure` is true. Use the same value on all replicas, and create the first account before turning it on.
         required: Option<bool> = Form::Flag, Unset::Allowed;
+        /// File with the access token of the one account that may access other clients' jobs while accounts are not
+        /// required. `remuda dev` uses it to show job output in the console.
+        owner_token_file: Option<PathBuf> = Form::Path, Unset::Allowed;
     }
 
     /// The addresses on which a replica listens.

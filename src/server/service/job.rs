@@ -6,6 +6,7 @@
 //!
 //! # Invariants
 //! * Visits require accounts. Otherwise anyone who can reach a replica, including a job, could enter every job.
+//!   The only exception is the token in `access.owner_token_file`, which such a caller cannot create.
 
 mod relay;
 
@@ -20,6 +21,7 @@ use remuda_wire::convert::job::{describe_in, ended_out, lease_in, running_out, s
 use remuda_wire::convert::sharing::why_granted;
 use remuda_wire::convert::{Violations, duration, limits};
 use remuda_wire::name::{self, Parent};
+use remuda_wire::token::AccessToken;
 use remuda_wire::{VISIT_PREFIX, reasons, selector, v1};
 
 use super::call::call;
@@ -28,6 +30,7 @@ use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::pages::query_hash;
 use crate::raft::Rows;
+use crate::raft::propose::Proposer;
 use crate::replica::Replica;
 
 /// The number of rows read from storage at a time.
@@ -220,10 +223,13 @@ async fn visit(
     let (worker, epoch) = found.finish(lease)?;
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;
     let caller = access::caller();
-    let account = caller.account().filter(|_| replica.access.is_required()).map(|caller| caller.account.clone());
-    let account = account.ok_or_else(|| {
-        Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, "without accounts only whoever started a job can look into it")
-    })?;
+    let account = match caller.account() {
+        Some(caller) if replica.access.is_required() || is_owner(replica, caller).await => caller.account.clone(),
+        Some(_) | None => {
+            let message = "without accounts only whoever started a job can look into it";
+            return Err(Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, message));
+        }
+    };
     let (job, _) = find_job(replica, &worker, epoch).await?;
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
     if request.enter && job.state() != v1::job::State::Running {
@@ -235,6 +241,16 @@ async fn visit(
     let done = replica.propose(Request::unmarked(command), deadline).await?;
     let header = Some(replica.header(done.revision, false));
     Ok(v1::VisitJobResponse { header, secret: secret.to_vec(), job: Some(job) })
+}
+
+/// Returns `true` if the caller presented the token in `access.owner_token_file`. The account's name is not enough,
+/// because anyone can replace an account while accounts are not required.
+async fn is_owner(replica: &Replica, caller: &Proposer) -> bool {
+    let Some(path) = &replica.settings.access.owner_token_file else { return false };
+    let text = tokio::fs::read_to_string(path).await;
+    let text = text.inspect_err(|error| tracing::warn!(%error, "cannot read access.owner_token_file"));
+    let token = text.ok().and_then(|text| AccessToken::parse(&text).ok());
+    token.is_some_and(|token| *token.account() == caller.account && token.hash() == caller.secret)
 }
 
 async fn check_visit(

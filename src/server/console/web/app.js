@@ -15,7 +15,7 @@ import { overview } from "./pages/overview.js";
 import { pool } from "./pages/pool.js";
 import { ret } from "./pages/return.js";
 import { worker } from "./pages/worker.js";
-import { isUnknown, signIn, signOut } from "./session.js";
+import { followSignInLink, isUnknown, signIn, signOut } from "./session.js";
 import { glyph } from "./states.js";
 import { again, begin, follow, old, renewPage, soon, state } from "./store.js";
 
@@ -232,6 +232,13 @@ function frame() {
 
 async function start() {
   frame();
+  try {
+    if (await followSignInLink()) return;
+  } catch (problem) {
+    const reason = h("p", {}, problem instanceof Error ? problem.message : String(problem));
+    const next = h("button", { type: "button", onclick: () => location.reload() }, "Continue without signing in");
+    return main.replaceChildren(h("section", { class: "blank" }, h("h1", {}, "This link does not work"), reason, next));
+  }
   for (;;) {
     try {
       await begin();
@@ -274,7 +281,7 @@ async function start() {
   }, 1000);
   history.scrollRestoration = "manual";
   addEventListener("hashchange", async () => {
-    if (ended) return location.reload();
+    if (ended || address().name === "sign-in") return location.reload();
     await go();
     main.focus({ preventScroll: true });
     say(page.title);

@@ -122,7 +122,7 @@ export const isOnHost = (worker, text) =>
 /** The address of the page about the workers of a host. @param {string} pool or `-` @param {string} agent */
 export const ofHost = (pool, agent) => `#/pools/${pool}?${new URLSearchParams({ labels: agent, by: "host" })}`;
 /** Whether this is the machine itself. @param {string} host */
-export const isLoopback = (host) => /^(127\.|\[::1\]|localhost)/.test(host);
+export const isLoopback = (host) => /^(127(\.\d+){3}|\[::1\]|localhost)(:\d+)?$/.test(host);
 
 /** Names that people know by other words. */
 const SAID = new Map([

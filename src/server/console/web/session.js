@@ -1,6 +1,7 @@
 // Signing in with an access token. The browser keeps it where no page can read it, this one included.
 import { Refused, sign } from "./api.js";
 import { h } from "./dom.js";
+import { isLoopback } from "./format.js";
 import { anew } from "./live.js";
 
 /** Whether this was refused because nobody knows who asks. @param {unknown} problem */
@@ -20,6 +21,21 @@ async function change(token) {
   await sign(token);
   anew();
   location.reload();
+}
+
+/**
+ * Signs in with the token of a link such as `#/sign-in?token=..`, which `remuda dev` prints, and reloads the page.
+ * @returns {Promise<boolean>} false if the address is not such a link
+ */
+export async function followSignInLink() {
+  const token = /^#\/sign-in\?token=(.+)$/.exec(location.hash)?.[1];
+  if (!token) return false;
+  // Keep the token out of the address bar and the history.
+  history.replaceState(null, "", "#/jobs");
+  // On a shared console, a link could sign its reader in to someone else's account.
+  if (!isLoopback(location.host)) throw new Error("Sign-in links work only on the replica's own machine.");
+  await change(token);
+  return true;
 }
 
 /** Signs out. */

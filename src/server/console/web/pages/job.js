@@ -130,7 +130,9 @@ function reader(place, job) {
     if (done) return;
     done = !state.account;
     if (done) {
-      return instead("Nobody is signed in, so the output is shown only to whoever started the job, on that machine:");
+      return instead(
+        "Sign in to see the output, for example with the link that remuda dev printed. Whoever started the job can also run:",
+      );
     }
     try {
       await read();
