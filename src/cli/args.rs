@@ -29,7 +29,7 @@ pub(crate) use bench::{BenchArgs, Benchmark};
 pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
 pub(crate) use complete::print_completion_script;
 pub(crate) use context::Context;
-pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs};
+pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs, ToolsMode};
 pub(crate) use jobs::{JobNameArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use leases::{
     AcquireArgs, CopyArgs, DockerCompatArgs, ExecArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg,

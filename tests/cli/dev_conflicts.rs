@@ -56,7 +56,7 @@ fn prints_the_cluster_addresses_at_a_terminal(machine: &Machine) -> Result<()> {
         .ok(&format!("touch seen; {{ {interrupt}; }} | timeout 50 script -qefc '{dev}' /dev/null | tee seen"))?;
     let endpoint = seen.lines().find_map(|line| line.strip_prefix("  export REMUDA_ENDPOINTS=127.0.0.1:"));
     let port: u16 = endpoint.context("an endpoint")?.trim().parse()?;
-    ensure!(seen.contains(&format!("Console: http://127.0.0.1:{}/console/", port + 2)), "{seen}");
+    ensure!(seen.contains(&format!("Console: http://127.0.0.1:{}/console/#/sign-in?token=", port + 2)), "{seen}");
     Ok(())
 }
 

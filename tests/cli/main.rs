@@ -9,6 +9,7 @@ mod caches;
 mod certificates;
 mod cp;
 mod dev_conflicts;
+mod dev_tools;
 mod environment;
 mod exec_and_shell;
 mod exit_statuses;

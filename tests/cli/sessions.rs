@@ -144,7 +144,7 @@ fn dev_says_what_to_type_next() -> Result<()> {
     Machine::bare()?.shows(&[(
         "its lines, typed in another terminal",
         "printf 'test:\\n\\t@echo tested\\n' > Makefile; (
-            when 'grep \"remuda run [.]\" ../seen'; eval \"$(tr -d '\\r' < ../seen | grep '^  ')\" > ../said 2>&1; printf '\\3'
+            when 'grep \"remuda run --git [.]\" ../seen'; eval \"$(tr -d '\\r' < ../seen | grep '^  ')\" > ../said 2>&1; printf '\\3'
         ) | raw 'remuda dev --data-dir ../dev --base-port 0 --replicas 1 --workers 2' > ../seen
         grep -c 'Console: http://127.0.0.1:' ../seen; cat ../said",
         "1\nhello\ntested\n",

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::args::value_parsers;
 
@@ -29,9 +29,20 @@ pub(crate) struct DevArgs {
     /// to `host` when run as root in a terminal on a machine that supports it
     #[arg(long, value_name = "FROM")]
     pub(crate) root: Option<String>,
+    /// Whether jobs get the toolchains in your home directory, read-only, and your proxy, mirror and certificate
+    /// variables. Defaults to `auto` in a terminal, unless --root names another system
+    #[arg(long, value_name = "MODE")]
+    pub(crate) tools: Option<ToolsMode>,
     /// Do not restart a replica or agent that exits
     #[arg(long)]
     pub(crate) no_restart: bool,
+}
+
+/// The values of `remuda dev --tools`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ToolsMode {
+    Auto,
+    Off,
 }
 
 #[derive(Debug, Args)]

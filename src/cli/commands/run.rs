@@ -64,6 +64,7 @@ mod forward;
 mod input;
 mod lease_terms;
 mod local_command;
+mod local_program;
 mod logs;
 mod output_writer;
 mod raw_terminal;

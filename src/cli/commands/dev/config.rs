@@ -10,7 +10,8 @@ use remuda_transport::REPLICA_NAME;
 
 use super::POOL_NAME;
 use super::ports::PortBlock;
-use super::tokens::JOIN_TOKEN_FILE;
+use super::tokens::{JOIN_TOKEN_FILE, OWNER_TOKEN_FILE};
+use super::tools::Tools;
 use crate::commands::cert::{self, CertFiles};
 use crate::error::Failure;
 
@@ -76,6 +77,9 @@ pub(super) fn configure_replica(
         table.insert("tls".to_owned(), Value::Table(files.into_iter().collect()));
         let access = Table::from_iter([("required".to_owned(), Value::Boolean(true))]);
         table.insert("access".to_owned(), Value::Table(access));
+    } else {
+        let owner = ("owner_token_file".to_owned(), toml_string(&directory.join(OWNER_TOKEN_FILE).display()));
+        table.insert("access".to_owned(), Value::Table(Table::from_iter([owner])));
     }
     // Allow changes from the console, because nobody else's jobs run on a development cluster.
     let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
@@ -90,6 +94,7 @@ pub(super) fn configure_agent(
     ports: &PortBlock,
     id: u16,
     replicas: &[String],
+    tools: &Tools,
     secure: Option<&Certificates>,
 ) -> Result<ChildSpec, Failure> {
     let endpoints = BTreeMap::from([("execution", ports.execution_address(id))]);
@@ -102,6 +107,10 @@ pub(super) fn configure_agent(
     table.insert("state_dir".to_owned(), toml_string(&directory.join(format!("agent-{id}")).display()));
     table.insert("listen".to_owned(), toml_string(&ports.execution_address(id)));
     table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
+    let directories = tools.directories.iter().map(|directory| toml_string(&directory.display()));
+    table.insert("tools".to_owned(), Value::Array(directories.collect()));
+    let variables = tools.variables.iter().map(|(name, value)| (name.clone(), toml_string(value)));
+    table.insert("env".to_owned(), Value::Table(variables.collect()));
     if let Some(Certificates { ca, .. }) = secure {
         table.insert("ca".to_owned(), toml_string(&ca.display()));
         table.insert("join_file".to_owned(), toml_string(&directory.join(JOIN_TOKEN_FILE).display()));
@@ -157,7 +166,8 @@ mod tests {
         assert!(remuda_server::transport::Transport::open(&config).is_ok_and(|transport| transport.dialer.is_some()));
         assert!(config.console.write);
 
-        configure_agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], secure).expect("written");
+        configure_agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], &Tools::default(), secure)
+            .expect("written");
         let file = directory.path().join("config/agent-1.toml");
         let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("good settings");
         assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));

@@ -13,11 +13,15 @@
 mod children;
 mod config;
 mod environment;
+mod job_setup;
+mod network;
 mod port_owner;
 mod ports;
 mod process_list;
 mod root;
+mod startup;
 mod tokens;
+mod tools;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -45,13 +49,12 @@ use crate::output::{self, terminal};
 use crate::signals::TerminationSignals;
 use children::ChildSupervisor;
 use ports::PortBlock;
+use startup::{STARTUP_TIMEOUT, WorkerDeadline};
 
 /// Timeouts and sizes for a development cluster.
 mod limits {
     use std::time::Duration;
 
-    /// The time allowed for every worker to become Available after startup, sized for a heavily loaded machine.
-    pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
     /// The cache size limit per worker in bytes, which is enough for a project and its build output.
     pub(super) const MAX_CACHE_BYTES: u64 = 10 << 30;
     /// The interval at which readiness is polled during startup.
@@ -165,7 +168,7 @@ async fn start_cluster(
         endpoints_env_assignment(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()),
     );
     let mut client = Client::builder(&endpoints);
-    let deadline = Instant::now() + limits::STARTUP_TIMEOUT;
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
     if let Some(ca) = ca {
         tokens::create_accounts(directory, deadline).await?;
         let token = directory.join(tokens::ADMIN_TOKEN_FILE);
@@ -185,10 +188,11 @@ async fn start_cluster(
     }
     root::share_root_templates(directory, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
+    let job_setup = job_setup::prepare(args.tools, &root, directory);
     for id in 1..=args.workers {
-        children.start(config::configure_agent(directory, ports, id, &endpoints, secure.as_ref())?);
+        children.start(config::configure_agent(directory, ports, id, &endpoints, &job_setup.tools, secure.as_ref())?);
     }
-    if let Some(reason) = wait_for_workers(&client, args.workers, deadline).await? {
+    if let Some(reason) = wait_for_workers(&client, args.workers, directory).await? {
         // Only fall back to running without a fresh root if the user did not ask for or customize one.
         if args.root.is_some()
             || root.as_ref().is_ok_and(|root| !root.prepare.is_empty() || !root.start.is_empty() || root.from != "host")
@@ -197,22 +201,28 @@ async fn start_cluster(
         }
         root = Err(reason);
         set_fresh_root_source(&client, None).await?;
-        wait_for_workers(&client, args.workers, deadline).await?;
+        wait_for_workers(&client, args.workers, directory).await?;
     }
     children.mark_ready();
     let console = format!("http://{}/console/", ports.admin_address(1));
+    let jobs = [vec![root::describe_fresh_root(&root)], job_setup.description].concat();
     if is_interactive {
-        print_line(&welcome_message(args, &console, &root::describe_fresh_root(&root), &variables));
+        // The link contains a token, so it is shown only in a terminal.
+        let console = tokens::sign_in_link(&client, directory, &console, args.secure).await.unwrap_or_else(|failure| {
+            log::say(&format!("warning: the console will not show job output: {}", failure.message()));
+            console.clone()
+        });
+        print_line(&welcome_message(args, &console, &jobs.join("\n"), &variables));
     } else {
         log::say(&format!("console: {console}"));
-        log::say(&root::describe_fresh_root(&root));
+        jobs.iter().for_each(|line| log::say(line));
         print_line("ready");
     }
     Ok(())
 }
 
 /// Builds the welcome message, which describes the cluster and suggests commands to try.
-fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[String]) -> String {
+fn welcome_message(args: &DevArgs, console: &str, jobs: &str, variables: &[String]) -> String {
     let replicas = format_count(args.replicas.into(), "replica");
     let workers = format_count(args.workers.into(), "worker");
     let own = std::env::current_exe().ok();
@@ -222,8 +232,8 @@ fn welcome_message(args: &DevArgs, console: &str, root: &str, variables: &[Strin
     let path = directory.map(|directory| format!("PATH='{}':\"$PATH\"", directory.display()));
     let exports: String = path.iter().chain(variables).map(|variable| format!("  export {variable}\n")).collect();
     format!(
-        "{replicas} and {workers} are ready on this machine. Press Ctrl-C to stop.\n{root}\nConsole: {console}\nIn another terminal:\n{exports}  \
-         remuda run -- echo hello\n  remuda run . -- make test    # in one of your projects"
+        "{replicas} and {workers} are ready on this machine. Press Ctrl-C to stop.\n{jobs}\nConsole: {console}\nIn another terminal:\n{exports}  \
+         remuda run -- echo hello\n  remuda run --git . -- make test    # in one of your projects"
     )
 }
 
@@ -291,11 +301,13 @@ async fn set_fresh_root_source(client: &Client, from: Option<String>) -> Result<
 
 /// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up the root file system
 /// for its jobs.
-async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> Result<Option<String>, Failure> {
+async fn wait_for_workers(client: &Client, workers: u16, directory: &Path) -> Result<Option<String>, Failure> {
+    let mut worker_deadline = WorkerDeadline::new(directory, Instant::now());
     let wanted: Vec<String> =
         (1..=workers).map(|id| format!("pools/{POOL_NAME}/workers/{}", config::worker_id(id))).collect();
     let mut reported = BTreeSet::new();
     loop {
+        let deadline = worker_deadline.update(Instant::now());
         let request =
             ListWorkersRequest { parent: format!("pools/{POOL_NAME}"), page_size: 1000, ..Default::default() };
         match client.list(request).await {
@@ -319,8 +331,8 @@ async fn wait_for_workers(client: &Client, workers: u16, deadline: Instant) -> R
                     let late: Vec<_> = wanted.into_iter().filter(|name| !available(name)).collect();
                     let late = late.join(", ");
                     return Err(Failure::Unhealthy(format!(
-                        "workers not available after {:?}: {late}",
-                        limits::STARTUP_TIMEOUT
+                        "workers not available after {STARTUP_TIMEOUT:?}: {late}; see the logs in {}, which --data-dir keeps",
+                        directory.join("logs").display()
                     )));
                 }
                 tokio::time::sleep(limits::POLL_INTERVAL).await;

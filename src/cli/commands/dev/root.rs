@@ -54,6 +54,13 @@ pub(super) fn share_root_templates(directory: &Path, agents: u16) -> std::io::Re
     Ok(())
 }
 
+/// Returns `true` if an agent of the cluster in `directory` is building a template. A template has the suffix `-new` until
+/// it is complete.
+pub(super) fn is_template_being_built(directory: &Path) -> bool {
+    let mut templates = std::fs::read_dir(directory.join("templates")).into_iter().flatten().flatten();
+    templates.any(|template| template.file_name().as_encoded_bytes().ends_with(b"-new"))
+}
+
 /// Returns a line that tells the user whether each job gets a throwaway root file system.
 pub(super) fn describe_fresh_root(root: &FreshRootChoice) -> String {
     match root {

@@ -1,4 +1,7 @@
-//! Creates the accounts for `remuda dev --secure`: an admin account for the user, and a join account for the agents.
+//! Creates the accounts of `remuda dev`.
+//!
+//! With `--secure`, there is an admin account for the user and a join account for the agents. Otherwise a user at a
+//! terminal gets an account whose only purpose is to read job output in the console.
 
 use std::path::Path;
 use std::time::Instant;
@@ -15,6 +18,8 @@ use crate::error::Failure;
 pub(super) const ADMIN_TOKEN_FILE: &str = "admin.token";
 /// The name of the file in the data directory that holds the agents' join token.
 pub(super) const JOIN_TOKEN_FILE: &str = "join.token";
+/// The name of the file in the data directory that `access.owner_token_file` points to.
+pub(super) const OWNER_TOKEN_FILE: &str = "owner.token";
 
 /// Creates both accounts through the first replica's local socket, retrying until it is up. A restarted cluster keeps
 /// its existing tokens.
@@ -29,4 +34,24 @@ pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Resu
         }
     }
     Ok(())
+}
+
+/// Returns the link that signs the user in to the console, and creates the account for it unless the cluster `is_secure`.
+pub(super) async fn sign_in_link(
+    client: &Client,
+    directory: &Path,
+    console: &str,
+    is_secure: bool,
+) -> Result<String, Failure> {
+    let file = directory.join(if is_secure { ADMIN_TOKEN_FILE } else { OWNER_TOKEN_FILE });
+    if !is_secure {
+        let pools = vec!["*".to_owned()];
+        let request =
+            CreateAccountRequest { name: "dev".to_owned(), role: Role::Admin.into(), pools, ..Default::default() };
+        create_with_token_file(client, request, &file).await?;
+    }
+    let token =
+        std::fs::read_to_string(&file).map_err(|error| Failure::other(format!("{}: {error}", file.display())))?;
+    // Browsers do not send the fragment to the server, so the token appears in no log.
+    Ok(format!("{console}#/sign-in?token={}", token.trim()))
 }

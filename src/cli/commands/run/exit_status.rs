@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use remuda_wire::agent::v1::ExitStatus;
 
+use super::local_program::missing_on_worker_hint;
 use crate::error::Failure;
 
 /// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
@@ -67,10 +68,14 @@ pub(super) fn explain_start_failure(exit: &ExitStatus) {
     }
 }
 
-/// Returns a hint for a command that was not found, based on common mistakes such as passing a shell line or a local
-/// file.
-fn not_found_hint(failure: &str) -> Option<&'static str> {
+/// Returns a hint for a command that was not found.
+fn not_found_hint(failure: &str) -> Option<String> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
+    common_mistake_hint(program).map(str::to_owned).or_else(|| missing_on_worker_hint(program))
+}
+
+/// Returns a hint if `program` looks like a common mistake, such as a shell line or a local file.
+fn common_mistake_hint(program: &str) -> Option<&'static str> {
     if program.contains(|character: char| character.is_whitespace() || ";&|<>".contains(character)) {
         return Some(
             "the whole argument was taken as a program name; to run a command line, use a shell: -- sh -c '..'",

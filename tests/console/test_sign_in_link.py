@@ -1,0 +1,63 @@
+"""Tests of the sign-in link that `remuda dev` prints in a terminal."""
+
+import os
+import pty
+import re
+import select
+import subprocess
+import time
+
+import pytest
+
+STARTUP_SECONDS = 90
+
+
+@pytest.fixture
+def dev(executable, tmp_path):
+    """Runs `remuda dev` in a terminal, and returns its console link and a function that runs commands against it."""
+    terminal, other_end = pty.openpty()
+    flags = ["--base-port", "0", "--replicas", "1", "--workers", "1", "--root", "off", "--tools", "off"]
+    command = [executable, "dev", "--data-dir", tmp_path / "dev", *flags]
+    with subprocess.Popen(command, stdin=other_end, stdout=other_end, stderr=other_end) as process:
+        try:
+            printed, deadline = "", time.monotonic() + STARTUP_SECONDS
+            while "echo hello" not in printed:
+                assert select.select([terminal], [], [], max(0, deadline - time.monotonic()))[0], printed
+                printed += os.read(terminal, 4096).decode()
+            endpoints = re.search(r"export REMUDA_ENDPOINTS=(\S+)", printed)[1]
+            environment = {**os.environ, "REMUDA_ENDPOINTS": endpoints, "XDG_STATE_HOME": str(tmp_path / "state")}
+
+            def run(*arguments):
+                subprocess.run([executable, *arguments], env=environment, check=True, capture_output=True)
+
+            yield re.search(r"Console: (\S+)", printed)[1], run
+        finally:
+            process.terminate()
+    os.close(terminal)
+    os.close(other_end)
+
+
+def test_only_the_printed_link_shows_job_output(browser, dev, tmp_path):
+    link, run = dev
+    console, _, fragment = link.partition("#")
+    run("run", "--job", "build-1", "--", "sh", "-c", "echo $((6 * 7)) tests passed")
+    tab = browser.tab(console)
+    try:
+        tab.go("#/jobs").click("main a", "build-1")
+        tab.shows("Sign in to see the output")
+
+        tab.go(f"#{fragment}").shows("Sign out accounts/dev")
+        assert "token" not in tab.run("location.href")
+        tab.click("main a", "build-1")
+        tab.shows("42 tests passed")
+
+        # Without accounts, anyone can replace the account. The new token must not open any job.
+        run("account", "remove", "dev")
+        run("account", "create", "dev", "--role", "admin", "--out", tmp_path / "token")
+        tab.go(f"#{fragment}").shows("This link does not work")
+        tab.go(f"#/sign-in?token={(tmp_path / 'token').read_text().strip()}").shows("Sign out accounts/dev")
+        tab.click("main a", "build-1")
+        tab.shows("without accounts only whoever started a job can look into it")
+        assert "42 tests passed" not in tab.text()
+    finally:
+        tab.close()
