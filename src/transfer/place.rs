@@ -224,7 +224,11 @@ fn ignore_already_exists(error: io::Error) -> io::Result<()> {
 fn merge_directory(from: &Path, to: &Path, new_metadata: Metadata) -> io::Result<PlacementStep> {
     // Make the directory writable, since files are about to be moved out of it.
     grant_owner_access(from, &new_metadata)?;
-    Ok(PlacementStep::Merge(fs::read_dir(from)?, to.to_owned(), Some(new_metadata)))
+    let entries = fs::read_dir(from)?;
+    // An earlier copy may have made the destination read-only. It gets its final mode after the merge. If it belongs to
+    // another user, each entry that cannot be moved is reported.
+    let _ = fs::symlink_metadata(to).and_then(|existing| grant_owner_access(to, &existing));
+    Ok(PlacementStep::Merge(entries, to.to_owned(), Some(new_metadata)))
 }
 
 /// Gives a directory's owner full access, so that it and its contents can be moved. Returns `true` if the permissions
