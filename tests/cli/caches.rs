@@ -65,16 +65,20 @@ fn caches_come_back_at_the_same_paths() -> Result<()> {
         [ "$(remuda run ../blog --wait-clean -- sh -c "test -e $path || pwd -P")" ] && echo different; ls $path 2> /dev/null"#;
     let package_managers = r#"print='echo $UV_LINK_MODE ${pnpm_config_store_dir#$HOME} ${npm_config_store_dir#$HOME}'
         echo "$print" > print; remuda run . -- sh print; touch pnpm-lock.yaml; remuda run . -- sh print"#;
-    for containment in ["strongest", "namespaces"] {
-        let machine = Machine::with_dev_in(&[("REMUDA_AGENT__CONTAINMENT", containment)], &["--workers", "1"])?;
+    // Jobs see host paths if the agent is not root, or if it gives them extra groups.
+    let is_root = rustix::process::geteuid().is_root();
+    let all_groups: &[&'static str] = if is_root { &["", "64000"] } else { &[""] };
+    for groups in all_groups {
+        let machine = Machine::with_dev_in(&[("REMUDA_AGENT__GROUPS", groups)], &["--workers", "1"])?;
         if !machine.has_namespaces()? {
             return Ok(());
         }
+        let pnpm_stores = "copy /.cache/pnpm/store\ncopy /.cache/pnpm/store /.cache/pnpm/store\n";
         machine.shows(&[
-            (containment, recorded_paths, "x\nkept\nx\nkept\n"),
-            (containment, package_managers, "copy /.cache/pnpm/store\ncopy /.cache/pnpm/store /.cache/pnpm/store\n"),
+            ("paths that a build has recorded", recorded_paths, "x\nkept\nx\nkept\n"),
+            ("uv and pnpm", package_managers, pnpm_stores),
         ])?;
-        if containment == "namespaces" {
+        if !is_root || !groups.is_empty() {
             machine.shows(&[(
                 "the path is valid on the host only during the lease",
                 paths_on_host,
