@@ -67,7 +67,9 @@ fn run_helper_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
             reset_priorities_and_limits();
             root::create_root_main(&directory, &group)
         }
-        Some(Ok(HelperTask::HoldNamespaces { network })) => root::hold_namespaces(network),
+        Some(Ok(HelperTask::HoldNamespaces { owner, processes, network })) => {
+            root::hold_namespaces(owner, processes, network)
+        }
         Some(Ok(HelperTask::FirstOfRoot {})) => root::root_init_main(),
         Some(Err(_)) | None => {
             log::say(&format!("{HIDDEN} is an internal option that only the remuda agent may use"));

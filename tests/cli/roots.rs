@@ -5,7 +5,9 @@
 //! `templates.rs`.
 
 pub(crate) mod faults;
+pub(crate) mod limits;
 pub(crate) mod templates;
+pub(crate) mod waiting;
 
 use anyhow::Result;
 
@@ -18,7 +20,7 @@ fn job_is_root_in_its_own_isolated_system() -> Result<()> {
         (
             "who and where",
             "job 'id -un; pwd; hostname; echo $HOME $TMPDIR $DEBIAN_FRONTEND; hostname -i'; fact root",
-            "root\n/work\nw-1\n/root /tmp noninteractive\n127.0.1.1\n{}/system as of 20{}Z; own network\n",
+            "root\n/work\nw-1\n/root /tmp noninteractive\n127.0.1.1\n{}/system as of 20{}Z; own network{}\n",
         ),
         (
             "the next job finds nothing, and neither does the template",
@@ -162,6 +164,37 @@ fn caches_overlay_the_templates_home_directory() -> Result<()> {
 }
 
 #[test]
+fn caches_add_to_the_templates_home_directory_but_hide_nothing() -> Result<()> {
+    let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
+    host.shows(&[(
+        "the template",
+        r#"set_root 'root.prepare=["sh", "-c", "cd; mkdir -p .cargo/bin .cache/browser/lib; echo tool > .cargo/bin/cargo; echo new > .cache/browser/bin"]'"#,
+        "",
+    )])?;
+    let changes = [
+        ("emptied", "rm -rf .cache/*"),
+        ("recreated", "rm -rf .cache; mkdir .cache"),
+        ("overwritten", "echo old > .cache/browser/bin"),
+        ("closed", "chmod 0 .cache/browser/bin; chmod 700 .cache/browser; chown joe .cache/browser"),
+        ("renamed", "mv .cache/browser .cache/other"),
+        ("moved-in", "mkdir -p .npm/a; mv .cargo/bin .npm/a"),
+        ("now-a-link", "rm -r .cache/browser; ln -s /tmp .cache/browser"),
+        ("now-a-directory", "rm .cache/browser/bin; mkdir .cache/browser/bin"),
+    ];
+    let look =
+        "cd; cat .cache/added .cache/browser/bin .cargo/bin/cargo; stat -c %U:%a .cache/browser .cache/browser/bin
+        find .cache .npm/a -mindepth 1 2> /dev/null | sort";
+    let expected =
+        "added\nnew\ntool\nroot:755\nroot:644\n.cache/added\n.cache/browser\n.cache/browser/bin\n.cache/browser/lib\n";
+    let lines = changes.map(|(key, change)| {
+        format!("job 'cd; {change}; echo added > .cache/added' --job-label job-key={key}; job '{look}' --job-label job-key={key}")
+    });
+    host.shows(
+        &changes.iter().zip(&lines).map(|((key, _), lines)| (*key, lines.as_str(), expected)).collect::<Vec<_>>(),
+    )
+}
+
+#[test]
 fn job_stays_within_its_disk_and_memory_limits() -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
     host.shows(&[
@@ -202,7 +235,7 @@ fn private_network_reaches_outside_but_not_the_hosts_loopback() -> Result<()> {
         for network in own host; do
             set_root root.network=$network; nft -f ~/rule; job 'timeout 2 wget -qO- 10.9.0.1:81/page' 2>&1 | grep -c served; curl -s 10.9.0.1:81/page; nft flush ruleset
         done
-        job 'wget -qO- 127.0.0.1:82/page; httpd -p 80 2> /dev/null || echo no port 80'; fact root | grep -o "the host's.*"
+        job 'wget -qO- 127.0.0.1:82/page; httpd -p 80 2> /dev/null || echo no port 80'; fact root | grep -o "the host's [^;]*"
         ip link delete lan; set_root root.network=own; job 'httpd -h /etc; wget -qO- localhost/hostname'"#;
     let rule = include_str!("../../docs/operations/fresh-roots.md")
         .split("```")
@@ -210,6 +243,19 @@ fn private_network_reaches_outside_but_not_the_hosts_loopback() -> Result<()> {
         .unwrap_or_default();
     std::fs::write(host.machine.path("rule"), rule.replace("10.0.0.0", "10.9.0.0"))?;
     host.shows_apart(lines, "served\n1\nnone\n0\n0\nserved\n0\nserved\nserved\nno port 80\nthe host's network\nw-1\n")
+}
+
+#[test]
+fn hosts_own_name_leads_to_the_host() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = r#"ip link add lan type veth peer name far; ip address add 10.9.0.1/24 dev lan; ip link set lan up; ip link set far up
+        printf '127.0.0.1 localhost\n127.0.1.1 build1.example build1\n' > ~/hosts; mount --bind ~/hosts /etc/hosts
+        mkdir ~/www; echo served > ~/www/page; dev --root ~/system
+        busybox httpd -f -p 8000 -h ~/www & DEV+=" $!"; when 'curl -s build1:8000/page'
+        job 'wget -qO- build1:8000/page build1.example:8000/page; httpd -p 8000 -h /etc; wget -qO- w-1:8000/hostname'
+        hostname build2; echo '127.0.0.1 localhost build2' > ~/hosts; ip route add default via 10.9.0.254
+        job 'wget -qO- build2:8000/page; httpd -p 8000 -h /etc; wget -qO- localhost:8000/hostname'"#;
+    host.shows_apart(lines, "served\nserved\nw-1\nserved\nw-1\n")
 }
 
 /// The container is connected as Docker would do it: through a nested network behind NAT on the root's address.
@@ -282,6 +328,7 @@ fn docker_postgresql_sudo_and_gdb_work_as_on_any_machine() -> Result<()> {
     };
     host.shows(&[
         ("Docker", &engine("docker"), "built\nx\n"),
+        ("Docker with BuildKit", &engine("env DOCKER_BUILDKIT=1 docker"), "built\nx\n"),
         ("Podman", &engine("podman"), "built\nx\n"),
         (
             "apt-get under sudo, by a new user",

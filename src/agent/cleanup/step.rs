@@ -166,7 +166,7 @@ async fn attempt_step(
         }
         Ok(Kind::Root) if let Some(templates) = templates => {
             let mut tally = StepTally::default();
-            let checked = templates.wait_for_template(&target.roots, control).await.map(|verdict| {
+            let checked = templates.wait_for_template(plan, target, control).await.map(|verdict| {
                 tally.left = verdict.is_err().into();
                 tally.evidence.set_summary(verdict.unwrap_or_else(|why| why));
             });

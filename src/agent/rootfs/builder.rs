@@ -19,9 +19,9 @@ use std::time::{Duration, Instant, SystemTime};
 use remuda_wire::v1::RootSettings;
 use tokio_util::sync::CancellationToken;
 
-use super::lease;
 use super::source::{self, TemplateSource};
 use super::store::{self, CurrentTemplate, Template};
+use super::{lease, owners};
 use crate::failpoint;
 use crate::host::{Host, LeasePaths, Roots};
 use crate::os::record;
@@ -110,6 +110,9 @@ impl TemplateBuilder {
         if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;
             self.run("unpacking root.from", &source::unpack_command(file, &base)?, &BTreeMap::new(), &control).await?;
+            let unpacked = base.clone();
+            let bounds = control.clone();
+            run_blocking(move || owners::replace_unmapped_owners(&unpacked, &bounds)).await?;
         }
         source::check_base_layer(&base, &settings.from)?;
         failpoint::hit("agent.template.after_base");
@@ -129,11 +132,7 @@ impl TemplateBuilder {
         let result = async {
             let lease = self.new_build_lease().await?;
             let place = lease::start_root_creation(&lease, &lease::build_root_spec(&self.roots, current)?)?;
-            let control = StepControl::new(limits::ROOT_TEST_TIMEOUT, &self.cancel);
-            while lease::is_root_being_created(&place) {
-                pause(&control).await?;
-            }
-            Ok(lease::check_root_alive(&place)?)
+            Ok(wait_for_root(&place, &StepControl::new(limits::ROOT_TEST_TIMEOUT, &self.cancel)).await??)
         };
         let result = result.await;
         self.clear().await.and(result)
@@ -228,6 +227,14 @@ impl TemplateBuilder {
         })
         .await
     }
+}
+
+/// Waits until the creation of the root in this directory has ended. The inner result says whether the root is usable.
+pub(super) async fn wait_for_root(directory: &Path, control: &StepControl) -> Result<io::Result<()>, StepError> {
+    while lease::is_root_being_created(directory) {
+        pause(control).await?;
+    }
+    Ok(lease::check_root_usable(directory))
 }
 
 async fn pause(control: &StepControl) -> Result<(), StepError> {

@@ -13,7 +13,8 @@
 //!
 //! * Jobs keep using the current template, with the settings that it was tested with, until a newer one passes its
 //!   test.
-//! * A cleaning run only waits if there is no current template, or briefly after the settings change.
+//! * A cleaning run only waits if there is no current template or the worker's last root was broken, or briefly after
+//!   the settings change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,17 +23,18 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use remuda_wire::convert::root::{FAILED, MAKING};
-use remuda_wire::v1::{RootSettings, root_settings};
+use remuda_wire::v1::{CleaningPlan, RootSettings, root_settings};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::builder::{self, TemplateBuilder, run_blocking};
-use super::lease;
 use super::source::TemplateSource;
 use super::store::{self, CurrentTemplate};
+use super::waiting::WaitingRoots;
+use super::{host_limits, lease};
 use crate::host::{Host, Roots};
-use crate::processes::{StepControl, StepError, log_and_continue};
+use crate::processes::{StepControl, StepError, Target, log_and_continue};
 
 mod limits {
     use std::time::Duration;
@@ -54,6 +56,7 @@ mod limits {
 pub(crate) struct TemplateManager {
     host: Arc<Host>,
     pools: Mutex<BTreeMap<String, PoolTemplateState>>,
+    waiting: Arc<WaitingRoots>,
     /// A signal that wakes the background task that deletes discarded directories.
     deletion_trigger: Arc<Notify>,
     tasks: TaskTracker,
@@ -89,6 +92,8 @@ struct TemplateStatus {
     failure: Option<String>,
     /// A cheap indicator of changes in the template's source, taken at the start of the last refresh.
     source_change_indicator: String,
+    /// The description of what does not work in the roots on this host, taken at the same time.
+    host_limits: String,
 }
 
 impl TemplateManager {
@@ -102,7 +107,7 @@ impl TemplateManager {
         let deletion_trigger = Arc::clone(deletion_trigger);
         let tasks = tasks.clone();
         let stop = stop.clone();
-        Arc::new(Self { host, pools: Mutex::default(), deletion_trigger, tasks, stop })
+        Arc::new(Self { host, pools: Mutex::default(), waiting: Arc::default(), deletion_trigger, tasks, stop })
     }
 
     /// Applies a pool's settings for fresh root file systems, unless a newer version (`generation`) of the pool's
@@ -157,21 +162,37 @@ impl TemplateManager {
         });
     }
 
-    /// Marks a pool's template as untested after a root file system created from it failed, so that it is tested again
-    /// before its workers become available.
-    pub(crate) fn mark_template_untested(&self, pool: &str) {
-        if let Some(pool) = self.pools.lock().get(pool) {
+    /// Notes whether the last root of a worker was broken, before its cleaning run removes that root.
+    pub(crate) fn begin_cleaning(&self, worker_paths: &Roots, settings: Option<&RootSettings>) {
+        let has_failed = settings.is_some() && lease::has_root_creation_failed(worker_paths);
+        self.waiting.begin_cleaning(worker_paths.worker(), has_failed);
+        // Other workers that create roots on demand would only find out by failing a job each, so test the template.
+        if has_failed
+            && settings.is_some_and(|settings| settings.on_demand)
+            && let Some(pool) = self.pools.lock().get(worker_paths.pool())
+        {
             pool.status.send_modify(|status| status.current = None);
         }
+    }
+
+    /// Starts to create the root for a clean worker's next job, unless the pool has no roots or creates them on demand.
+    pub(crate) fn prepare_next_root(self: &Arc<Self>, plan: &CleaningPlan, target: &Target) {
+        let Some(settings) = plan.root.as_ref().filter(|settings| !settings.on_demand) else { return };
+        let root = self
+            .current_template(target.roots.pool(), settings)
+            .and_then(|current| lease::create_root_in_advance(target, &current, &plan.folders));
+        self.tasks.spawn(self.waiting.watch(target.roots.worker(), root, self.stop.child_token()));
     }
 
     /// Runs the `root` cleaning step, which waits until the worker's pool has a root file system template. The inner
     /// result describes the root that the next job will get, or says why there is none.
     pub(crate) async fn wait_for_template(
         &self,
-        worker_paths: &Roots,
+        plan: &CleaningPlan,
+        target: &Target,
         control: &StepControl,
     ) -> Result<Result<String, String>, StepError> {
+        let worker_paths = &target.roots;
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
             let Some((pool, keeper)) =
@@ -196,7 +217,9 @@ impl TemplateManager {
                 tokio::time::timeout(limits::SETTINGS_CHANGE_TIMEOUT, status.wait_for(|status| !status.is_building))
                     .await;
         }
-        let settled = status.wait_for(|status| status.current.is_some() || !status.is_building);
+        // A worker whose root was broken waits for a template that is being built, since that may be the repair.
+        let needs_trial = self.waiting.needs_trial(worker_paths.worker());
+        let settled = status.wait_for(|status| (status.current.is_some() && !needs_trial) || !status.is_building);
         let status = match control.token().run_until_cancelled(tokio::time::timeout(control.time_left(), settled)).await
         {
             None | Some(Ok(Err(_))) => return Err(StepError::Cancelled),
@@ -207,6 +230,14 @@ impl TemplateManager {
         // Report now, before a job arrives, if the host has no user IDs left for this worker.
         if let Err(error) = worker_paths.claim_fresh_root_uid_range() {
             return Ok(Err(error.to_string()));
+        }
+        if let Some(current) = status.current.filter(|_| needs_trial) {
+            let tried = try_root(plan, target, &current, control).await;
+            self.deletion_trigger.notify_one();
+            if let Err(error) = tried? {
+                return Ok(Err(as_one_line(&error)));
+            }
+            self.waiting.record_passed_trial(worker_paths.worker());
         }
         if let Some(pool) = self.pools.lock().get_mut(worker_paths.pool()) {
             pool.reported.insert(worker_paths.worker().to_owned(), (description.clone(), Instant::now()));
@@ -230,10 +261,10 @@ impl TemplateManager {
         })
     }
 
-    /// Returns the workers whose last cleaning receipt no longer describes their pool's root file system template, so
-    /// that they can be checked again.
+    /// Returns the workers whose last cleaning receipt no longer describes their pool's root file system template, or
+    /// whose waiting root is broken, so that they can be checked again.
     pub(crate) fn outdated(&self) -> Vec<String> {
-        let mut outdated = Vec::new();
+        let mut outdated = self.waiting.broken();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
             let status = pool.status.borrow();
             let description = status.description();
@@ -246,6 +277,8 @@ impl TemplateManager {
                 );
             }
         }
+        outdated.sort();
+        outdated.dedup();
         outdated
     }
 
@@ -262,13 +295,15 @@ impl TemplateManager {
         let renewed = async {
             let builder =
                 TemplateBuilder { roots: builder::template_builder_paths(&self.host, pool)?, cancel: cancel.clone() };
+            let host_limits = host_limits::describe_host_limits(&builder.roots, settings);
+            status.send_modify(|status| status.host_limits = host_limits);
             rebuild_if_outdated(&builder, settings, status).await
         };
         let failure = match renewed.await {
             _ if cancel.is_cancelled() => return,
             Ok(()) => None,
             Err(StepError::TimedOut) => Some("building the template took longer than root.timeout".to_owned()),
-            Err(error) => Some(error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
+            Err(error) => Some(as_one_line(&error)),
         };
         if let Some(failure) = &failure {
             tracing::warn!(pool, failure, "cannot build the pool's fresh root file system");
@@ -313,6 +348,26 @@ impl TemplateManager {
         builder.clear().await?;
         Ok(CurrentTemplate::remove(&builder.roots.kept())?)
     }
+}
+
+/// Creates a root with a worker's own settings and removes it again. The inner result says whether it was usable.
+async fn try_root(
+    plan: &CleaningPlan,
+    target: &Target,
+    current: &CurrentTemplate,
+    control: &StepControl,
+) -> Result<io::Result<()>, StepError> {
+    let tried = match lease::create_root_in_advance(target, current, &plan.folders) {
+        Ok(directory) => builder::wait_for_root(&directory, control).await,
+        Err(error) => Ok(Err(error)),
+    };
+    let token = target.roots.lease(target.run);
+    run_blocking(move || Ok(lease::discard_root_created_in_advance(&token)?)).await?;
+    tried
+}
+
+fn as_one_line(error: &impl ToString) -> String {
+    error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
@@ -400,6 +455,6 @@ impl TemplateStatus {
             None if self.is_building => MAKING.to_owned(),
             None => String::new(),
         };
-        Some(format!("{} as of {made}{prepared}; {network} network{next}", settings.from))
+        Some(format!("{} as of {made}{prepared}; {network} network{}{next}", settings.from, self.host_limits))
     }
 }

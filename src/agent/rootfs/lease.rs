@@ -24,12 +24,13 @@ use super::store::{self, CurrentTemplate};
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, outcome_file};
 use crate::os::{orphans, record};
+use crate::processes::Target;
 use crate::sandbox::root::{
     Device, HOME_DIRECTORY, LOCK_FILE, LeaseRootFs, NetworkConfig, ROOT_DIRECTORY, RootCreationResult, RootSpec,
-    SPEC_FILE,
+    SPEC_FILE, check_network_and_files,
 };
 use crate::sandbox::{HelperTask, user_names};
-use crate::{failpoint, supervisor};
+use crate::{directories, failpoint, supervisor};
 
 /// A search path for the root user that works on every distribution.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -113,20 +114,16 @@ pub(crate) fn build_root_spec(
     })
 }
 
-/// Starts creating the fresh root file system for a free worker's next lease. `run_token` is the fencing token of the
-/// cleaning run that has just finished.
-pub(crate) fn create_root_in_advance(
-    worker_paths: &Roots,
-    run_token: u64,
+/// Starts creating the fresh root file system for a worker's next lease, and returns its directory. `folders` are the
+/// pool's extra directories.
+pub(super) fn create_root_in_advance(
+    Target { roots, run, .. }: &Target,
     current: &CurrentTemplate,
-    directories: Vec<PathBuf>,
-) -> io::Result<()> {
-    let further = directories.into_iter().filter(|directory| directory.is_dir()).collect();
-    start_root_creation(
-        &worker_paths.lease(run_token),
-        &RootSpec { further, ..build_root_spec(worker_paths, current)? },
-    )
-    .map(drop)
+    folders: &[String],
+) -> io::Result<PathBuf> {
+    let further = directories::resolve_extra_directories(folders, roots)?;
+    let further = further.into_iter().filter(|directory| directory.is_dir()).collect();
+    start_root_creation(&roots.lease(*run), &RootSpec { further, ..build_root_spec(roots, current)? })
 }
 
 /// Assigns a fresh root file system to a lease, although it may not be ready yet. Safe to retry after a failure or
@@ -144,7 +141,7 @@ pub(crate) fn assign_root(
         let directory = root_directory(&token);
         let is_same =
             record::read::<RootSpec>(&directory.join(SPEC_FILE)).is_ok_and(|made| made.as_ref() == Some(&spec));
-        if reusable.is_none() && is_same && (is_root_being_created(&directory) || check_root_alive(&directory).is_ok())
+        if reusable.is_none() && is_same && (is_root_being_created(&directory) || check_root_usable(&directory).is_ok())
         {
             reusable = Some(token);
         } else if directory.exists() {
@@ -183,18 +180,20 @@ pub(super) fn is_root_being_created(directory: &Path) -> bool {
     is_held && RootCreationResult::read(directory).is_none()
 }
 
-/// Checks that the fresh root file system in this directory is usable, with its init process running. The error says
-/// why it is not.
-pub(super) fn check_root_alive(directory: &Path) -> io::Result<()> {
-    match RootCreationResult::read(directory) {
-        Some(RootCreationResult::Failed(why)) => Err(io::Error::other(why)),
-        Some(made) if made.live_init_process().is_some() => Ok(()),
-        Some(_) | None => Err(io::Error::other("the process that was creating the fresh root was killed")),
+/// Checks that the fresh root file system in this directory can be given to a job. The error says why it cannot.
+pub(super) fn check_root_usable(directory: &Path) -> io::Result<()> {
+    let killed = || io::Error::other("the process that was creating the fresh root was killed");
+    match RootCreationResult::read(directory).ok_or_else(killed)? {
+        RootCreationResult::Failed(why) => Err(io::Error::other(why)),
+        made @ RootCreationResult::Ready { .. } => {
+            let exited = || io::Error::other("the init process of the fresh root has exited");
+            check_network_and_files(directory, made.live_init_process().ok_or_else(exited)?)
+        }
     }
 }
 
 /// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned.
-pub(crate) fn has_root_creation_failed(worker_paths: &Roots) -> bool {
+pub(super) fn has_root_creation_failed(worker_paths: &Roots) -> bool {
     let failed = |token: &u64| {
         matches!(
             RootCreationResult::read(&root_directory(&worker_paths.lease(*token))),
@@ -213,11 +212,14 @@ pub(crate) fn discard_unused_roots(worker_paths: &Roots) -> io::Result<()> {
             return Ok(());
         }
     }
-    for token in tokens.iter().filter(|token| root_directory(token).exists()) {
-        discard_unused_root(token)?;
-        // Remove these only if they are empty, since they may belong to a lease whose first command is about to arrive.
-        let _ = (fs::remove_dir(token.folder()), token.group().map(|group| group.remove()));
-    }
+    tokens.iter().filter(|token| root_directory(token).exists()).try_for_each(discard_root_created_in_advance)
+}
+
+/// Kills and removes a root that was created in advance, with the directory and the cgroup that hold it.
+pub(super) fn discard_root_created_in_advance(token: &LeasePaths) -> io::Result<()> {
+    discard_unused_root(token)?;
+    // Remove these only if they are empty, since they may belong to a lease whose first command is about to arrive.
+    let _ = (fs::remove_dir(token.folder()), token.group().map(|group| group.remove()));
     Ok(())
 }
 

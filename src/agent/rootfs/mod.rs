@@ -4,16 +4,20 @@
 //! ```text
 //!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test ──> `store`: the pool's current template
 //!   `lease`:                       current template ──> a root for a free worker, or for a lease that has none
+//!   `waiting`:                     a free worker's root is broken ──> the worker is checked again
 //! ```
 //!
 //! `sandbox::root` mounts and enters a root, and ordinary cleaning removes it.
 
 mod builder;
+mod host_limits;
 mod keeper;
 pub(crate) mod lease;
+mod owners;
 mod snapshot;
 mod source;
 mod store;
+mod waiting;
 
 pub(crate) use keeper::TemplateManager;
 pub(crate) use store::discard_unused_templates;

@@ -31,6 +31,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 
+use super::owners::id_in_template;
 use crate::os::{open, packages};
 use crate::processes::{StepControl, StepError};
 use crate::transfer::copy_content;
@@ -188,8 +189,8 @@ impl SnapshotWalk<'_> {
             FileType::Symlink => {
                 self.add_to_fingerprint(path, &found);
                 let Some(to) = to else { return Ok(()) };
-                let user = Uid::from_raw(found.st_uid);
-                let group = Gid::from_raw(found.st_gid);
+                let user = Uid::from_raw(id_in_template(found.st_uid));
+                let group = Gid::from_raw(id_in_template(found.st_gid));
                 let linked = rustix::fs::readlinkat(from, name, Vec::new())
                     .and_then(|target| rustix::fs::symlinkat(target, to, name))
                     .and_then(|()| rustix::fs::chownat(to, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW));
@@ -226,7 +227,7 @@ impl SnapshotWalk<'_> {
         // People update single programs by copying over them, which would change a hard link under running jobs.
         let is_command = path.parent().is_some_and(|parent| parent.ends_with("bin") || parent.ends_with("sbin"));
         let is_too_large_to_copy = self.system.host.is_some() && !is_command && found.st_size >= LARGE_FILE_BYTES;
-        if (is_packaged && !is_edited) || (is_too_large_to_copy && is_binary()) {
+        if keeps_owner(&found) && ((is_packaged && !is_edited) || (is_too_large_to_copy && is_binary())) {
             match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
                 // The file is immutable or on another file system, so copy it instead.
                 Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}
@@ -281,7 +282,8 @@ impl SnapshotWalk<'_> {
         let is_dated = !(is_directory || (self.system.host.is_some() && path.starts_with("opt")));
         let content = is_dated.then_some((stat.st_size, stat.st_mtime, stat.st_mtime_nsec));
         let mut hasher = std::hash::DefaultHasher::new();
-        std::hash::Hash::hash(&(path, stat.st_mode, stat.st_uid, stat.st_gid, content), &mut hasher);
+        let (user, group) = (id_in_template(stat.st_uid), id_in_template(stat.st_gid));
+        std::hash::Hash::hash(&(path, stat.st_mode, user, group, content), &mut hasher);
         // Add the hashes, so that the order of the entries does not matter.
         self.seen.fingerprint = self.seen.fingerprint.wrapping_add(std::hash::Hasher::finish(&hasher));
     }
@@ -311,10 +313,19 @@ fn copy_file(mut file: &File, stat: &Stat, directory: &OwnedFd, name: &CStr) -> 
     Ok(())
 }
 
+/// Returns `true` if a file has the same user and group in the template as in its source.
+fn keeps_owner(stat: &Stat) -> bool {
+    [stat.st_uid, stat.st_gid].into_iter().all(|id| id_in_template(id) == id)
+}
+
 /// Sets a file's or directory's owner, mode and timestamps from `stat`.
 fn copy_metadata(file: &OwnedFd, stat: &Stat) -> io::Result<()> {
-    fchown(file, Some(stat.st_uid), Some(stat.st_gid))?;
-    rustix::fs::fchmod(file, Mode::from_raw_mode(stat.st_mode))?;
+    fchown(file, Some(id_in_template(stat.st_uid)), Some(id_in_template(stat.st_gid)))?;
+    let mut mode = Mode::from_raw_mode(stat.st_mode);
+    if !keeps_owner(stat) && FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
+        mode -= Mode::SUID | Mode::SGID;
+    }
+    rustix::fs::fchmod(file, mode)?;
     let time = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec.try_into().unwrap_or(0) };
     Ok(rustix::fs::futimens(file, &Timestamps { last_access: time, last_modification: time })?)
 }

@@ -33,6 +33,8 @@ pub(crate) const SOURCES_HASH: &str = env!("REMUDA_AGENT_SOURCES");
 /// The suffix that turns the executable's name into its supervisor's.
 const SUPERVISOR_SUFFIX: &str = "-supervisor";
 
+/// The exit code for a command whose root or sandbox could not be set up. It may succeed on another worker.
+pub(crate) const EXIT_WORKER_FAILED: u8 = 125;
 /// The exit code for a command that exists but cannot be executed, following the shell convention.
 pub(crate) const EXIT_NOT_EXECUTABLE: u8 = 126;
 /// The exit code for a command that was not found, following the shell convention.
@@ -98,8 +100,9 @@ pub(crate) enum HelperTask {
     InPlace {},
     /// Create the fresh root file system described in this directory, in this cgroup.
     MakeRoot { folder: PathBuf, group: PathBuf },
-    /// Enter a new user namespace, and optionally a network namespace, and wait until standard input closes.
-    HoldNamespaces { network: bool },
+    /// Enter a new user namespace that belongs to `owner` and holds at most `processes`, and optionally a network
+    /// namespace, and wait until standard input closes.
+    HoldNamespaces { owner: u32, processes: u64, network: bool },
     /// Run as the init process of the fresh root file system whose mounts are prepared in the current directory.
     FirstOfRoot {},
 }

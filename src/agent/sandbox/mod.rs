@@ -59,7 +59,9 @@ pub(crate) use init::init_process_main;
 pub(crate) use init_process::NamespaceInit;
 pub(crate) use job_defaults::JobDefaults;
 pub(crate) use job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
-pub(crate) use launcher::{DEFAULT_OUTPUT_BYTES, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, HelperTask, SOURCES_HASH};
+pub(crate) use launcher::{
+    DEFAULT_OUTPUT_BYTES, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_WORKER_FAILED, HelperTask, SOURCES_HASH,
+};
 pub use launcher::{HIDDEN, Launcher};
 pub use root::RootSpec;
 pub(crate) use view::FilesystemView;

@@ -64,17 +64,7 @@ pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
     result.map_err(|error| io::Error::other(format!("user {uid} with groups {groups:?}: {error}")))
 }
 
-/// Raises the hard limit on open files to what Docker's start script requests, because the root user of a job's fresh
-/// root file system cannot raise it.
-pub(super) fn raise_open_file_limit() {
-    const MAX_OPEN_FILES: u64 = 1 << 20;
-    let files = rustix::process::getrlimit(Resource::Nofile);
-    if files.maximum.is_some_and(|limit| limit < MAX_OPEN_FILES) {
-        let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { maximum: Some(MAX_OPEN_FILES), ..files });
-    }
-}
-
-pub(super) fn set_limit(resource: Resource, limit: u64) -> io::Result<()> {
+fn set_limit(resource: Resource, limit: u64) -> io::Result<()> {
     // Keep the host's limit if it is stricter.
     let limit = rustix::process::getrlimit(resource).maximum.map_or(limit, |maximum| maximum.min(limit));
     Ok(rustix::process::setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) })?)

@@ -277,8 +277,8 @@ async fn job_does_not_run_if_containment_fails() {
     let spec = JobSpec { command, ..JobSpec::default() };
     supervisor::start_contained_for_test(&lease, &spec, containment).await.unwrap();
     let exit = wait_for_exit(&lease).await;
-    assert_eq!(exit.code, 126);
-    assert!(exit.failure.contains("not contained") && exit.failure.contains("missing"), "{}", exit.failure);
+    assert_eq!(exit.code, 125);
+    assert!(exit.failure.starts_with("not contained") && exit.failure.contains("missing"), "{}", exit.failure);
     assert_eq!(fs::read_dir(&guarded).unwrap().count(), 0);
 }
 

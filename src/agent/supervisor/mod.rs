@@ -191,7 +191,7 @@ pub enum ExecutionState {
 /// The exit status and statistics of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// The exit code, which is 126 or 127 if the command could not be started.
+    /// The exit code, which is 125, 126 or 127 if the command could not be started.
     pub code: i32,
     /// The signal that killed the command, or zero if it exited normally.
     pub signal: i32,

@@ -32,7 +32,8 @@ use crate::os::process;
 use crate::os::record::ReservedRecord;
 use crate::os::signals::{SignalListener, catch_ignored_signals, signal_from_number};
 use crate::sandbox::{
-    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, InitMessage, JobPipes, NamespaceInit, SpawnError, SpawnedJob,
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_WORKER_FAILED, InitMessage, JobPipes, NamespaceInit, SpawnError,
+    SpawnedJob,
 };
 use crate::{failpoint, sandbox};
 
@@ -277,7 +278,7 @@ impl Supervisor {
                 (EXIT_NOT_FOUND, format!("NOT_FOUND: {program} {explanation}"))
             }
             SpawnError::Command(error) => (EXIT_NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
-            SpawnError::Containment(error) => (EXIT_NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {reason}: {error}")),
+            SpawnError::Containment(error) => (EXIT_WORKER_FAILED, format!("{reason}: {error}")),
         };
         self.set_exit(i32::from(code), 0, failure);
     }

@@ -54,7 +54,7 @@ pub trait Cleaner: Send + Sync + 'static {
     }
 
     /// Returns the workers whose last cleaning receipt describes a different root file system template than the host
-    /// now has.
+    /// now has, or whose root for the next job is broken.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
@@ -120,9 +120,7 @@ impl Cleaner for HostCleaner {
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
                 templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
-            if plan.root.is_some() && lease::has_root_creation_failed(&roots) {
-                templates.mark_template_untested(roots.pool());
-            }
+            templates.begin_cleaning(&roots, plan.root.as_ref());
             let worker_roots = roots.clone();
             let prepared = tokio::task::spawn_blocking(move || {
                 if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(&worker_roots) {
@@ -152,11 +150,8 @@ impl Cleaner for HostCleaner {
             {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
-            if !cancel.is_cancelled()
-                && receipt.as_ref().is_ok_and(reports_clean_worker)
-                && let Err(error) = prepare_next_fresh_root(&templates, &plan, &target)
-            {
-                tracing::warn!(worker, %error, "cannot prepare the next job's root file system in advance");
+            if !cancel.is_cancelled() && receipt.as_ref().is_ok_and(reports_clean_worker) {
+                templates.prepare_next_root(&plan, &target);
             }
             caches.request_trim(&roots, plan.cache_bytes);
             deletion_wakeup.notify_one();
@@ -210,20 +205,4 @@ fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
 /// Returns `true` if every step succeeded and no job has declared the worker unfit.
 fn reports_clean_worker(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
-}
-
-/// Starts to prepare the fresh root file system for a clean worker's next job, unless the pool has no roots or creates
-/// them on demand.
-fn prepare_next_fresh_root(
-    templates: &Arc<TemplateManager>,
-    plan: &v1::CleaningPlan,
-    Target { roots, run, .. }: &Target,
-) -> io::Result<()> {
-    let Some(settings) = plan.root.as_ref().filter(|settings| !settings.on_demand) else { return Ok(()) };
-    lease::create_root_in_advance(
-        roots,
-        *run,
-        &*templates.current_template(roots.pool(), settings)?,
-        directories::resolve_extra_directories(&plan.folders, roots)?,
-    )
 }

@@ -140,6 +140,25 @@ fn power_cut_keeps_the_template_intact_and_removes_the_job() -> Result<()> {
     host.shows_apart(&lines, "100000\nthe same template\n")
 }
 
+/// The disk is a sparse file in a file system that is full for a moment, like a thinly provisioned volume.
+#[test]
+fn write_error_of_another_program_does_not_reach_later_jobs() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = format!(
+        r#"mkdir ~/thin; mount -t tmpfs -o size=200M thin ~/thin; ln -s thin/disk.img ~/disk.img
+        {START_AGENT_ON_SMALL_DISK}
+        for on_demand in false true; do
+            set_root root.on_demand=$on_demand; $on_demand || when 'ls ~/disk/state/workers/default.w-1/leases/*/root/made.json'
+            fallocate -l 20M ~/disk/other-$on_demand; sync -f ~/disk
+            mount -o remount,size=$(df -B 1 --output=used ~/thin | tail -n 1 | tr -d ' ') ~/thin
+            dd if=/dev/urandom of=$HOME/disk/other-$on_demand bs=1M count=20 conv=notrunc,fsync 2> /dev/null || echo write error
+            mount -o remount,size=200M ~/thin
+            job 'for at in /etc /root; do dd if=/etc/passwd of=$at/copy conv=fsync 2> /dev/null && echo synced; done' --job-label job-key=k
+        done"#
+    );
+    host.shows_apart(&lines, &"write error\nsynced\nsynced\n".repeat(2))
+}
+
 /// A script that starts an agent whose state directory is on its own small disk.
 const START_AGENT_ON_SMALL_DISK: &str = r#"truncate -s 200M ~/disk.img; mkfs.ext4 -q ~/disk.img; mkdir ~/disk; mount -o loop ~/disk.img ~/disk
     WORKERS=0 dev --root ~/system; remuda pool update default --set health.disk_free_bytes=10MiB > /dev/null

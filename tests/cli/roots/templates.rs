@@ -55,7 +55,7 @@ fn template_can_be_a_directory_an_archive_or_an_image() -> Result<()> {
         (
             "what is no root says why, and jobs keep theirs",
             "mkdir ~/saved; touch ~/saved/manifest.json; tar -C ~/saved -cf ~/saved.tar .; echo text > ~/text
-            for from in saved.tar saved/.. text missing; do set_root root.from=$(realpath -m ~/$from); fact root | sed 's/.*has failed: root/root/' | cut -c 1-200; done; job 'echo works'
+            for from in saved.tar saved/.. text missing; do set_root root.from=$(realpath -m ~/$from); fact root | sed 's/.*new one has failed: //' | cut -c 1-200; done; job 'echo works'
             remuda pool update default --set root.from=debian:12 2>&1 | grep -o 'fetch. to pull an image'; set_root root.from=$HOME/system",
             "root.from: {}saved.tar has layers, as `docker save` writes them: use `docker export`\nroot.from: {} overlaps the agent's state_dir{}\n\
              {}unpacking root.from has failed{}\nroot.from: {}missing: No such file{}\nworks\nfetch` to pull an image\n",
@@ -64,6 +64,31 @@ fn template_can_be_a_directory_an_archive_or_an_image() -> Result<()> {
             "templates that nothing uses are deleted",
             "job true; set_root root.from=; when '! ls -d ~/dev/templates/*/ && ! ls -d ~/dev/agent-1/workers/*/aside/*'; job 'id -un' | cut -c 1-7",
             "remuda-\n",
+        ),
+    ])
+}
+
+#[test]
+fn job_can_change_files_whose_owners_are_beyond_its_ids() -> Result<()> {
+    let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
+    let change = "job 'cd /opt; stat -c %u:%g:%a . key link known tool; cat key; echo >> key; touch new; rm link'";
+    let expected = "0:0:750\n0:0:600\n0:0:777\n1000:0:644\n0:0:755\nkey\n";
+    let directory = format!(
+        "system ~/other; cd ~/other; mkdir -m 750 opt; echo key > opt/key; ln -s key opt/link; touch opt/{{known,tool}}; chmod 600 opt/key
+        chmod 644 opt/known; chown -hR 1500000000:1500000000 opt; chown 1000 opt/known; chmod 6755 opt/tool
+        set_root root.from=$HOME/other; {change}"
+    );
+    host.shows(&[
+        ("a directory", &directory, expected),
+        (
+            "an archive",
+            &format!("tar -C ~/other -cf ~/root.tar .; set_root root.from=$HOME/root.tar; {change}"),
+            expected,
+        ),
+        (
+            "an image",
+            &format!("mksquashfs ~/other ~/root.img -quiet -no-progress; set_root root.from=$HOME/root.img; {change}"),
+            expected,
         ),
     ])
 }
@@ -102,7 +127,7 @@ fn jobs_keep_their_root_until_a_new_one_works() -> Result<()> {
             "a start that begins to fail refuses its job, and takes the worker out of use",
             r#"touch ~/gate/open; set_root "root.show=['$HOME/gate']" "root.start=['cat', '$HOME/gate/open']" cleaning.attempts=1; rm ~/gate/open
             remuda run -- echo never; echo $?; when 'fact state | grep Maintenance'; fact about; fact evidence; set_root 'root.start=[]'; job 'echo back'"#,
-            "{}no root: root.start has failed (exit status: 1): cat: can't open{}\n126\nCLEANING_FAILED root{}\nroot.start has failed{}\nback\n",
+            "{}no root: root.start has failed (exit status: 1): cat: can't open{}\n125\nCLEANING_FAILED root{}\nroot.start has failed{}\nback\n",
         ),
     ])
 }
@@ -121,6 +146,18 @@ fn host_without_fresh_root_support_reports_what_is_missing() -> Result<()> {
         To use Docker in jobs, install the passt package.\npackage passt is missing: install it, or set root.network = \"host\"\n\
         no fresh root: the file system of state_dir {}: put it on ext4, xfs or btrfs\n";
     host.shows_apart(lines, expected)
+}
+
+#[test]
+fn worker_says_what_its_roots_cannot_do_on_this_host() -> Result<()> {
+    let Some(host) = RootHost::bare()? else { return Ok(()) };
+    let lines = r#"printf '#!/bin/sh\nexec %s "$@"\n' $(command -v pasta) > ~/bin/pasta; chmod 755 ~/bin/pasta; dev --root ~/system
+        for built in 2023-03-09:11 2025-05-03:12 1970-01-02:13; do
+            touch -d ${built%:*} ~/bin/pasta; set_root root.timeout=${built#*:}m; fact root | grep -c 'passt is old'
+        done
+        touch -d 2023-03-09 ~/bin/pasta; set_root root.network=host; fact root | grep -c 'passt is old'
+        echo $(($(job 'grep -cw memory /sys/fs/cgroup/cgroup.controllers') + $(fact root | grep -c 'no CPU or memory limits')))"#;
+    host.shows_apart(lines, "1\n0\n0\n0\n1\n")
 }
 
 /// Runs in a private mount namespace, where the host's user and package databases are replaced by copies.

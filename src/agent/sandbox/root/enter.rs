@@ -21,19 +21,19 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags};
 use rustix::mount::{MountAttrFlags, UnmountFlags};
-use rustix::process::{DumpableBehavior, Pid, PidfdFlags, Resource};
+use rustix::process::{DumpableBehavior, Pid, PidfdFlags};
 use rustix::thread::{LinkNameSpaceType, ThreadNameSpaceType, UnshareFlags};
 use serde::{Deserialize, Serialize};
 
 use super::layers::{attach_mount, clone_mount, mount_overlay};
 use super::{
     ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, OUTCOME_FILE_FOR_SEPARATE_DISK, RootCreationResult, RootSpec,
-    WORK_DIRECTORY, ids,
+    WORK_DIRECTORY, cached_home, ids, resource_limits,
 };
 use crate::os::cgroup::Cgroup;
 use crate::os::process::Id;
 use crate::os::record;
-use crate::sandbox::{privileges, unshare};
+use crate::sandbox::unshare;
 
 /// The marker file in the directory of a fresh root file system which shows that the lease's directories have been
 /// mounted in it.
@@ -129,13 +129,15 @@ impl LeaseRootFs {
         below.sort();
         let below =
             below.into_iter().map(|point| Ok((point, clone_mount(point, true)?))).collect::<io::Result<Vec<_>>>()?;
+        cached_home::remove_overrides(Path::new(LEASE_MOUNT_POINT), Path::new(HOME_DIRECTORY))?;
         let work = format!("{LEASE_MOUNT_POINT}/overlay-{}", std::process::id());
         fs::create_dir(&work)?;
         // Copy whole files up (no metacopy), because caches outlive the template.
         let options = "redirect_dir=on,metacopy=off,index=off,volatile";
         mount_overlay(
             HOME_DIRECTORY,
-            &format!("lowerdir={HOME_DIRECTORY},upperdir={LEASE_MOUNT_POINT}/home,workdir={work},{options}"),
+            &format!("{LEASE_MOUNT_POINT}/home"),
+            &format!("lowerdir={HOME_DIRECTORY},workdir={work},{options}"),
         )?;
         below.iter().try_for_each(|(point, mount)| attach_mount(mount, point))
     }
@@ -161,8 +163,8 @@ impl LeaseRootFs {
         let job = Cgroup::at(self.group.join("job"));
         // Create the cgroup again, since the job may have emptied and removed it.
         job.child("init").create().and_then(|()| job.child("init").enter()).context("cgroup")?;
-        privileges::raise_open_file_limit();
-        set_job_limits(&job, self.spec.processes)
+        resource_limits::lift_hard_limits();
+        resource_limits::set_job_limits(self.spec.processes)
     }
 
     /// Joins the remaining namespaces of the fresh root file system and becomes their root user. This process must
@@ -182,10 +184,7 @@ impl LeaseRootFs {
     }
 }
 
-/// Applies the limits for a process in a fresh root file system. `job` is the job's cgroup.
-pub(super) fn set_job_limits(job: &Cgroup, processes: u64) -> io::Result<()> {
-    rustix::process::umask(privileges::UMASK);
-    privileges::disable_core_dumps()?;
-    // Prefer the cgroup's limit, because RLIMIT_NPROC counts per user and breaks start scripts that try to raise it.
-    if Path::exists(&job.path().join("pids.max")) { Ok(()) } else { privileges::set_limit(Resource::Nproc, processes) }
+/// Returns `true` if the root in this directory has been given to a job, which may have changed anything in it.
+pub(crate) fn is_root_in_use(directory: &Path) -> bool {
+    directory.join(LEASE_MOUNTED_MARKER).exists()
 }

@@ -22,8 +22,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::layers::{OVERLAY_MOUNT_NAME, attach_mount, clone_mount, mount_points};
 use super::{
-    ErrorContext as _, HOME_DIRECTORY, JOB_CGROUP_SYMLINK, MAPPED_UID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY,
-    enter, ids,
+    ErrorContext as _, HOME_DIRECTORY, JOB_CGROUP_SYMLINK, MAPPED_UID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY, ids,
+    resource_limits,
 };
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
@@ -64,7 +64,7 @@ fn run_root_init() -> io::Result<()> {
     // Move to a child cgroup, because a cgroup with processes cannot delegate controllers, and the job must be able to
     // limit its containers.
     job.child("init").enter().context("cgroup")?;
-    enter::set_job_limits(&job, spec.processes)?;
+    resource_limits::set_job_limits(spec.processes)?;
     switch_root(&spec)?;
     set_up_system_files(&spec)?;
     rustix::thread::clear_ambient_capability_set()?;

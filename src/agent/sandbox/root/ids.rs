@@ -2,6 +2,10 @@
 //!
 //! A namespace is created by a process that enters it. The maker process cannot do that yet, so a helper does, and
 //! exits once the maker has opened the namespace. `host::root_ids` assigns each worker's range.
+//!
+//! The namespace belongs to the first ID of that range. The kernel charges inotify instances, message queues, pending
+//! signals and the like to the owner too, so with the host's root as the owner, one job could use up the share of all
+//! other jobs and of the host's services.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -10,7 +14,7 @@ use std::process::{ExitCode, Stdio};
 use rustix::fs::{Gid, Uid};
 use rustix::thread::UnshareFlags;
 
-use super::ErrorContext as _;
+use super::{ErrorContext as _, RootSpec, resource_limits};
 use crate::sandbox::{HelperTask, Launcher};
 
 /// The number of user and group IDs in a fresh root file system. Archives and images use IDs far above 65,535, and
@@ -26,10 +30,12 @@ pub(super) struct Namespaces {
 }
 
 impl Namespaces {
-    /// Creates a user namespace in which the host IDs starting at `first_host_uid` appear as those starting at
+    /// Creates a user namespace in which the host IDs of the root in `spec` appear as those starting at
     /// `first_inner_uid`.
-    pub(super) fn create(first_inner_uid: u32, first_host_uid: u32, network: bool) -> io::Result<Self> {
-        let mut command = Launcher::reexecuting_current_process().command(&HelperTask::HoldNamespaces { network })?;
+    pub(super) fn create(first_inner_uid: u32, spec: &RootSpec, network: bool) -> io::Result<Self> {
+        let first_host_uid = spec.ids;
+        let task = HelperTask::HoldNamespaces { owner: first_host_uid, processes: spec.processes, network };
+        let mut command = Launcher::reexecuting_current_process().command(&task)?;
         let mut holder = command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut report = String::new();
         holder.stdout.take().map(|mut stdout| stdout.read_to_string(&mut report)).transpose()?;
@@ -54,9 +60,11 @@ impl Namespaces {
 }
 
 /// Runs the helper task that enters new namespaces, reports that it has, and waits until its input closes.
-pub(crate) fn hold_namespaces(network: bool) -> ExitCode {
+pub(crate) fn hold_namespaces(owner: u32, processes: u64, network: bool) -> ExitCode {
     let flags = if network { UnshareFlags::NEWUSER | UnshareFlags::NEWNET } else { UnshareFlags::NEWUSER };
-    let report = crate::sandbox::unshare(flags)
+    let report = resource_limits::set_namespace_limits(processes)
+        .and_then(|()| become_owner(owner))
+        .and_then(|()| crate::sandbox::unshare(flags))
         .map_or_else(|error| error.to_string(), |()| NAMESPACES_ENTERED_MESSAGE.to_owned());
     let held = || {
         io::stdout().write_all(report.as_bytes())?;
@@ -65,6 +73,17 @@ pub(crate) fn hold_namespaces(network: bool) -> ExitCode {
         io::stdin().read_to_end(&mut Vec::new())
     };
     ExitCode::from(u8::from(held().is_err()))
+}
+
+/// Switches this process to the user `owner`. It keeps its capabilities, because some hosts do not let an unprivileged
+/// process create a user namespace.
+fn become_owner(owner: u32) -> io::Result<()> {
+    let owner = Uid::from_raw(owner);
+    // The kernel only applies the process limit to the namespace if the real user is not root either.
+    rustix::thread::set_thread_res_uid(owner, owner, Uid::ROOT).context("switch to the worker's user")?;
+    let mut capabilities = rustix::thread::capabilities(None)?;
+    capabilities.effective = capabilities.permitted;
+    Ok(rustix::thread::set_capabilities(None, capabilities)?)
 }
 
 /// Makes this process the root user of its user namespace, dropping the groups and keyring that it had on the host.

@@ -74,7 +74,7 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
         mount_id_mapped_layer(
             &spec.template.join(PREPARED_LAYER_DIRECTORY),
             PREPARED_LAYER_DIRECTORY,
-            &Namespaces::create(owner, spec.ids, false)?.user,
+            &Namespaces::create(owner, spec, false)?.user,
         )?;
     }
     mount_writable_disk(directory, spec.size_bytes)?;
@@ -90,11 +90,13 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
     } else {
         BASE_LAYER.to_owned()
     };
-    let options = format!("lowerdir={lower},upperdir={},workdir=disk/overlay,{OVERLAY_OPTIONS}", super::UPPER_LAYER);
-    mount_overlay(OVERLAY_MOUNT_NAME, &options).map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::INVAL) => unsupported_error("does not support overlays with ID-mapped owners"),
-        Some(Errno::NODEV) => io::Error::other("the kernel has no overlay file system"),
-        _ => crate::sandbox::trial::with_context("overlay", &error),
+    let options = format!("lowerdir={lower},workdir=disk/overlay,{OVERLAY_OPTIONS}");
+    mount_overlay(OVERLAY_MOUNT_NAME, super::UPPER_LAYER, &options).map_err(|error| {
+        match Errno::from_io_error(&error) {
+            Some(Errno::INVAL) => unsupported_error("does not support overlays with ID-mapped owners"),
+            Some(Errno::NODEV) => io::Error::other("the kernel has no overlay file system"),
+            _ => crate::sandbox::trial::with_context("overlay", &error),
+        }
     })?;
     let read_only = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NOSUID;
     for (number, (point, source)) in mount_points(spec).into_iter().enumerate() {
@@ -104,6 +106,7 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
                 let plain = format!("disk/{}", point.to_string_lossy()[1..].replace('/', "-"));
                 create_owned(&plain, mode)
                     .and_then(|()| bind_mount(Path::new(&plain), &name, MountAttrFlags::empty(), false))
+                    .and_then(|()| clear_mount_flags(&name))
             }
             MountSource::Devices => fs::create_dir(&name).and_then(|()| {
                 rustix::mount::mount("tmpfs", &name, "tmpfs", MountFlags::NOSUID, c"mode=0755,size=64m")?;
@@ -118,9 +121,18 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
     Ok(())
 }
 
-pub(super) fn mount_overlay(point: &str, options: &str) -> io::Result<()> {
-    let options = std::ffi::CString::new(options)?;
-    Ok(rustix::mount::mount("overlay", point, "overlay", MountFlags::NODEV, options.as_c_str())?)
+/// Mounts a volatile overlay whose upper layer is the directory `upper`.
+pub(super) fn mount_overlay(point: &str, upper: &str, options: &str) -> io::Result<()> {
+    let options = std::ffi::CString::new(format!("upperdir={upper},{options}"))?;
+    let mount = || rustix::mount::mount("overlay", point, "overlay", MountFlags::NODEV, options.as_c_str());
+    match mount() {
+        // After a write error anywhere on the disk, the kernel refuses volatile overlays until `syncfs` has reported it.
+        Err(Errno::IO) => {
+            let _ = rustix::fs::syncfs(File::open(upper)?);
+            Ok(mount()?)
+        }
+        mounted => Ok(mounted?),
+    }
 }
 
 /// Returns a detached clone of the mount at `path`. If `recursive` is set, the clone includes the mounts below it.
@@ -140,6 +152,12 @@ fn bind_mount(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bo
     mount_setattr(tree.as_fd(), flags | MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
     fs::create_dir(name)?;
     attach_mount(&tree, name)
+}
+
+/// Removes `nodev`, `nosuid` and `noexec` from the mount of a directory that starts empty, in which a job cannot create
+/// a device. The kernel would lock these flags, and container engines drop them when they remount a directory read-only.
+fn clear_mount_flags(name: &str) -> io::Result<()> {
+    Ok(rustix::mount::mount_remount(name, MountFlags::BIND, c"")?)
 }
 
 /// Mounts one layer of a template for use in the overlay, with its file owners mapped through this user namespace.

@@ -22,7 +22,7 @@ use super::first_process::READY_MESSAGE;
 use super::ids::Namespaces;
 use super::{
     ErrorContext as _, JOB_CGROUP_SYMLINK, RESULT_FILE, ROOT_DIRECTORY, RootCreationResult, RootSpec, SPEC_FILE,
-    layers, network,
+    layers, network, resource_limits,
 };
 use crate::failpoint;
 use crate::os::cgroup::Cgroup;
@@ -50,7 +50,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     enter_cgroups(&Cgroup::at(group.to_owned()), &spec).context("cgroup")?;
     std::os::unix::fs::symlink(group.join("job"), directory.join(JOB_CGROUP_SYMLINK))?;
     failpoint::hit("agent.root.after_group");
-    let namespaces = Namespaces::create(0, spec.ids, spec.network.is_own)?;
+    let namespaces = Namespaces::create(0, &spec, spec.network.is_own)?;
     unshare(UnshareFlags::NEWNS).context("the agent must run as root on the host itself: it cannot mount")?;
     rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let staging = directory.join("staging");
@@ -62,7 +62,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     if spec.network.needs_pasta() {
         network::allow_tun_access(&staging)?;
     }
-    privileges::raise_open_file_limit();
+    resource_limits::lift_hard_limits();
 
     // From here on we have no capabilities on the host, although we still own the files of its root user.
     rustix::thread::set_thread_groups(&[])?;
@@ -121,7 +121,7 @@ fn enter_cgroups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
             chown(group.join(own), Some(spec.ids), Some(spec.ids))?;
         }
     }
-    // Without the pids controller, each process gets an rlimit instead (see `enter`).
+    // Without the pids controller, only the user namespace has this limit (see `resource_limits`).
     let _ = fs::write(job.path().join("pids.max"), spec.processes.to_string());
     spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)))
 }

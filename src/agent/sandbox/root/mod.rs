@@ -27,31 +27,35 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
 use super::trial;
+use crate::os::cgroup::Cgroup;
 use crate::os::memory_limit::MemoryLimit;
 use crate::os::process::Id;
 use crate::os::{process, record};
 
+mod cached_home;
 mod devices;
 mod enter;
 mod filter;
 mod first_process;
+mod hosts;
 mod ids;
 mod layers;
 mod make;
 mod network;
+mod resource_limits;
 
 pub(crate) use devices::Device;
-pub(crate) use enter::LeaseRootFs;
+pub(crate) use enter::{LeaseRootFs, is_root_in_use};
 pub(crate) use first_process::root_init_main;
 pub(crate) use ids::{MAPPED_UID_COUNT, hold_namespaces};
 pub(crate) use make::create_root_main;
-pub(crate) use network::NetworkConfig;
+pub(crate) use network::{NetworkConfig, find_pasta};
 
 /// The name of the subdirectory of a lease's directory that holds its fresh root file system. The cgroup of the process
 /// that creates the root has the same name within the lease's cgroup.
@@ -129,6 +133,19 @@ impl RootCreationResult {
         let Self::Ready { boot_id, first } = self else { return None };
         (process::boot_id().is_ok_and(|now| now == *boot_id) && process::is_alive(*first)).then_some(*first)
     }
+}
+
+/// Checks the network and the file system of the root in this directory, which must be ready and not yet in use.
+pub(crate) fn check_network_and_files(directory: &Path, root_init: Id) -> io::Result<()> {
+    let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
+    // Once the maker has exited, pasta is alone in its cgroup.
+    let pasta = Cgroup::at(fs::read_link(directory.join(JOB_CGROUP_SYMLINK))?.with_file_name(ROOT_DIRECTORY));
+    if spec.network.needs_pasta() && !pasta.populated()? {
+        return Err(io::Error::other("pasta, which connects the fresh root to the network, has exited"));
+    }
+    // A volatile overlay writes nothing for this call. It fails for good after any write error on the disk beneath it.
+    let top = fs::File::open(format!("/proc/{}/root", root_init.pid))?;
+    top.sync_all().context("the disk of state_dir has had a write error")
 }
 
 /// Adds the attempted operation to an error's message.

@@ -11,16 +11,17 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use rustix::fs::FileType;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
+use super::hosts::hosts_file;
 use super::{ErrorContext as _, devices};
 use crate::os::kernel;
 
@@ -53,19 +54,22 @@ impl NetworkConfig {
     /// network.
     pub(crate) fn of_host(is_private: bool, name: &str) -> Self {
         let read = |path: &str| String::from_utf8_lossy(&kernel::read(path).unwrap_or_default()).into_owned();
-        // `sudo` and Java look up their own host name.
-        let hosts = format!("127.0.0.1 localhost\n{}\n127.0.1.1 {name}\n", read("/etc/hosts").trim_end());
+        let hosts = read("/etc/hosts");
         let resolvers = read("/etc/resolv.conf");
         if !is_private {
-            return Self { hosts, resolvers, ..Self::default() };
+            return Self { hosts: hosts_file(&hosts, name, None), resolvers, ..Self::default() };
         }
+        let routes = read("/proc/net/route");
+        let route = default_route(&routes);
+        let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let host_address = route.and_then(|(_, route)| address_on_route(route)).and_then(source_address_towards);
         let is_default_route = |route: &str| route.starts_with(&format!("{:032} 00 ", 0)) && !route.ends_with(" lo");
         let has_ipv6 = read("/proc/net/ipv6_route").lines().any(is_default_route);
         Self {
             is_own: is_private,
-            interface: default_interface(&read("/proc/net/route")),
+            interface: route.map(|(interface, _)| interface.to_owned()),
             has_ipv6,
-            hosts,
+            hosts: hosts_file(&hosts, name, host_address.map(|address| (host_name.as_str(), address))),
             resolvers: rewrite_resolvers(&resolvers),
         }
     }
@@ -78,14 +82,8 @@ impl NetworkConfig {
     /// Starts pasta for this network namespace. The returned process exits once the network is ready, leaving a daemon
     /// to serve it.
     pub(super) fn start_pasta(&self, namespace: &File, log: File) -> io::Result<Child> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let directories = std::env::split_paths(&path).chain(["/usr/bin".into()]);
         let missing = || io::Error::other("package passt is missing: install it, or set root.network = \"host\"");
-        let program = directories
-            .map(|directory| directory.join("pasta"))
-            .find(|program| program.is_file())
-            .ok_or_else(missing)?;
-        let mut pasta = Command::new(program);
+        let mut pasta = Command::new(find_pasta().ok_or_else(missing)?);
         pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(PASTA_ISOLATION_OPTIONS);
         if let Some(interface) = &self.interface {
             pasta.args(["--address", JOB_IP_ADDRESS, "--netmask", "29", "--gateway", GATEWAY_ADDRESS]);
@@ -106,10 +104,35 @@ impl NetworkConfig {
     }
 }
 
-/// Returns the interface of the default route in /proc/net/route, or else that of any route.
-fn default_interface(routes: &str) -> Option<String> {
+/// Returns the path of pasta, or `None` if it is not installed.
+pub(crate) fn find_pasta() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&path).chain(["/usr/bin".into()]);
+    directories.map(|directory| directory.join("pasta")).find(|program| program.is_file())
+}
+
+/// Returns the interface and the remaining columns of the default route in /proc/net/route, or else those of any route.
+fn default_route(routes: &str) -> Option<(&str, &str)> {
     let routes = routes.lines().skip(1).filter_map(|route| route.split_once('\t')).filter(|(name, _)| *name != "*");
-    routes.min_by_key(|(_, route)| !route.starts_with("00000000")).map(|(name, _)| name.to_owned())
+    routes.min_by_key(|(_, route)| !route.starts_with("00000000"))
+}
+
+/// Returns an address that is reached through this route: its gateway, or else the first address of its network.
+fn address_on_route(route: &str) -> Option<Ipv4Addr> {
+    let column = |number| u32::from_str_radix(route.split('\t').nth(number)?, 16).ok().map(u32::from_be);
+    let (network, gateway, mask) = (column(0)?, column(1)?, column(6)?);
+    Some(Ipv4Addr::from(if gateway == 0 { network | (!mask & 1) } else { gateway }))
+}
+
+/// Returns the address from which the host would send to `target`. Connecting a UDP socket sends nothing.
+fn source_address_towards(target: Ipv4Addr) -> Option<Ipv4Addr> {
+    const DISCARD_PORT: u16 = 9;
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    socket.connect((target, DISCARD_PORT)).ok()?;
+    match socket.local_addr().ok()?.ip() {
+        IpAddr::V4(address) => Some(address).filter(|address| !address.is_loopback() && !address.is_unspecified()),
+        IpAddr::V6(_) => None,
+    }
 }
 
 /// Rewrites a host's resolv.conf for use in another network namespace. pasta can only reach a loopback resolver if it
@@ -172,8 +195,9 @@ mod tests {
         let head = "Iface\tDestination\n";
         let near = "docker0\t000011AC\t0\n";
         let far = "eth0\t00000000\t1\n";
-        assert_eq!(default_interface(&[head, near, far].concat()).as_deref(), Some("eth0"));
-        assert_eq!(default_interface(&[head, near].concat()).as_deref(), Some("docker0"));
-        assert_eq!(default_interface(head), None);
+        let interface = |routes: &[&str]| default_route(&routes.concat()).map(|(name, _)| name.to_owned());
+        assert_eq!(interface(&[head, near, far]).as_deref(), Some("eth0"));
+        assert_eq!(interface(&[head, near]).as_deref(), Some("docker0"));
+        assert_eq!(interface(&[head]), None);
     }
 }

@@ -1,0 +1,35 @@
+//! Describes what does not work in this host's fresh roots although the roots themselves do, for `remuda worker get`.
+
+use std::time::{Duration, SystemTime};
+
+use remuda_wire::v1::{RootSettings, root_settings::Network};
+
+use crate::host::Roots;
+use crate::os::cgroup;
+use crate::sandbox::root::find_pasta;
+
+/// The Unix time of 2024-07-26, the first release of passt that forwards DNS over TCP.
+const FIRST_RECOMMENDED_PASST: Duration = Duration::from_secs(1_721_952_000);
+/// The Unix time of 2020-01-01. passt is younger, so an earlier file time is a placeholder, as in Nix and OSTree.
+const EARLIEST_PLAUSIBLE_PASST: Duration = Duration::from_secs(1_577_836_800);
+
+/// Returns one clause for each limit, to be appended to the description of a root. It is empty if there is none.
+pub(super) fn describe_host_limits(worker_paths: &Roots, settings: &RootSettings) -> String {
+    let mut text = String::new();
+    if settings.network() != Network::Host && is_passt_old() {
+        text += "; passt is old, so some connections hang";
+    }
+    let group = worker_paths.lease(0).group();
+    if !group.as_ref().and_then(|group| group.path().parent()).is_some_and(cgroup::supports_memory_limits) {
+        text += "; containers get no CPU or memory limits, which need cgroup v2 and systemd 254";
+    }
+    text
+}
+
+/// Returns `true` if pasta was built before the first recommended release. This uses the time of its file, which
+/// packages preserve, because Debian 12's pasta does not know its own version.
+fn is_passt_old() -> bool {
+    let built = find_pasta().and_then(|program| program.metadata().ok()?.modified().ok());
+    let built = built.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+    built.is_some_and(|time| (EARLIEST_PLAUSIBLE_PASST..FIRST_RECOMMENDED_PASST).contains(&time))
+}
