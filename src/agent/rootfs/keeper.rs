@@ -181,7 +181,8 @@ impl TemplateManager {
         let root = self
             .current_template(target.roots.pool(), settings)
             .and_then(|current| lease::create_root_in_advance(target, &current, &plan.folders));
-        self.tasks.spawn(self.waiting.watch(target.roots.worker(), root, self.stop.child_token()));
+        let worker = target.roots.worker().to_owned();
+        self.tasks.spawn(Arc::clone(&self.waiting).watch(worker, root, self.stop.child_token()));
     }
 
     /// Runs the `root` cleaning step, which waits until the worker's pool has a root file system template. The inner

@@ -48,13 +48,12 @@ impl WaitingRoots {
     /// Returns the task that watches a worker's new root until it is broken, used or removed. `root` is its directory,
     /// or the reason why its creation could not begin.
     pub(super) fn watch(
-        self: &Arc<Self>,
-        worker: &str,
+        self: Arc<Self>,
+        worker: String,
         root: io::Result<PathBuf>,
         cancel: CancellationToken,
-    ) -> impl Future<Output = ()> + use<> {
-        let this = Arc::clone(self);
-        let worker = worker.to_owned();
+    ) -> impl Future<Output = ()> {
+        let this = Arc::clone(&self);
         let mut roots = self.0.lock();
         let known = roots.entry(worker.clone()).or_default();
         known.watch = Some(cancel.clone());
