@@ -31,7 +31,7 @@ use crate::frontend::Frontend;
 use crate::http::CiServerError;
 use crate::metrics::RunnerMetrics;
 use crate::plan::{RunnerState, RunnerSummary, plan_scaling};
-use crate::runner::{Runner, RunnerStage};
+use crate::runner::{FAILED_START_WINDOW, Runner, RunnerStage};
 use crate::settings::{EngineSettings, OnStop};
 use crate::source::{CiJob, CiSystem, PollRequest, PolledJobs};
 use crate::store::StateStore;
@@ -83,7 +83,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let store = StateStore::open::<F>(settings.state_dir.as_deref(), &identity)?;
         let metrics = RunnerMetrics::default();
         if let Some(address) = settings.admin {
-            metrics.serve(address).await?;
+            metrics.serve(address, client.clone(), settings.pool.clone()).await?;
         }
         let (runners, demand, paused, last_success, stopping, changed) = Default::default();
         Ok(Self {
@@ -104,6 +104,9 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
     /// Runs the control loop until `stop` is cancelled. Fails if the CI server rejects the URL or token at startup.
     pub(crate) async fn run(&self, stop: &CancellationToken) -> Result<(), Error> {
+        if let Some(limitation) = self.source.program().limitation {
+            tracing::warn!("{}; {}", line(&limitation.detail), limitation.remedy);
+        }
         let mut lifecycles = FuturesUnordered::new();
         for (key, registration) in self.store.load::<F>() {
             let runner = Runner::adopted(registration, self.client.hold(key));
@@ -187,7 +190,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         });
         let seen: Vec<RunnerSummary> = seen.collect();
         let is_stopping = self.stopping.get().is_some();
-        self.metrics.update(&seen, demand.is_some() && !is_stopping);
+        self.metrics.update(&seen);
+        self.metrics.readiness.set_polling(demand.is_some() && !is_stopping);
         if is_stopping {
             runners.iter().for_each(|runner| runner.dismiss());
         }
@@ -224,11 +228,18 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         if is_over || runner.idle.update_and_get_duration(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
+        let is_listening = is_idle && runner.stage() == RunnerStage::Started;
+        // While no job waits, a runner that stays up is the only evidence that earlier failures are over.
         if runner
-            .needed
-            .update_and_get_duration(is_idle && has_work && runner.stage() == RunnerStage::Started)
-            .is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
+            .spare
+            .update_and_get_duration(is_listening && !has_work)
+            .is_some_and(|time| time > FAILED_START_WINDOW)
         {
+            self.metrics.readiness.set_runners_failing(false);
+        }
+        if runner.needed.update_and_get_duration(is_listening && has_work).is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
+        {
+            self.record_failing_runner();
             let (name, output) = (&runner.registration.borrow().name, runner.output_tail());
             tracing::warn!("{name} has not taken the waiting job and is being replaced. Its last output: {output}");
             runner.dismiss();
@@ -257,6 +268,14 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
     pub(crate) fn record_working_runner(&self) {
         self.last_success.set(Some(Instant::now()));
+        self.metrics.readiness.set_runners_failing(false);
+    }
+
+    /// Makes `/readyz` fail after a runner could not start or take its job, unless other runners are working.
+    pub(crate) fn record_failing_runner(&self) {
+        if !self.has_working_runners() {
+            self.metrics.readiness.set_runners_failing(true);
+        }
     }
 
     /// Returns `true` if any runner has recently been seen running a job.
@@ -280,7 +299,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// Returns `true` if there is a CI server that reports jobs. With `remuda runners command` there is none, and
     /// nothing is known about a runner's job.
     pub(crate) fn has_ci_server(&self) -> bool {
-        !self.source.program().server.is_empty()
+        self.source.has_ci_server()
     }
 
     /// Returns `true` if the last poll of the CI server succeeded.
@@ -299,11 +318,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let mut failures = 0;
         let mut has_answered = false;
         let mut workers = 1;
-        let mut connected = None;
+        let mut is_connected = false;
         loop {
             let polled = async {
-                if connected.is_none() {
-                    connected = Some(self.source.connect().await?);
+                if !is_connected {
+                    self.source.connect().await?;
+                    is_connected = true;
                 }
                 workers = self.count_workers().await.unwrap_or(workers);
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
@@ -312,9 +332,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             match polled.await {
                 Ok(demand) => {
                     if !std::mem::replace(&mut has_answered, true) || failures > 0 {
-                        let jobs = connected.as_deref().unwrap_or_default();
                         let pool = short_name(&self.settings.pool);
-                        tracing::info!("ready: {} run in pool {pool}", line(jobs));
+                        tracing::info!("ready: {} run in pool {pool}", line(&self.source.describe_jobs()));
                     }
                     failures = 0;
                     self.apply_polled_jobs(demand);
@@ -358,8 +377,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// visibly in the pool.
     async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
-        let predicate =
+        let workers =
             self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
-        usize::try_from((predicate.available + predicate.ready + predicate.busy + predicate.cleaning).max(1)).ok()
+        usize::try_from((workers.available + workers.ready + workers.busy + workers.cleaning).max(1)).ok()
     }
 }

@@ -4,8 +4,8 @@
 //!
 //! # Invariants
 //!
-//! * A token is only sent to another machine over TLS, unless `--insecure` is given. It never follows a redirect or
-//!   appears in a message.
+//! * A token is only sent to another machine over TLS, unless `--insecure` is given. It never follows a redirect to
+//!   another server, and never appears in a message.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,12 +26,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a response body in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// The default and maximum delay in seconds after a rate limit. The default applies if the CI server gives no
-/// `Retry-After`.
+/// The default and maximum delay in seconds after a rate limit. The default applies if the CI server gives neither
+/// `Retry-After` nor `RateLimit-Reset`.
 const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
 
 /// A failed request to the CI server.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct CiServerError {
     pub(crate) message: String,
     pub(crate) status: Option<StatusCode>,
@@ -41,6 +41,8 @@ pub(crate) struct CiServerError {
     /// help.
     pub(crate) is_refusal: bool,
     pub(crate) retry_after: Option<Duration>,
+    /// The target of a redirect, if the response was one.
+    pub(crate) location: Option<String>,
 }
 
 impl CiServerError {
@@ -226,7 +228,8 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
     let json = serde_json::from_slice::<Value>(body).unwrap_or_default();
     let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
     let mut detail = json["message"].as_str().unwrap_or_default().to_owned();
-    if let Some(location) = header(LOCATION.as_str()).filter(|_| status.is_redirection()) {
+    let location = header(LOCATION.as_str()).filter(|_| status.is_redirection());
+    if let Some(location) = location {
         detail = format!("redirected to {}", location.split('?').next().unwrap_or_default());
     }
     // Redact the token, because some servers echo one that they reject.
@@ -235,8 +238,11 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
         || header("x-ratelimit-remaining") == Some("0")
         || (status == StatusCode::FORBIDDEN && detail.contains("rate limit"));
     let seconds = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
+    // Some servers put a Unix time in this header instead of a number of seconds.
+    let reset = header("ratelimit-reset").and_then(|seconds| seconds.parse::<u64>().ok());
+    let reset = reset.filter(|seconds| *seconds <= RATE_LIMIT_DELAY_SECS[1]).map(|seconds| seconds.max(1));
     let retry_after = seconds
-        .or(is_limited.then_some(RATE_LIMIT_DELAY_SECS[0]))
+        .or(is_limited.then_some(reset.unwrap_or(RATE_LIMIT_DELAY_SECS[0])))
         .map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
     let is_transient =
         status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
@@ -246,6 +252,7 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
         kind: json["typeName"].as_str().unwrap_or_default().to_owned(),
         is_refusal: !is_transient && retry_after.is_none(),
         retry_after,
+        location: location.map(str::to_owned),
     }
 }
 

@@ -4,7 +4,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::StatusCode;
 use axum::routing::get;
@@ -12,10 +11,12 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use remuda_client::Client;
 
 use crate::error::Error;
 use crate::http::CiServerError;
 use crate::plan::{RunnerState, RunnerSummary};
+use crate::readiness::Readiness;
 
 type MetricLabel = [(&'static str, &'static str); 1];
 
@@ -32,7 +33,7 @@ pub(crate) struct RunnerMetrics {
     waiting: Gauge,
     ended: Family<MetricLabel, Counter>,
     errors: Family<MetricLabel, Counter>,
-    is_ready: Arc<AtomicBool>,
+    pub(crate) readiness: Arc<Readiness>,
 }
 
 impl RunnerMetrics {
@@ -60,8 +61,7 @@ impl RunnerMetrics {
         text
     }
 
-    pub(crate) fn update(&self, runners: &[RunnerSummary], is_ready: bool) {
-        self.is_ready.store(is_ready, Ordering::Relaxed);
+    pub(crate) fn update(&self, runners: &[RunnerSummary]) {
         let mut counts = [0; RUNNER_STATES.len()];
         for runner in runners {
             counts[match runner.state {
@@ -93,17 +93,17 @@ impl RunnerMetrics {
         self.errors.get_or_create(&[("reason", if error.is_refusal { "refused" } else { "unavailable" })]).inc();
     }
 
-    /// Serves the metrics and health endpoints for the life of the process. `/readyz` succeeds while the CI server is
-    /// reachable.
-    pub(crate) async fn serve(&self, address: SocketAddr) -> Result<(), Error> {
+    /// Serves the metrics and health endpoints for the life of the process. `/readyz` succeeds while a job could run
+    /// in `pool`.
+    pub(crate) async fn serve(&self, address: SocketAddr, client: Client, pool: String) -> Result<(), Error> {
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener =
             listener.map_err(|error| Error::other(format!("cannot listen on {address} (--admin): {error}")))?;
         let metrics = self.clone();
-        let is_ready = Arc::clone(&self.is_ready);
-        let ready = async move || match is_ready.load(Ordering::Relaxed) {
-            true => (StatusCode::OK, "[+]ci-server ok\n"),
-            false => (StatusCode::SERVICE_UNAVAILABLE, "[-]ci-server none\n"),
+        let readiness = Arc::clone(&self.readiness);
+        let ready = async move || match readiness.problems(&client, &pool).await.concat() {
+            problems if problems.is_empty() => (StatusCode::OK, "[+]ci-server ok\n".to_owned()),
+            problems => (StatusCode::SERVICE_UNAVAILABLE, problems),
         };
         let routes = axum::Router::new()
             .route("/metrics", get(async move || metrics.encode()))

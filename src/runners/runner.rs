@@ -6,18 +6,22 @@ mod describe;
 mod finish;
 mod lifecycle;
 mod monitor;
+mod output;
 mod start;
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use remuda_client::Lease;
-use remuda_daemon::escape::line;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::plan::RunnerState;
-use crate::source::{CiJob, RunnerRegistration};
+use crate::source::{CiJob, JobResult, RunnerRegistration};
+use output::RunnerOutput;
+
+/// The minimum time that a runner must stay up to count as started, when no CI server can say that it took a job.
+pub(crate) const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
 
 /// A runner's position in its lifecycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,13 +60,15 @@ pub(crate) struct Runner {
     has_job_ended: Cell<bool>,
     /// Whether the worker's agent has stopped responding to the cluster.
     is_agent_silent: Cell<bool>,
-    /// The last bytes of the runner's output.
-    tail: RefCell<Vec<u8>>,
+    output: RefCell<RunnerOutput>,
+    /// The job result that the runner has printed. It is used if the CI server reports none.
+    printed_result: Cell<Option<JobResult>>,
     /// Wakes the future that manages this runner when it gets a job or a result, or is asked to shut down.
     wakeup: Notify,
     pub(crate) surplus: ConditionTimer,
     pub(crate) idle: ConditionTimer,
     pub(crate) needed: ConditionTimer,
+    pub(crate) spare: ConditionTimer,
 }
 
 impl Runner {
@@ -132,8 +138,14 @@ impl Runner {
     }
 
     pub(crate) fn output_tail(&self) -> String {
-        let tail = String::from_utf8_lossy(&self.tail.borrow()).split_whitespace().collect::<Vec<_>>().join(" ");
-        if tail.is_empty() { "nothing".to_owned() } else { line(&tail).into_owned() }
+        self.output.borrow().quote()
+    }
+
+    /// Records a result that the runner has printed. A success never replaces another result.
+    fn set_printed_result(&self, result: JobResult) {
+        if result != JobResult::Succeeded || self.printed_result.get().is_none() {
+            self.printed_result.set(Some(result));
+        }
     }
 
     fn job(&self) -> Option<CiJob> {

@@ -57,6 +57,8 @@ pub struct GiteaSettings {
     pub token_file: Option<PathBuf>,
     /// The runner labels that workflows can use in `runs-on`.
     pub labels: Vec<String>,
+    /// The file with the user's configuration for Gitea's runner, if any.
+    pub config_file: Option<PathBuf>,
     /// Whether [`EngineSettings::min_idle`] is greater than zero.
     pub has_idle_runners: bool,
 }
@@ -112,6 +114,8 @@ pub struct BuildkiteSettings {
 pub struct CommandSettings {
     /// The runner's command and its arguments. It must not be empty.
     pub command: Vec<String>,
+    /// The same variables as in [`EngineSettings::env`], from which a known runner's server and token are read.
+    pub env: HashMap<String, String>,
     /// The number of runners to keep running, whether busy or idle.
     pub count: usize,
     /// The signal that makes a runner exit gracefully, or `None` if runners are never asked to exit.

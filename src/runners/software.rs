@@ -25,6 +25,17 @@ case $program in /*) ;; *) program=$PWD/${program#./} ;; esac
 mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
 "#;
 
+/// The part of every launch script that makes the worker behave like an ordinary CI machine.
+///
+/// Node.js, which runs most actions, ignores the system's CAs unless it is pointed to them. In a fresh root, which is
+/// recognized by its paths, steps that switch to another user must be able to reach the checkout and the tools below
+/// root's home directory.
+pub(crate) const JOB_ENVIRONMENT_SCRIPT: &str = r#"for bundle in "${SSL_CERT_FILE-}" /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt /etc/ssl/ca-bundle.pem /etc/ssl/cert.pem; do
+  [ ! -r "$bundle" ] || { export NODE_EXTRA_CA_CERTS="${NODE_EXTRA_CA_CERTS-$bundle}"; break; }
+done
+[ "$REMUDA_FOLDER:$HOME" != /work:/root ] || { mkdir -p /root/.cache && chmod go+x /root /root/.cache; }
+"#;
+
 /// The local files that make up a runner's software.
 #[derive(Debug)]
 pub struct SoftwareFiles {
@@ -40,6 +51,7 @@ pub struct RunnerSoftware {
     /// The local file or directory to upload, or `None` if the runner is installed on the workers.
     path: Option<PathBuf>,
     relative_paths: &'static [&'static str],
+    settings_files: &'static [&'static str],
     installed: Vec<String>,
 }
 
@@ -47,7 +59,12 @@ impl RunnerSoftware {
     /// Resolves the `--software` path and checks that it contains a usable runner.
     pub fn find(given_path: Option<&Path>, program: &RunnerProgram) -> Result<Self, Error> {
         let path = given_path.map(files::locate).transpose().map_err(Error::usage)?;
-        let software = Self { path, relative_paths: program.relative_paths, installed: program.installed.clone() };
+        let software = Self {
+            path,
+            relative_paths: program.relative_paths,
+            settings_files: program.settings_files,
+            installed: program.installed.clone(),
+        };
         software.resolve().map(|_| software)
     }
 
@@ -63,7 +80,10 @@ impl RunnerSoftware {
                 reject_if_too_broad(&path).map_err(|why| invalid(&why))?;
                 let mut entries = list_file_names(&path).map_err(|error| invalid(&error))?;
                 // Skip the credentials and job files that a runner leaves behind if it has been used in this directory.
-                entries.retain(|name| !name.to_string_lossy().starts_with(['.', '_']));
+                entries.retain(|name| {
+                    let name = name.to_string_lossy();
+                    !name.starts_with(['.', '_']) || self.settings_files.contains(&&*name)
+                });
                 let program = self.relative_paths.iter().find_map(|wanted| find_program(&path, Path::new(wanted)));
                 (path, entries, program)
             }
@@ -120,7 +140,10 @@ impl RunnerSoftware {
             return (launch.command, env);
         }
         // Pass the script in a variable, to keep the command short in job and process listings.
-        env.insert("RUNNER_SCRIPT".to_owned(), format!("{LAUNCH_SCRIPT_PRELUDE}{}", launch.script));
+        env.insert(
+            "RUNNER_SCRIPT".to_owned(),
+            format!("{LAUNCH_SCRIPT_PRELUDE}{JOB_ENVIRONMENT_SCRIPT}{}", launch.script),
+        );
         let sent =
             self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
         let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);

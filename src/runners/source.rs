@@ -20,8 +20,28 @@ pub(crate) trait CiSystem {
     /// Describes the CI system's runner program.
     fn program(&self) -> RunnerProgram;
 
-    /// Verifies the URL and token, and returns a description of the jobs that will be run.
-    async fn connect(&self) -> Result<String, CiServerError>;
+    /// Returns `true` if a CI server reports the jobs and their results. Otherwise nothing is known about a runner's
+    /// job beyond what the runner prints.
+    fn has_ci_server(&self) -> bool {
+        true
+    }
+
+    /// Returns `true` if a runner's exit status of 0 means that its work succeeded. This only matters if there is no CI
+    /// server.
+    fn is_exit_status_conclusive(&self) -> bool {
+        false
+    }
+
+    /// Verifies the URL and token.
+    async fn connect(&self) -> Result<(), CiServerError>;
+
+    /// Describes the jobs that will be run, for the log and for `remuda runners check`.
+    fn describe_jobs(&self) -> String;
+
+    /// Interprets a line that a runner has printed. Returns `None` if the line says nothing of interest.
+    fn parse_output_line(&self, _line: &str) -> Option<RunnerReport> {
+        None
+    }
 
     /// Waits for the poll interval or for an update, and returns the jobs that the CI server wants to run. Calls never
     /// overlap.
@@ -77,6 +97,8 @@ pub struct RunnerProgram {
     /// The program's possible paths within the `--software` directory, which may be followed by a version. Empty if the
     /// user supplies the command.
     pub(crate) relative_paths: &'static [&'static str],
+    /// The hidden files in the `--software` directory that configure the runner and are uploaded with it.
+    pub(crate) settings_files: &'static [&'static str],
     /// The names or paths under which the program may be installed on a worker.
     pub(crate) installed: Vec<String>,
     /// The URL of the CI server that the runner connects to, or empty if there is none.
@@ -85,6 +107,21 @@ pub struct RunnerProgram {
     pub needs: &'static [&'static str],
     /// The oldest version of the runner program that supports the flags with which it is started.
     pub min_version: [u32; 3],
+    /// Whether the runner refuses to start on a worker without a Docker daemon.
+    pub needs_docker: bool,
+    /// A workflow feature that does not work with the given settings, if there is one.
+    pub limitation: Option<Limitation>,
+}
+
+/// A workflow feature that the runner does not provide, and that the user should be told about.
+#[derive(Debug)]
+pub struct Limitation {
+    /// The feature's name, such as `services`.
+    pub name: &'static str,
+    /// What happens to jobs that use the feature.
+    pub detail: String,
+    /// How to get the feature.
+    pub remedy: &'static str,
 }
 
 impl RunnerProgram {
@@ -150,6 +187,8 @@ pub(crate) enum JobResult {
     Succeeded,
     Failed,
     Cancelled,
+    /// Neither the CI server nor the runner reported a result.
+    Unknown,
 }
 
 impl JobResult {
@@ -158,8 +197,18 @@ impl JobResult {
             Self::Succeeded => "succeeded",
             Self::Failed => "failed",
             Self::Cancelled => "cancelled",
+            Self::Unknown => "unknown",
         }
     }
+}
+
+/// A fact that a runner states in its output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RunnerReport {
+    /// The runner's job ended with this result.
+    JobEnded(JobResult),
+    /// The CI server rejected the runner's credential, so the runner cannot get a job although it keeps running.
+    Rejected,
 }
 
 /// The name and job of a runner. It is passed to the CI system's integration, and saved so that `remuda runners` can
@@ -206,6 +255,8 @@ pub(crate) struct LaunchSpec {
     pub(crate) command: Vec<String>,
     /// The runner's environment variables. Secrets must be passed here.
     pub(crate) env: HashMap<String, String>,
+    /// The credential in `env` that must not appear in quotes of the runner's output. Empty if there is none.
+    pub(crate) secret: String,
     /// The runner's job, if it can only take that one.
     pub(crate) job: Option<CiJob>,
 }

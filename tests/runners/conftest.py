@@ -24,7 +24,9 @@ def folder():
 
 
 @pytest.fixture
-def new_farm(folder):
+def new_farm(folder, monkeypatch):
+    # `remuda dev` would pass this on to jobs, where it would replace the default that the tests check.
+    monkeypatch.delenv("NODE_EXTRA_CA_CERTS", raising=False)
     started = []
 
     def start(*flags, replicas=1, workers=2):

@@ -3,15 +3,33 @@
 import itertools
 import json
 import os
+import ssl
 import subprocess
+import threading
 import time
 import urllib.request
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+
+import pytest
 
 from cluster import Cluster
 
 TOOLS = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "remuda/tools"
 STAND_INS = Path(__file__).with_name("software")
+IS_ROOT = os.geteuid() == 0
+# Where jobs find the files of `--software`. If the agent is not root, the directory is different for each lease.
+UPLOADED = Path("/run/remuda/work")
+needs_fresh_root = pytest.mark.skipif(not IS_ROOT, reason="a fresh root needs root")
+
+
+def require(path):
+    """Skips the test if a program that `.ci/deps` installs is missing. In CI, that is a failure."""
+    if not path.exists():
+        assert not os.environ.get("CI"), f"{path} is missing"
+        pytest.skip(f"{path} is missing")
+    return path
 
 
 def until(holds, seconds=60):
@@ -40,6 +58,56 @@ def answers(url):
         return fetch(url)
     except OSError:
         return None
+
+
+def readiness(address):
+    """Returns the response of `/readyz`, which starts with the error if the check fails."""
+    try:
+        return fetch(f"http://{address}/readyz")
+    except OSError as error:
+        return str(error)
+
+
+@contextmanager
+def serving(server):
+    """Runs an HTTP server in a thread."""
+    with server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+class QuietHandler(BaseHTTPRequestHandler):
+    def read_body(self):
+        return self.rfile.read(int(self.headers["content-length"] or 0))
+
+    def respond(self, status, body, headers=()):
+        """Sends bytes as they are, and anything else as JSON."""
+        data = body if isinstance(body, bytes) else json.dumps(body).encode()
+        self.send_response(status)
+        for name, value in {"content-type": "application/json", "content-length": len(data), **dict(headers)}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(data)
+
+    def log_message(self, *_):
+        pass
+
+
+class JsonServer(ThreadingHTTPServer):
+    """Responds to each request with the status and body that `respond(path, request_body)` returns."""
+
+    class Handler(QuietHandler):
+        def handle_request(self):
+            self.respond(*self.server.respond(self.path, json.loads(self.read_body() or "null")))
+
+        do_GET = do_POST = handle_request  # noqa: N815
+
+    def __init__(self, farm, respond):
+        super().__init__(("127.0.0.1", next(farm.ports)), self.Handler)
+        self.url, self.respond = f"http://127.0.0.1:{self.server_port}", respond
 
 
 class Engine:
@@ -85,6 +153,27 @@ class Farm(Cluster):
     def file(self, name, text):
         (self.folder / name).write_text(text)
         return self.folder / name
+
+    def script(self, name, text):
+        """Creates an executable that consists of these lines of shell."""
+        file = self.file(name, f"#!/bin/sh\n{text}\n")
+        file.chmod(0o755)
+        return file
+
+    def check(self, system, *words, **environment):
+        """Runs `remuda runners check`, on a worker that has no Docker daemon even if this machine has one."""
+        no_docker = f"--env=DOCKER_HOST=unix://{self.folder}/no-docker.sock"
+        return self.fails("runners", "check", system, no_docker, *words, **environment)
+
+    def use_tls(self, server):
+        """Gives a server a certificate for localhost from a new CA, and returns the CA's file."""
+        directory = self.folder / "tls"
+        self.run("cert", "ca", "--dir", directory)
+        self.run("cert", "replica", "localhost", "--dir", directory)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(*(next(directory.glob(name)) for name in ["localhost.pem", "localhost*key*"]))
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        return directory / "ca.pem"
 
     def jobs(self, **labels):
         """Those with these labels: name and state, sorted."""

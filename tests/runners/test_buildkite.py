@@ -1,14 +1,16 @@
-"""The contract with Buildkite's Stacks API, against a server that is written from its client library."""
+"""The contract with Buildkite's Stacks API, against a server that is modeled on its manual and its client library."""
 
 import json
-import ssl
+import re
+import shutil
 import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import ThreadingHTTPServer
+from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from farm import STAND_INS, until
+from farm import IS_ROOT, STAND_INS, UPLOADED, QuietHandler, readiness, require, serving, until
 
 TOKEN = "bkct_cluster"
 AGENT = STAND_INS / "buildkite-agent"
@@ -18,7 +20,10 @@ class Buildkite(ThreadingHTTPServer):
     def __init__(self, port):
         super().__init__(("127.0.0.1", port), Handler)
         self.url, self.lock = f"http://127.0.0.1:{port}/v3", threading.Lock()
-        self.stacks, self.jobs, self.token, self.paused, self.polls = {}, {}, TOKEN, False, 0
+        self.stacks, self.jobs, self.token, self.queue, self.polls = {}, {}, TOKEN, {}, 0
+        # The endpoints whose next call exceeds the rate limit, and the job IDs of each call to reserve.
+        self.limited, self.batches = set(), []
+        self.issues_tokens = True
 
     def add(self, name, *rules, status=0, **more):
         listed = {
@@ -31,7 +36,7 @@ class Buildkite(ThreadingHTTPServer):
         self.jobs[listed["id"]] = {"listed": listed, "state": "scheduled", "status": status, "agents": [], **more}
         return self.jobs[listed["id"]]
 
-    def answer(self, method, path, query, body):  # noqa: PLR0911
+    def answer(self, method, path, query, body):  # noqa: C901, PLR0911
         match method, path:
             case "POST", ["stacks", "register"] if body.keys() == {"key", "type", "queue_key", "metadata"}:
                 self.stacks[body["key"]] = body
@@ -51,15 +56,18 @@ class Buildkite(ThreadingHTTPServer):
                 jobs = [job["listed"] for job in self.jobs.values() if job["state"] == "scheduled"]
                 at = int(query.get("after", [0])[0])
                 page = {"has_next_page": at + 2 < len(jobs), "end_cursor": str(at + 2)}
-                return {"jobs": jobs[at : at + 2], "cluster_queue": {"paused": self.paused}, "page_info": page}
+                return {"jobs": jobs[at : at + 2], "cluster_queue": self.queue, "page_info": page}
             case "PUT", ["stacks", _, "scheduled-jobs", "batch-reserve"]:
-                [job] = [self.jobs[one] for one in body["job_uuids"]]
-                is_free = job["state"] == "scheduled" and "taken" not in job
-                job["state"] = "reserved" if is_free else "running"
-                return {
-                    "reserved": body["job_uuids"] if is_free else [],
-                    "not_reserved": [] if is_free else body["job_uuids"],
-                }
+                self.batches.append(body["job_uuids"])
+                free = [one for one in body["job_uuids"] if self.jobs[one]["state"] == "scheduled"]
+                for one in free:
+                    self.jobs[one]["state"] = "running" if "taken" in self.jobs[one] else "reserved"
+                reserved = [one for one in free if self.jobs[one]["state"] == "reserved"]
+                return {"reserved": reserved, "not_reserved": sorted({*body["job_uuids"]} - {*reserved})}
+            case "POST", ["stacks", _, "job-acquisition-tokens"]:
+                ids = [one for one in body["job_uuids"] if self.jobs[one]["state"] == "reserved" and self.issues_tokens]
+                tokens = [{"job_uuid": one, "job_acquisition_token": f"bkjat_{one}"} for one in ids]
+                return {"job_acquisition_tokens": tokens, "not_issued": sorted({*body["job_uuids"]} - {*ids})}
             case "POST", ["stacks", _, "jobs", "get-states"]:
                 return {"states": {one: self.jobs[one]["state"] for one in body["job_uuids"]}}
             case "POST", ["stacks", _, "jobs", job, "finish"]:
@@ -73,32 +81,29 @@ class Buildkite(ThreadingHTTPServer):
         until(lambda: self.polls >= before + 2)
 
 
-class Handler(BaseHTTPRequestHandler):
+class Handler(QuietHandler):
     def answer(self):
-        url, body = urlsplit(self.path), json.loads(self.rfile.read(int(self.headers["content-length"] or 0)) or "null")
-        status, answer = 401, {"message": f"not known: {self.headers['authorization']}"}
-        if self.headers["authorization"] == f"Token {self.server.token}":
-            with self.server.lock:
-                answer = self.server.answer(self.command, url.path.split("/")[2:], parse_qs(url.query), body)
-            status = 404 if answer is None else 200
-        text = json.dumps(answer).encode()
-        self.send_response(status)
-        self.send_header("content-length", len(text))
-        self.end_headers()
-        self.wfile.write(text)
+        url, body = urlsplit(self.path), json.loads(self.read_body() or "null")
+        path = url.path.split("/")[2:]
+        # An agent must present the token of its own job.
+        token = f"bkjat_{body['BUILDKITE_AGENT_ACQUIRE_JOB']}" if path == ["stand-in"] else self.server.token
+        with self.server.lock:
+            if self.headers["authorization"] != f"Token {token}":
+                self.respond(401, {"message": f"not known: {self.headers['authorization']}"})
+            elif path and path[-1] in self.server.limited:
+                self.server.limited.remove(path[-1])
+                self.respond(429, {"message": "slow down"}, {"RateLimit-Reset": 1})
+            else:
+                answer = self.server.answer(self.command, path, parse_qs(url.query), body)
+                self.respond(404 if answer is None else 200, answer)
 
     do_GET = do_POST = do_PUT = answer  # noqa: N815
-
-    def log_message(self, *_):
-        pass
 
 
 @pytest.fixture
 def buildkite(farm):
-    with Buildkite(next(farm.ports)) as server:
-        threading.Thread(target=server.serve_forever).start()
+    with serving(Buildkite(next(farm.ports))) as server:
         yield server
-        server.shutdown()
 
 
 def engine(farm, buildkite, *more, agent=AGENT):
@@ -122,20 +127,65 @@ def test_each_job_is_reserved_once_and_listed_with_its_result(farm, buildkite):
     [agent] = green["agents"]
     assert agent["BUILDKITE_AGENT_TAGS"] == "arch=x86,os=linux,queue=linux"
     assert agent["words"][:3] == ["start", "--reflect-exit-status", "--build-path"]
-    farm.keeps_no(TOKEN)
+    assert TOKEN not in json.dumps(agent)
+    farm.keeps_no(TOKEN, "bkjat_")
     started.stop()
     assert not buildkite.stacks
+
+
+def test_a_rate_limit_costs_a_job_neither_its_worker_nor_its_turn(new_farm):
+    farm = new_farm(workers=6)
+    with serving(Buildkite(next(farm.ports))) as buildkite:
+        buildkite.limited = {"batch-reserve", "job-acquisition-tokens", "get-states"}
+        jobs = [buildkite.add(f"part-{number}") for number in range(6)]
+        started = engine(farm, buildkite)
+        until(lambda: all(job["agents"] for job in jobs), seconds=50)
+        farm.settles()
+    assert farm.jobs() == [(f"part-{number}", "succeeded") for number in range(6)]
+    assert (buildkite.limited, "Too Many Requests" in started.log.read_text()) == (set(), False)
+    assert len(buildkite.batches) < len(jobs), "the jobs that arrive during the limit are reserved together"
+
+
+def test_a_job_without_a_token_of_its_own_waits_instead_of_getting_the_clusters(farm, buildkite):
+    admin, buildkite.issues_tokens = f"127.0.0.1:{next(farm.ports)}", False
+    job = buildkite.add("build")
+    engine(farm, buildkite, "--admin", admin).says("Buildkite issued no acquisition token for job id-build")
+    assert (job["agents"], "[-]runners fail to start" in readiness(admin)) == ([], True)
+    buildkite.issues_tokens = True
+    until(lambda: ("build", "succeeded") in farm.jobs())
+    assert readiness(admin) == "[+]ci-server ok\n"
+
+
+def test_the_log_says_why_jobs_wait(farm, buildkite):
+    buildkite.queue["dispatch_paused"] = True
+    job = buildkite.add("build")
+    buildkite.add("windows", "os=windows")
+    started = engine(farm, buildkite).says("ready")
+    buildkite.polled()
+    assert (job["state"], farm.jobs()) == ("scheduled", [])
+    started.says("queue linux is paused")
+    buildkite.queue["dispatch_paused"] = False
+    started.says("windows is left to other agents: it needs os=windows")
+    until(lambda: job["agents"])
+
+
+@pytest.mark.slow
+def test_an_agent_that_exits_with_0_in_mid_job_is_not_a_success(farm, buildkite):
+    buildkite.add("build", then="running")
+    engine(farm, buildkite).says("build of shop on default/w-", seconds=90).says("its result is not known")
+    farm.settles()
+    assert farm.jobs(**{"job-result": "unknown"}) == [("build", "stopped")]
 
 
 @pytest.mark.slow
 def test_a_paused_queue_a_cancelled_build_a_new_token_and_a_forgotten_stack(farm, buildkite):
     """buildkite/agent-stack-k8s#382 and #302."""
     farm.run("worker", "cordon", "w-1", "w-2")
-    buildkite.paused, jobs = True, [buildkite.add(f"step-{number}") for number in range(10)]
+    buildkite.queue["paused"], jobs = True, [buildkite.add(f"step-{number}") for number in range(10)]
     started = engine(farm, buildkite, "--max", "2").says("ready")
     buildkite.polled()
     assert not farm.live()
-    buildkite.paused, jobs[7]["listed"]["priority"] = False, 5
+    buildkite.queue["paused"], jobs[7]["listed"]["priority"] = False, 5
     until(lambda: farm.live() == [("step-0", "waiting"), ("step-7", "waiting")])
     for job in jobs:
         job["state"] = "canceled"
@@ -162,9 +212,7 @@ def test_a_job_whose_pipeline_is_blocked_is_told_why(farm, buildkite):
 
 def script(farm, text):
     """Returns an agent that consists of these lines of shell."""
-    agent = farm.file("buildkite-agent", f"#!/bin/sh\n{text}\n")
-    agent.chmod(0o755)
-    return agent
+    return farm.script("buildkite-agent", text)
 
 
 @pytest.mark.parametrize("status", [1, pytest.param(0, marks=pytest.mark.slow)])
@@ -202,8 +250,8 @@ def test_one_bad_worker_fails_no_job_while_agents_work_elsewhere(farm, buildkite
 
 def test_check_rejects_an_agent_that_is_too_old(farm, buildkite):
     agent = script(farm, "echo buildkite-agent version 3.99.0+1.abc")
-    words = ["runners", "check", "buildkite", "--queue", "linux", "--url", buildkite.url, "--software", agent]
-    status, said = farm.fails(*words, BUILDKITE_AGENT_TOKEN=TOKEN)
+    words = ["--queue", "linux", "--url", buildkite.url, "--software", agent]
+    status, said = farm.check("buildkite", *words, BUILDKITE_AGENT_TOKEN=TOKEN)
     assert (status, "upgrade to 3.103.0 or later" in said) == (10, True), said
 
 
@@ -222,20 +270,25 @@ def test_an_agent_that_hangs_gives_up_its_worker(farm, buildkite, state):
 
 def test_a_server_with_a_ca_of_its_own(farm):
     """cloudbase/garm#381."""
-    farm.run("cert", "ca", "--dir", farm.folder / "tls")
-    farm.run("cert", "replica", "localhost", "--dir", farm.folder / "tls")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*(next((farm.folder / "tls").glob(name)) for name in ["localhost.pem", "localhost*key*"]))
-    with Buildkite(port := next(farm.ports)) as server:
-        server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            words = ["buildkite", "--queue", "linux", "--url", f"localhost:{port}/v3"]
-            farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN).says(
-                "add the server's CA to the system trust store"
-            ).kill()
-            farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN, SSL_CERT_FILE=str(farm.folder / "tls/ca.pem")).says(
-                "ready"
-            ).stop()
-        finally:
-            server.shutdown()
+    server = Buildkite(next(farm.ports))
+    ca = farm.use_tls(server)
+    with serving(server):
+        words = ["buildkite", "--queue", "linux", "--url", f"localhost:{server.server_port}/v3"]
+        farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN).says("add the server's CA to the system trust store").kill()
+        farm.runners(*words, BUILDKITE_AGENT_TOKEN=TOKEN, SSL_CERT_FILE=str(ca)).says("ready").stop()
+
+
+@pytest.mark.skipif(not IS_ROOT, reason="the path of the uploaded CA is not known in advance")
+def test_check_says_whether_node_trusts_the_server(farm):
+    require(Path("/usr/bin/node"))
+    server = Buildkite(next(farm.ports))
+    ca, uploaded_ca = farm.use_tls(server), UPLOADED / "ca.pem"
+    (software := farm.folder / "software").mkdir()
+    farm.script("software/buildkite-agent", "echo 3.103.0")
+    shutil.copy(ca, software)
+    words = ["buildkite", "--queue", "linux", "--url", f"localhost:{server.server_port}/v3", "--software", software]
+    words.append(f"--env=CURL_CA_BUNDLE={uploaded_ca}")
+    with serving(server):
+        for variable, verdict in [("NODE_EXTRA_CA_CERTS=", "missing"), (f"SSL_CERT_FILE={uploaded_ca}", "ok")]:
+            _, said = farm.check(*words, f"--env={variable}", BUILDKITE_AGENT_TOKEN=TOKEN, SSL_CERT_FILE=str(ca))
+            assert re.search(f"^ok +network .*\n{verdict} +node-tls ", said, re.MULTILINE), said

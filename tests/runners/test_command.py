@@ -1,8 +1,8 @@
-"""Any runner that does one job and exits, as GitLab's `run-single` does."""
+"""Any runner that does one job and exits."""
 
 import pytest
 
-from farm import until
+from farm import readiness, until
 
 # It waits for a job; at QUIT it leaves, unless it has one.
 RUNNER = """trap 'quit=1' QUIT; echo "$RUNNER_NAME has $GIVEN"
@@ -45,8 +45,17 @@ def test_a_program_that_is_not_there_is_tried_ever_more_rarely_and_costs_the_poo
     engine.stop()
     farm.settles()
     assert [state for _, state in farm.jobs()] == ["failed"] * 5
-    status, said = farm.fails("runners", "check", "command", "--", "gitlab-runner-that-is-not-there")
+    status, said = farm.check("command", "--", "gitlab-runner-that-is-not-there")
     assert (status, "the worker has no gitlab-runner-that-is-not-there" in said) == (10, True), said
+
+
+def test_readyz_fails_while_no_worker_could_take_a_job(farm):
+    admin = f"127.0.0.1:{next(farm.ports)}"
+    farm.run("worker", "cordon", "w-1", "w-2")
+    farm.runners("command", "--admin", admin, "--", "sleep", "600").says("ready")
+    until(lambda: "[-]pool has no worker in service" in readiness(admin))
+    farm.run("worker", "uncordon", "w-1")
+    until(lambda: readiness(admin) == "[+]ci-server ok\n")
 
 
 def test_a_job_that_fails_after_the_stop_signal_has_its_status(farm):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from farm import fetch, until
+from farm import JsonServer, fetch, serving, until
 
 WAITS = 'echo begun; until [ -e "$HOME/go" ]; do sleep 0.1; done; echo ended'
 
@@ -66,13 +66,47 @@ def test_a_repository_has_its_own_caches_and_a_fresh_runner(new_farm, new_gitea)
     gitea.repository("web/shop"), gitea.repository("web/blog")
     token = gitea.new_token("write:repository,write:organization")
     gitea.engine(farm, f"{gitea.url}/web", token=token).says("ready")
-    gitea.push("web/shop", first='touch ~/.cache/warm; echo "exit 9" > "$REMUDA_FOLDER/gitea-runner"')
+    # The runner clones actions into its work directory, next to the files of jobs.
+    kept = ["~/.cache/warm", '"$RUNNER_TOOL_CACHE/go"', "~/runner/work/an-action/.git"]
+    spoil = 'echo "exit 9" > "$REMUDA_FOLDER/gitea-runner"'
+    gitea.push("web/shop", first=f"mkdir -p {' '.join(kept)} ~/runner/work/a-job; {spoil}")
     gitea.ends("web/shop", ("first", "success"))
-    gitea.push("web/blog", other="test ! -e ~/.cache/warm")
-    gitea.push("web/shop", second="test -e ~/.cache/warm")
+    gitea.push("web/blog", other=" && ".join(f"test ! -e {path}" for path in kept))
+    gitea.push("web/shop", second=f"ls -d {' '.join(kept)} && test ! -e ~/runner/work/a-job")
     gitea.ends("web/blog", ("other", "success"))
     gitea.ends("web/shop", ("first", "success"), ("second", "success"))
     farm.settles()
+
+
+def test_the_runner_gets_the_users_configuration_and_its_repository_can_be_renamed(farm, gitea):
+    """go-gitea/gitea#39249."""
+    config = """
+        runner: {capacity: 8, labels: [other], file: elsewhere, envs: {GO_VERSION: 1.20, QUOTED: "it's $HOME"}}
+        cache:
+          external_server: http://cache.example/
+        host:
+    """
+    engine = gitea.engine(farm, gitea.repository("boss/app"), "--config", farm.file("config.yaml", config))
+    gitea.push("boss/app", long=f'echo "$GO_VERSION $QUOTED"; cat ~/runner/config.yaml; {WAITS}')
+    engine.says("long of boss.app runs on")
+    gitea.api("repos/boss/app", {"name": "shop"}, "PATCH")
+    go(farm, "long")
+    gitea.ends("boss/shop", ("long", "success"))
+    output = gitea.output("boss/shop")
+    assert "1.20 it's $HOME" in output
+    assert '"cache":{"external_server":"http://cache.example/"}' in output
+    assert not re.search('"(capacity|labels|file)"', output)
+    farm.settles()
+    assert (farm.jobs(), gitea.runners()) == ([("long", "succeeded")], [])
+
+
+@pytest.mark.parametrize("version", ["11.0.1+gitea-1.22.0", "1.21.11-1"])
+def test_forgejo_is_named_as_unsupported(farm, version):
+    paths = {"/api/v1/version"} if "+" in version else {"/api/v1/version", "/api/forgejo/v1/version"}
+    forgejo = JsonServer(farm, lambda path, _: (200, {"version": version}) if path in paths else (404, {}))
+    with serving(forgejo):
+        status, said = farm.fails("runners", "gitea", f"{forgejo.url}/boss/app", GITEA_TOKEN="secret")
+    assert (status, "is a Forgejo server" in said, "1.25" in said) == (2, True, False), said
 
 
 def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm, new_gitea):
@@ -231,17 +265,25 @@ def test_mistakes_are_named_at_the_start_and_check_says_what_a_worker_lacks(farm
         ([url, "--software", farm.folder / "dev"], good, "does not contain gitea-runner"),
         ([url, "--selector", "a b c"], good, "--selector"),
         ([url, "--labels", ""], good, "--labels"),
+        ([url, "--config", farm.folder / "none.yaml"], good, "No such file"),
+        ([url, "--config", farm.file("broken.yaml", "runner: [")], good, "invalid YAML"),
+        ([url, "--config", farm.file("list.yaml", "- runner")], good, "expected sections"),
+        ([url, "--config", farm.file("text.yaml", "runner: fast")], good, "`runner` must be a section"),
+        ([url, "--config", farm.file("large.yaml", "log: " + "x" * 70_000)], good, "larger than 64 KiB"),
     ]:
         status, said = farm.fails("runners", "gitea", *words, **environment)
         assert (status, wanted in said, gitea.token in said or "a1a1" in said) == (2, True, False), said
 
-    status, said = farm.fails("runners", "check", "gitea", url, "--software", gitea.software, **good)
+    status, said = farm.check("gitea", url, "--software", gitea.software, **good)
     assert (status, re.findall(r"^ok +(server|runner|network) ", said, re.MULTILINE)) == (
         0,
         ["server", "runner", "network"],
     ), said
     assert re.search(r"missing +fresh root .*\n +-> remuda pool update default --set root.from=host", said)
-    status, said = farm.fails("runners", "check", "gitea", url, **good)
+    assert re.search(r"missing +services .*\n +-> .*ubuntu-latest:docker://", said)
+    status, said = farm.check("gitea", url, "--software", gitea.software, "--labels=a:docker://localhost/a", **good)
+    assert (status, "FAILED   docker" in said, "missing  services" in said) == (10, True, False), said
+    status, said = farm.check("gitea", url, **good)
     assert (status, "FAILED   runner      the worker has no gitea-runner" in said) == (10, True), said
     farm.settles()
     assert not gitea.runners()
@@ -254,7 +296,7 @@ def test_a_server_on_loopback_is_out_of_reach_of_an_own_network_and_that_is_said
     gitea = new_gitea(farm)
     url = gitea.repository("boss/app")
     gitea.engine(farm, url).says("runners will not reach the CI server").stop()
-    status, said = farm.fails("runners", "check", "gitea", url, "--software", gitea.software, GITEA_TOKEN=gitea.token)
+    status, said = farm.check("gitea", url, "--software", gitea.software, GITEA_TOKEN=gitea.token)
     assert (status, "FAILED   network" in said, "root.network=host" in said) == (10, True, True), said
     farm.run("pool", "update", "default", "--set", "root.network=host")
     gitea.engine(farm, url)

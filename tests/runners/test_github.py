@@ -1,112 +1,19 @@
 """Scale sets, against the emulator of the crate `scaleset` and its faults."""
 
 import base64
-import json
-import shutil
 import subprocess
-import threading
-from contextlib import closing, suppress
-from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from farm import STAND_INS, TOOLS, answers, fetch, until
-
-TOKEN = "ghp_emulator"
-
-
-class Github:
-    def __init__(self, farm, *flags):
-        self.farm, port = farm, next(farm.ports)
-        self.url, self.software = f"http://127.0.0.1:{port}", farm.folder / "actions-runner"
-        words = [TOOLS / "bin/scaleset-emulator", "--port", str(port), "--long-poll-ms", "2000", *flags]
-        farm.started.append(subprocess.Popen(words, stdout=subprocess.DEVNULL))
-        # As a runner leaves its folder that has been registered, and has updated itself.
-        for name in ["bin.2.400.0", "externals", "_work"]:
-            (self.software / name).mkdir(parents=True)
-        (self.software / "bin").symlink_to("bin.2.400.0")
-        shutil.copy(STAND_INS / "Runner.Listener", self.software / "bin")
-        for name in ["externals/node", ".credentials", "_work/checkout"]:
-            (self.software / name).write_text("" if "node" in name else "of-an-earlier-runner")
-        until(lambda: answers(f"{self.url}/_emulator/state"))
-
-    def ask(self, path, body=None, method=None):
-        return json.loads(fetch(f"{self.url}/_emulator/{path}", body, method) or "null")
-
-    def engine(self, *more, scope="my-org", **environment):
-        words = ["github", f"{self.url}/{scope}", "--software", self.software, *more]
-        return self.farm.runners(*words, **{"GITHUB_TOKEN": TOKEN, **environment})
-
-    def set(self):
-        return self.ask("state")["scaleSets"][0]["id"]
-
-    def queue(self, *labels):
-        return f"job-{self.ask('jobs', {'scaleSetId': self.set(), 'labels': labels})['runnerRequestId']}"
-
-    def cancel(self, job):
-        self.ask(f"jobs/{job.removeprefix('job-')}/complete", {"result": "canceled"})
-
-    def states(self):
-        return [job["state"] for job in self.ask("state")["jobs"]]
-
-    def fault(self, endpoint, times=1, **response):
-        self.ask("faults", {"endpoint": endpoint, "response": {"kind": "status", **response}, "times": times})
-
-    def settles(self):
-        until(lambda: all(job["state"] == "completed" for job in self.ask("state")["jobs"]))
-        self.farm.settles()
-        assert not self.ask("state")["runners"]
-
-
-class Proxy(ThreadingHTTPServer):
-    """Sits between the engine and the emulator, and removes the runner's name from messages of some types."""
-
-    def __init__(self, github):
-        super().__init__(("127.0.0.1", next(github.farm.ports)), ProxyHandler)
-        self.upstream = github.url.removeprefix("http://")
-        self.address = f"127.0.0.1:{self.server_port}"
-        self.unnamed = set()
-        self.refused_removals = 0
-
-    def edit(self, body):
-        text = body.decode().replace(self.upstream, self.address)
-        self.refused_removals += "JobStillRunningException" in text
-        if "RunnerScaleSetJobMessages" not in text:
-            return text.encode()
-        message = json.loads(text)
-        events = json.loads(message["body"])
-        events = [event | {"runnerName": ""} if event["messageType"] in self.unnamed else event for event in events]
-        return json.dumps(message | {"body": json.dumps(events)}).encode()
-
-
-class ProxyHandler(BaseHTTPRequestHandler):
-    def forward(self):
-        # Either side may be gone at the end of a test.
-        with suppress(OSError), closing(HTTPConnection(self.server.upstream, timeout=30)) as upstream:
-            request = self.rfile.read(int(self.headers["content-length"] or 0))
-            upstream.request(self.command, self.path, request, dict(self.headers))
-            response = upstream.getresponse()
-            body = self.server.edit(response.read())
-            self.send_response(response.status)
-            self.send_header("content-length", len(body))
-            self.end_headers()
-            self.wfile.write(body)
-
-    do_GET = do_POST = do_PATCH = do_DELETE = forward  # noqa: N815
-
-    def log_message(self, *_):
-        pass
+from farm import readiness, serving, until
+from github import TOKEN, Github, Proxy
 
 
 @pytest.fixture
 def proxied(farm):
     github = Github(farm)
-    with Proxy(github) as proxy:
-        threading.Thread(target=proxy.serve_forever).start()
-        github.url = f"http://{proxy.address}"
+    with serving(Proxy(github)) as proxy:
         yield github, proxy
-        proxy.shutdown()
 
 
 def test_more_jobs_than_workers_end_with_their_results_and_leave_no_credentials(farm):
@@ -171,6 +78,37 @@ def test_a_stuck_runner_starves_no_later_job_and_gives_up_its_worker(farm, proxi
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("label", "state", "result"), [("fail", "failed", "failed"), ("silent", "stopped", "unknown")])
+def test_a_job_whose_result_is_lost_is_not_listed_as_succeeded(farm, proxied, label, state, result):
+    github, proxy = proxied
+    proxy.unnamed = {"JobCompleted"}
+    github.engine("--idle-timeout", "1s").says("ready")
+    job = github.queue(label)
+    assert until(lambda: [it for it in farm.jobs(**{"job-result": result}) if it[1] != "running"], 90) == [(job, state)]
+    github.settles()
+
+
+def test_labels_that_the_server_drops_are_not_announced(proxied):
+    github, proxy = proxied
+    proxy.keeps_one_label = True
+    engine = github.engine("--labels", "remuda,linux").says("ready")
+    engine.says("did not accept the labels linux").says("with `runs-on: remuda` run in pool")
+
+
+def test_readyz_fails_while_the_runner_is_too_old(farm):
+    github, admin = Github(farm), f"127.0.0.1:{next(farm.ports)}"
+    (github.software / "too-old").touch()
+    engine = github.engine("--admin", admin).says("ready")
+    until(lambda: readiness(admin) == "[+]ci-server ok\n")
+    github.queue("ok")
+    engine.says("no longer accepts this version of its runner")
+    assert "[-]runners fail to start" in readiness(admin)
+    (github.software / "too-old").unlink()
+    github.settles()
+    assert readiness(admin) == "[+]ci-server ok\n"
+
+
+@pytest.mark.slow
 def test_no_fault_of_the_service_loses_a_job(farm):
     github = Github(farm)
     github.fault("adminConnection", status=401)
@@ -195,13 +133,11 @@ def test_no_fault_of_the_service_loses_a_job(farm):
 
 
 @pytest.mark.slow
-def test_idle_runners_are_removed_and_one_that_is_too_old_says_so(farm):
+def test_idle_runners_are_removed(farm):
     github = Github(farm)
     engine = github.engine("--min-idle", "2")
     until(lambda: len(github.ask("state")["runners"]) == 2)
     engine.stop()
-    github.settles()
-    github.engine("--min-idle", "1", "--env", "TOO_OLD=1").says("no longer accepts this version of its runner").stop()
     github.settles()
 
 

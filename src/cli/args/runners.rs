@@ -45,7 +45,7 @@ pub(crate) enum CiSystemCommand {
     Github(GithubArgs),
     /// Run the jobs in a Buildkite queue
     Buildkite(BuildkiteArgs),
-    /// Use any runner that waits for one job, runs it and exits, such as `gitlab-runner run-single`
+    /// Use any runner that waits for one job, runs it and exits
     Command(CustomRunnerArgs),
 }
 
@@ -58,9 +58,13 @@ pub(crate) struct GiteaArgs {
     #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) gitea_token_file: Option<PathBuf>,
     /// Runner labels that workflows can use in `runs-on`, separated by commas. NAME:docker://IMAGE runs those jobs in a
-    /// container on the worker
+    /// container on the worker, which `services:` require
     #[arg(long, value_delimiter = ',', default_value = "remuda")]
     pub(crate) labels: Vec<String>,
+    /// YAML configuration for Gitea's runner, such as its cache server and container options. The labels, capacity,
+    /// registration file, shutdown timeout and host work directory in it are ignored
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
+    pub(crate) config: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) idle: IdleRunnerArgs,
     #[command(flatten)]

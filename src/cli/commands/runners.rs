@@ -84,6 +84,7 @@ fn configure_provider(system: CiSystemCommand) -> Result<RunnerSetup, Failure> {
                 insecure: args.server.insecure,
                 token_file: args.gitea_token_file,
                 labels: args.labels,
+                config_file: args.config,
                 has_idle_runners: args.idle.min_idle > 0,
             })?;
             RunnerSetup { provider, args: args.runners, min_idle: args.idle.min_idle, max: args.server.max }
@@ -123,8 +124,9 @@ fn configure_provider(system: CiSystemCommand) -> Result<RunnerSetup, Failure> {
                 SignalArg::Term => Signal::TERM,
                 SignalArg::Usr1 => Signal::USR1,
             });
+            let env = run::parse_env_args(&args.runners.env)?;
             let provider =
-                Provider::command(&CommandSettings { command: args.command, count: args.count, stop_signal });
+                Provider::command(&CommandSettings { command: args.command, env, count: args.count, stop_signal });
             RunnerSetup { provider, args: args.runners, min_idle: 0, max: Some(args.count) }
         }
     })

@@ -7,14 +7,18 @@
 //! If an agent does not start, its job is retried under the same reservation. After a few attempts the job is failed
 //! with the agent's output, so that the build page shows the cause.
 //!
-//! The Buildkite agent needs the Buildkite cluster's token, so that token is passed to the workers.
+//! The Buildkite cluster's token never reaches a worker. Each agent gets a job acquisition token, which is valid for one
+//! job and expires with the reservation.
+
+mod batch;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use remuda_daemon::escape::line;
 use remuda_daemon::labels::parse_labels;
-use reqwest::{Method, RequestBuilder};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
@@ -28,11 +32,20 @@ use crate::source::{
     RunnerRegistration, env_map,
 };
 use crate::store::StateStore;
+use batch::Batcher;
 
 /// The interval between polls of the queue.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum number of pages of jobs to read in one poll.
-const MAX_PAGES: usize = 20;
+/// The number of jobs requested per page, which is the most that Buildkite allows.
+const PAGE_SIZE: usize = 1_000;
+/// The maximum number of pages of jobs to read in one poll. Buildkite allows ten such calls per second.
+const MAX_PAGES: usize = 8;
+/// The number of times that a rate-limited call is repeated before it fails.
+const MAX_RATE_LIMIT_RETRIES: usize = 5;
+/// The longest rate limit that a call waits out. A runner keeps its worker meanwhile.
+const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(5);
+/// The maximum number of distinct agent rules that are logged as not matching these agents.
+const MAX_LOGGED_TAG_MISMATCHES: usize = 20;
 /// How long Buildkite keeps a job reserved for this process. If no agent acquires the job in that time, Buildkite lists
 /// it again.
 const RESERVATION_TTL: Duration = Duration::from_secs(60);
@@ -61,6 +74,11 @@ pub(super) struct Buildkite {
     next_poll: Cell<Instant>,
     /// The attempts to start an agent for each job that this process has recently reserved, by job ID.
     attempts: RefCell<HashMap<String, StartAttempts>>,
+    is_paused: Cell<bool>,
+    logged_mismatches: RefCell<HashSet<String>>,
+    reservations: Batcher<()>,
+    job_tokens: Batcher<String>,
+    job_states: Batcher<String>,
 }
 
 /// The attempts to start an agent for one job.
@@ -103,6 +121,11 @@ impl Buildkite {
             is_registered: Cell::new(false),
             next_poll: Cell::new(Instant::now()),
             attempts: RefCell::default(),
+            is_paused: Cell::new(false),
+            logged_mismatches: RefCell::default(),
+            reservations: Batcher::default(),
+            job_tokens: Batcher::default(),
+            job_states: Batcher::default(),
         })
     }
 
@@ -114,7 +137,16 @@ impl Buildkite {
         self.request(method, &format!("{}/{path}", self.stack))
     }
 
+    /// Sends a request with the cluster's token. Buildkite's rate limits last for a second, so they are waited out.
     async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CiServerError> {
+        for attempt in std::iter::from_fn(|| request.try_clone()).take(MAX_RATE_LIMIT_RETRIES) {
+            let response = self.http.send(attempt, ("Token", &self.token.read()?)).await;
+            let limited = response.as_ref().err().filter(|error| error.has_status(StatusCode::TOO_MANY_REQUESTS));
+            match limited.and_then(|error| error.retry_after).filter(|delay| *delay <= MAX_RATE_LIMIT_WAIT) {
+                Some(delay) => tokio::time::sleep(delay).await,
+                None => return response,
+            }
+        }
         self.http.send(request, ("Token", &self.token.read()?)).await
     }
 
@@ -123,8 +155,14 @@ impl Buildkite {
         let mut after = None;
         for _ in 0..MAX_PAGES {
             let request = self.stack_api_request(Method::GET, "scheduled-jobs").query(&[("queue_key", &self.queue)]);
-            let page: JobPage = self.send(request.query(&[("after", &after)])).await?;
-            if page.cluster_queue["paused"] == true {
+            let page: JobPage = self.send(request.query(&[("limit", PAGE_SIZE)]).query(&[("after", &after)])).await?;
+            // Buildkite's manual and its client library disagree on the name of this field.
+            let is_paused = ["dispatch_paused", "paused"].iter().any(|field| page.cluster_queue[field] == true);
+            if self.is_paused.replace(is_paused) != is_paused {
+                let change = if is_paused { "is paused in Buildkite, so its jobs wait" } else { "is no longer paused" };
+                tracing::info!("queue {} {change}", line(&self.queue));
+            }
+            if is_paused {
                 return Ok(Vec::new());
             }
             jobs.extend(page.jobs.unwrap_or_default());
@@ -137,14 +175,24 @@ impl Buildkite {
     }
 
     /// Returns `true` if our tags satisfy a job's agent rules. Buildkite does not check them when an agent acquires a
-    /// job by ID.
+    /// job by ID. Logs mismatches, because a wrong rule is the usual reason for a stuck job.
     fn matches_tags(&self, listing: &Value) -> bool {
         let has = |rule: &str| match rule.split_once('=') {
             Some(("queue", _)) => true,
             Some((key, wanted)) => self.tags.get(key).is_some_and(|value| wanted == "*" || value == wanted),
             None => self.tags.contains_key(rule),
         };
-        listing["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str).all(has)
+        let mut rules = listing["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let Some(unmet) = rules.find(|rule| !has(rule)) else { return true };
+        let mut logged = self.logged_mismatches.borrow_mut();
+        if logged.len() < MAX_LOGGED_TAG_MISMATCHES && logged.insert(unmet.to_owned()) {
+            let name = self.job_from_listing(listing).name;
+            tracing::info!(
+                "{}",
+                line(&format!("{name} is left to other agents: it needs {unmet}, which --tags lacks"))
+            );
+        }
+        false
     }
 
     fn job_from_listing(&self, listing: &Value) -> CiJob {
@@ -161,14 +209,14 @@ impl Buildkite {
             .with_label("branch", text("/build/branch"))
     }
 
-    /// Reserves a job at Buildkite, or confirms that this process's reservation still holds. Returns `false` if the job
-    /// is no longer available.
+    /// Reserves a job at Buildkite, or extends this process's reservation. Returns `false` if the job is no longer
+    /// available.
     async fn reserve(&self, job: &CiJob) -> Result<bool, CiServerError> {
         let now = Instant::now();
         let held_until = self.attempts.borrow().get(&job.id).map(|attempts| attempts.reserved_until);
         let reserved_until = match held_until {
-            Some(until) if now < until && self.fetch_job_state(job).await? == "reserved" => until,
             _ if self.request_reservation(job).await? => now + RESERVATION_TTL,
+            Some(until) if now < until && self.fetch_job_state(job).await? == "reserved" => until,
             _ => {
                 self.attempts.borrow_mut().remove(&job.id);
                 return Ok(false);
@@ -205,25 +253,49 @@ impl Buildkite {
         if !self.reserve(job).await? {
             return Ok(());
         }
-        // Redact the token, because the detail may quote an agent's output.
-        let detail = detail.replace(&self.token.read()?, "..");
         let body = json!({ "exit_status": -1, "detail": detail[..detail.floor_char_boundary(2_000)] });
         let request = self.stack_api_request(Method::POST, &format!("jobs/{}/finish", job.id));
         self.send::<IgnoredAny>(request.json(&body)).await.map(drop)
     }
 
     async fn request_reservation(&self, job: &CiJob) -> Result<bool, CiServerError> {
-        let body = json!({ "job_uuids": [job.id], "reservation_expiry_seconds": RESERVATION_TTL.as_secs() });
-        let answer: Value =
-            self.send(self.stack_api_request(Method::PUT, "scheduled-jobs/batch-reserve").json(&body)).await?;
-        Ok(answer["reserved"][0] == *job.id)
+        let reserve = async |ids: Vec<String>| {
+            let body = json!({ "job_uuids": ids, "reservation_expiry_seconds": RESERVATION_TTL.as_secs() });
+            let request = self.stack_api_request(Method::PUT, "scheduled-jobs/batch-reserve");
+            let response: Value = self.send(request.json(&body)).await?;
+            let reserved = response["reserved"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            Ok(reserved.map(|id| (id.to_owned(), ())).collect())
+        };
+        Ok(self.reservations.request(&job.id, reserve).await?.is_some())
+    }
+
+    /// Obtains the token with which an agent can acquire a reserved job. Returns `None` if the job is no longer
+    /// reserved, for example because it was cancelled.
+    async fn issue_job_token(&self, job: &CiJob) -> Result<Option<String>, CiServerError> {
+        let issue = async |ids: Vec<String>| {
+            let request = self.stack_api_request(Method::POST, "job-acquisition-tokens");
+            let response: Value = self.send(request.json(&json!({ "job_uuids": ids }))).await?;
+            let token = |issued: &Value| {
+                Some((issued["job_uuid"].as_str()?.to_owned(), issued["job_acquisition_token"].as_str()?.to_owned()))
+            };
+            Ok(response["job_acquisition_tokens"].as_array().into_iter().flatten().filter_map(token).collect())
+        };
+        let token = self.job_tokens.request(&job.id, issue).await?;
+        if token.is_none() && self.fetch_job_state(job).await? == "reserved" {
+            return Err(CiServerError::refusal(format!("Buildkite issued no acquisition token for job {}", job.id)));
+        }
+        Ok(token)
     }
 
     /// Returns a job's state, or an empty string if Buildkite does not report one.
     async fn fetch_job_state(&self, job: &CiJob) -> Result<String, CiServerError> {
-        let request = self.stack_api_request(Method::POST, "jobs/get-states").json(&json!({ "job_uuids": [job.id] }));
-        let response: Value = self.send(request).await?;
-        Ok(response["states"][&job.id].as_str().unwrap_or_default().to_owned())
+        let fetch = async |ids: Vec<String>| {
+            let request = self.stack_api_request(Method::POST, "jobs/get-states");
+            let response: Value = self.send(request.json(&json!({ "job_uuids": ids }))).await?;
+            let states = response["states"].as_object().into_iter().flatten();
+            Ok(states.filter_map(|(id, state)| Some((id.clone(), state.as_str()?.to_owned()))).collect())
+        };
+        Ok(self.job_states.request(&job.id, fetch).await?.unwrap_or_default())
     }
 }
 
@@ -241,17 +313,22 @@ impl CiSystem for Buildkite {
             needs: &["git", "bash"],
             // This is the first version with `--reflect-exit-status`.
             min_version: [3, 103, 0],
+            ..RunnerProgram::default()
         }
     }
 
-    async fn connect(&self) -> Result<String, CiServerError> {
+    async fn connect(&self) -> Result<(), CiServerError> {
         let stack = json!({ "key": self.stack, "type": "custom", "queue_key": self.queue, "metadata": {} });
         let registered = self.send::<IgnoredAny>(self.request(Method::POST, "register").json(&stack)).await;
         registered.map_err(|error| {
             error.with_advice("The token must be an agent token of the Buildkite cluster that has the queue")
         })?;
         self.is_registered.set(true);
-        Ok(format!("jobs of Buildkite's queue {}", self.queue))
+        Ok(())
+    }
+
+    fn describe_jobs(&self) -> String {
+        format!("jobs of Buildkite's queue {}", self.queue)
     }
 
     async fn poll(&self, _: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
@@ -263,6 +340,9 @@ impl CiSystem for Buildkite {
         // If the request is refused, register again, because Buildkite may have forgotten an inactive stack.
         let mut listing =
             self.list_scheduled_jobs().await.inspect_err(|error| self.is_registered.set(!error.is_refusal))?;
+        if self.is_paused.get() {
+            return Ok(PolledJobs::default());
+        }
         listing.retain(|job| self.matches_tags(job));
         listing.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
         let waiting = self.add_jobs_to_retry(listing.iter().map(|job| self.job_from_listing(job)).collect());
@@ -273,16 +353,24 @@ impl CiSystem for Buildkite {
         if !self.reserve(&runner.wanted).await? {
             return Ok(None);
         }
+        let issued = self.issue_job_token(&runner.wanted).await;
+        if issued.is_err()
+            && let Some(attempts) = self.attempts.borrow_mut().get_mut(&runner.wanted.id)
+        {
+            attempts.needs_retry = true;
+        }
+        let Some(token) = issued? else { return Ok(None) };
         let mut tags: Vec<String> = self.tags.iter().map(|(key, value)| format!("{key}={value}")).collect();
         tags.sort();
         let env = env_map([
-            ("BUILDKITE_AGENT_TOKEN", &self.token.read()?),
+            ("BUILDKITE_AGENT_TOKEN", &token),
             ("BUILDKITE_AGENT_ENDPOINT", &self.url),
             ("BUILDKITE_AGENT_ACQUIRE_JOB", &runner.wanted.id),
             ("BUILDKITE_AGENT_NAME", &runner.name),
             ("BUILDKITE_AGENT_TAGS", &tags.join(",")),
         ]);
-        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, job: Some(runner.wanted.clone()), ..LaunchSpec::default() }))
+        let job = Some(runner.wanted.clone());
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, secret: token, job, ..LaunchSpec::default() }))
     }
 
     async fn dismiss(&self, _: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {
@@ -303,14 +391,13 @@ impl CiSystem for Buildkite {
     async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<CiJob>, CiServerError> {
         let job = runner.wanted.clone();
         let ended = |result| Ok(Some(CiJob { result: Some(result), ..job.clone() }));
-        let state = match self.fetch_job_state(&job).await {
-            Err(_) if status == Some(0) => return ended(JobResult::Succeeded),
-            state => state?,
-        };
-        match (state.as_str(), status) {
+        match (self.fetch_job_state(&job).await?.as_str(), status) {
             ("canceled" | "canceling", _) => ended(JobResult::Cancelled),
             ("scheduled" | "reserved", _) => Ok(None),
-            (_, Some(0)) => ended(JobResult::Succeeded),
+            ("finished", Some(0)) => ended(JobResult::Succeeded),
+            ("timing_out" | "timed_out", _) => ended(JobResult::Failed),
+            // An agent also exits with 0 if it was stopped, so only Buildkite can confirm a success.
+            (_, Some(0)) => Ok(Some(job.clone())),
             (state, Some(status)) if JOB_NOT_ACQUIRED_EXIT_CODES.contains(&status) && state != "finished" => {
                 ended(JobResult::Cancelled)
             }

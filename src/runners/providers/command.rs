@@ -3,6 +3,8 @@
 //!
 //! The engine never learns which job such a runner has.
 
+mod gitlab;
+
 use std::cell::Cell;
 
 use rustix::process::Signal;
@@ -10,13 +12,17 @@ use rustix::process::Signal;
 use crate::http::CiServerError;
 use crate::settings::CommandSettings;
 use crate::source::{
-    CiJob, CiSystem, DismissalResult, LaunchSpec, PollRequest, PolledJobs, RunnerProgram, RunnerRegistration, env_map,
+    CiJob, CiSystem, DismissalResult, LaunchSpec, PollRequest, PolledJobs, RunnerProgram, RunnerRegistration,
+    RunnerReport, env_map,
 };
+use gitlab::GitlabRunner;
 
 pub(super) struct CommandProvider {
     argv: Vec<String>,
     count: usize,
     stop_signal: Option<Signal>,
+    /// The settings of the command if it is GitLab's runner.
+    gitlab: Option<GitlabRunner>,
     was_polled: Cell<bool>,
 }
 
@@ -26,6 +32,7 @@ impl CommandProvider {
             argv: settings.command.clone(),
             count: settings.count,
             stop_signal: settings.stop_signal,
+            gitlab: GitlabRunner::recognize(&settings.command, &settings.env),
             was_polled: Cell::new(false),
         }
     }
@@ -37,11 +44,34 @@ impl CiSystem for CommandProvider {
     }
 
     fn program(&self) -> RunnerProgram {
-        RunnerProgram { installed: self.argv[..1].to_vec(), ..RunnerProgram::default() }
+        let program = RunnerProgram { installed: self.argv[..1].to_vec(), ..RunnerProgram::default() };
+        match &self.gitlab {
+            Some(gitlab) => gitlab.describe(program),
+            None => program,
+        }
     }
 
-    async fn connect(&self) -> Result<String, CiServerError> {
-        Ok(format!("runners of {}, {} at a time,", self.argv[0], self.count))
+    fn has_ci_server(&self) -> bool {
+        false
+    }
+
+    fn is_exit_status_conclusive(&self) -> bool {
+        self.gitlab.is_none()
+    }
+
+    async fn connect(&self) -> Result<(), CiServerError> {
+        match &self.gitlab {
+            Some(gitlab) => gitlab.verify_token().await,
+            None => Ok(()),
+        }
+    }
+
+    fn describe_jobs(&self) -> String {
+        format!("runners of {}, {} at a time,", self.argv[0], self.count)
+    }
+
+    fn parse_output_line(&self, line: &str) -> Option<RunnerReport> {
+        self.gitlab.as_ref().and_then(|_| gitlab::parse_log_line(line))
     }
 
     async fn poll(&self, _: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
@@ -53,7 +83,8 @@ impl CiSystem for CommandProvider {
 
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError> {
         let env = env_map([("RUNNER_NAME", &runner.name)]);
-        Ok(Some(LaunchSpec { command: self.argv.clone(), env, ..LaunchSpec::default() }))
+        let command = self.gitlab.as_ref().map_or_else(|| self.argv.clone(), |gitlab| gitlab.wrap_command(&self.argv));
+        Ok(Some(LaunchSpec { command, env, ..LaunchSpec::default() }))
     }
 
     async fn dismiss(&self, _: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {

@@ -10,6 +10,8 @@
 //! * A worker only receives its runner's own credential, which is valid for one job.
 //! * A runner is only unregistered after it has exited. Gitea would also remove a busy runner, leaving its job hanging.
 
+mod config;
+
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
 use std::time::Duration;
@@ -25,7 +27,7 @@ use crate::error::Error;
 use crate::http::{CiServerError, CiToken, HttpClient, none_if_not_found};
 use crate::settings::GiteaSettings;
 use crate::source::{
-    CiJob, CiSystem, DismissalResult, JobResult, LaunchSpec, PollRequest, PolledJobs, RunnerProgram,
+    CiJob, CiSystem, DismissalResult, JobResult, LaunchSpec, Limitation, PollRequest, PolledJobs, RunnerProgram,
     RunnerRegistration, env_map,
 };
 
@@ -37,13 +39,30 @@ const PAGE_SIZE: usize = 50;
 const MAX_PAGES: usize = 100;
 /// The maximum number of distinct `runs-on` label sets that are logged as not matching these runners.
 const MAX_LOGGED_LABEL_MISMATCHES: usize = 20;
+/// The number of redirects to follow after a repository or organization was renamed. Each can have been renamed.
+const MAX_RENAME_REDIRECTS: usize = 2;
 
-/// The script that starts the runner. On SIGTERM the runner still finishes a job that it has just received. Job files
-/// are placed outside any cached directory.
-const LAUNCH_SCRIPT: &str = r#"(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner) || exit
-unset RUNNER_REGISTRATION
-printf '%s\n' 'runner: {timeout: 720h, shutdown_timeout: 720h}' "host: {workdir_parent: '$PWD/work'}" >config.yaml
-exec "$program" daemon --once --config config.yaml"#;
+/// The script that starts the runner. On SIGTERM, which the whole process group receives, the runner still finishes a
+/// job that it has just received.
+///
+/// The runner puts job files, tools and clones of actions in one directory. Job files contain secrets, so that
+/// directory is outside the caches. The tools are linked into it, and the clones are copied in and out.
+const LAUNCH_SCRIPT: &str = r#"config=${RUNNER_CONFIG%%@RUNNER_WORK_DIRECTORY@*}$PWD/work${RUNNER_CONFIG#*@RUNNER_WORK_DIRECTORY@}
+(umask 077; printf %s "$RUNNER_REGISTRATION" >.runner && printf '%s\n' "$config" >config.yaml) || exit
+unset RUNNER_REGISTRATION RUNNER_CONFIG
+actions=$HOME/.cache/gitea-actions
+mkdir -p work "$actions/current" "$HOME/.cache/tools" && ln -s "$HOME/.cache/tools" work/tool_cache || exit
+cp -a "$actions/current/." work
+trap : TERM
+"$program" daemon --once --config config.yaml
+status=$?
+save_actions() {
+  rm -rf "$actions/next" "$actions/old" && mkdir "$actions/next" || return
+  for clone in work/*/.git; do [ ! -d "$clone" ] || mv "${clone%/.git}" "$actions/next" || return; done
+  mv "$actions/current" "$actions/old" && mv "$actions/next" "$actions/current" && rm -rf "$actions/old"
+}
+save_actions
+exit $status"#;
 
 const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have write access to `repository`, plus `organization` for an \
     organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or later, with Actions enabled";
@@ -54,6 +73,8 @@ pub(super) struct Gitea {
     token: CiToken,
     /// The labels in the runner's format, each with a suffix that says where its jobs run.
     labels: Vec<String>,
+    /// The text of the runner's configuration file.
+    config: String,
     has_idle_runners: bool,
     place: OnceCell<GiteaScope>,
     next_poll: Cell<Instant>,
@@ -102,6 +123,14 @@ fn label_name(label: &str) -> &str {
     label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
 }
 
+/// Returns the API path to which Gitea redirects `path` after a repository or organization was renamed. Only the path is
+/// taken from the redirect, so that the token stays with the configured server.
+fn path_after_rename(path: &str, error: &CiServerError) -> Option<String> {
+    let (_, new_path) = error.location.as_deref()?.split_once("/api/v1/")?;
+    let is_renamed = new_path.split('?').next() != path.split('?').next();
+    (is_renamed && (new_path.starts_with("repos/") || new_path.starts_with("orgs/"))).then(|| new_path.to_owned())
+}
+
 impl Gitea {
     pub(super) fn new(settings: &GiteaSettings) -> Result<Self, Error> {
         let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
@@ -115,6 +144,7 @@ impl Gitea {
             url,
             token,
             labels,
+            config: config::build_runner_config(settings.config_file.as_deref())?,
             has_idle_runners,
             place: OnceCell::new(),
             next_poll,
@@ -126,10 +156,20 @@ impl Gitea {
         self.labels.iter().map(|label| label_name(label)).collect()
     }
 
+    /// Calls Gitea's API, following the new name of a repository or organization that was renamed.
     async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, CiServerError> {
-        self.http
-            .send(self.http.request(method, &format!("{server}/api/v1/{path}")), ("token", &self.token.read()?))
-            .await
+        let call_once = async |path: &str| {
+            let request = self.http.request(method.clone(), &format!("{server}/api/v1/{path}"));
+            self.http.send(request, ("token", &self.token.read()?)).await
+        };
+        let mut response = call_once(path).await;
+        for _ in 0..MAX_RENAME_REDIRECTS {
+            let Some(new_path) = response.as_ref().err().and_then(|error| path_after_rename(path, error)) else {
+                break;
+            };
+            response = call_once(&new_path).await;
+        }
+        response
     }
 
     /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
@@ -143,7 +183,7 @@ impl Gitea {
             let server =
                 parts[..own].iter().fold(self.url.origin().ascii_serialization(), |url, part| url + "/" + part);
             match self.call::<Value>(Method::GET, &server, "version").await {
-                Ok(answer) if answer["version"].is_string() => {}
+                Ok(answer) if answer["version"].is_string() => self.reject_forgejo(&server, &answer).await?,
                 Err(error) if !error.is_refusal || error.has_status(reqwest::StatusCode::UNAUTHORIZED) || own == 0 => {
                     return Err(error);
                 }
@@ -157,6 +197,23 @@ impl Gitea {
             return Ok(self.place.get_or_init(|| GiteaScope { server, scope }));
         }
         Err(CiServerError::refusal(format!("{} is not a Gitea server, organization or repository", self.url)))
+    }
+
+    /// Fails if the server is Forgejo, which has Gitea's API paths but registers runners differently. `version` is the
+    /// server's response to Gitea's version request.
+    async fn reject_forgejo(&self, server: &str, version: &Value) -> Result<(), CiServerError> {
+        let has_own_api = async || {
+            let request = self.http.request(Method::GET, &format!("{server}/api/forgejo/v1/version"));
+            let response = self.http.send::<Value>(request, ("token", &self.token.read().ok()?)).await.ok()?;
+            response.get("version").map(drop)
+        };
+        if version["version"].as_str().is_some_and(|text| text.contains("+gitea-")) || has_own_api().await.is_some() {
+            return Err(CiServerError::refusal(format!(
+                "{server} is a Forgejo server, which `remuda runners gitea` does not support, because Forgejo registers \
+                 runners differently. A workflow can still use `remuda run` as a build step"
+            )));
+        }
+        Ok(())
     }
 
     async fn scope_of_owner(&self, server: &str, owner: &str) -> Result<String, CiServerError> {
@@ -263,28 +320,43 @@ impl CiSystem for Gitea {
 
     fn program(&self) -> RunnerProgram {
         let relative_paths = &["gitea-runner", "act_runner"];
-        // Actions such as `checkout` need Node.js, which this runner does not include.
+        let on_host: Vec<&str> = self.labels.iter().filter_map(|label| label.strip_suffix(":host")).collect();
+        let limitation = Limitation {
+            name: "services",
+            detail: format!(
+                "`services:` are not started for `runs-on: {}` without a `container:`",
+                on_host.join("` or `")
+            ),
+            remedy: "give each label an image, as in --labels ubuntu-latest:docker://docker.gitea.com/runner-images:ubuntu-latest",
+        };
         RunnerProgram {
             relative_paths,
             installed: relative_paths.map(str::to_owned).into(),
             server: self.url.to_string(),
-            needs: &["git", "node"],
+            // Actions such as `checkout` need Node.js, which this runner does not include.
+            needs: if on_host.is_empty() { &[] } else { &["git", "node"] },
             // This is the first version with `--once`.
             min_version: [0, 2, 12],
+            needs_docker: self.labels.iter().any(|label| label.contains(":docker:")),
+            limitation: (!on_host.is_empty()).then_some(limitation),
+            ..RunnerProgram::default()
         }
     }
 
-    async fn connect(&self) -> Result<String, CiServerError> {
+    async fn connect(&self) -> Result<(), CiServerError> {
         let GiteaScope { server, scope } = self.resolve_scope().await?;
         // Requesting the registration token tests the permission to register. Gitea reuses an existing token.
         let token =
             self.call::<IgnoredAny>(Method::POST, server, &format!("{scope}/actions/runners/registration-token")).await;
-        token.and(self.list_jobs("queued").await).map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
-        Ok(format!(
+        token.and(self.list_jobs("queued").await).map(drop).map_err(|error| error.with_advice(PERMISSIONS_ADVICE))
+    }
+
+    fn describe_jobs(&self) -> String {
+        format!(
             "jobs of {} with `runs-on: {}`",
             self.url.as_str().trim_end_matches('/'),
             self.label_names().join("` or `")
-        ))
+        )
     }
 
     async fn poll(&self, asked: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
@@ -328,8 +400,9 @@ impl CiSystem for Gitea {
             "id": id, "uuid": registered["uuid"], "token": registered["token"], "name": runner.name, "address": server,
             "labels": self.labels, "ephemeral": true,
         });
-        let env = env_map([("RUNNER_REGISTRATION", &file.to_string())]);
-        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, ..LaunchSpec::default() }))
+        let env = env_map([("RUNNER_REGISTRATION", &file.to_string()), ("RUNNER_CONFIG", &self.config)]);
+        let secret = registered["token"].as_str().unwrap_or_default().to_owned();
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, secret, ..LaunchSpec::default() }))
     }
 
     async fn dismiss(&self, _: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {

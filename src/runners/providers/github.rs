@@ -23,7 +23,7 @@ use crate::http::{CiServerError, none_if_not_found};
 use crate::settings::GithubSettings;
 use crate::source::{
     CiJob, CiSystem, DismissalResult, JobResult, JobStatus, LaunchSpec, PollRequest, PolledJobs, RunnerProgram,
-    RunnerRegistration, env_map,
+    RunnerRegistration, RunnerReport, env_map,
 };
 use crate::store::StateStore;
 use service::ActionsService;
@@ -37,9 +37,13 @@ const SCALE_SETS_PATH: &str = "runtime/runnerscalesets";
 const RUNNERS_PATH: &str = "distributedtask/pools/0/agents";
 
 /// The script that starts the runner. It copies `bin`, because the runner writes next to that directory, and bypasses
-/// `run.sh`, which hides the exit status.
+/// `run.sh`, which hides the exit status. Tools that `setup-*` actions download go to a directory that workers keep,
+/// unless the user has chosen another one.
 const LAUNCH_SCRIPT: &str = r#"software=${program%/bin/*}
 cp -RH "$software/bin" bin && ln -s "$software/externals" externals || exit
+[ ! -f "$software/.env" ] || cp "$software/.env" .env || exit
+[ -n "$RUNNER_TOOL_CACHE$RUNNER_TOOLSDIRECTORY$AGENT_TOOLSDIRECTORY" ] || grep -qs '^[A-Z]*_TOOLSDIRECTORY=' .env ||
+  export RUNNER_TOOL_CACHE="$HOME/.cache/tools"
 bin/Runner.Listener run
 status=$?
 [ $status != 7 ] || echo "GitHub no longer accepts this version of its runner: upgrade it"
@@ -49,6 +53,8 @@ pub(super) struct Github {
     service: ActionsService,
     /// The runner labels. The first is also the scale set's name.
     labels: Vec<String>,
+    /// The labels that GitHub did not add to the scale set.
+    dropped_labels: RefCell<Vec<String>>,
     group: Option<String>,
     /// The owner name that GitHub records for the session through which job messages are received.
     owner: String,
@@ -96,6 +102,7 @@ impl Github {
         Ok(Self {
             service,
             labels,
+            dropped_labels: RefCell::default(),
             group: settings.group.clone(),
             owner: settings.owner.clone(),
             set,
@@ -132,7 +139,25 @@ impl Github {
             None => (Method::POST, SCALE_SETS_PATH.to_owned()),
         };
         let set: Value = self.service.call(method, &path, |request| request.json(&wanted)).await?;
+        self.record_dropped_labels(&set);
         set["id"].as_u64().ok_or_else(|| CiServerError::refusal("GitHub's response contains no scale set ID"))
+    }
+
+    /// Compares the labels of the scale set that GitHub returned with those requested, and warns about missing ones.
+    fn record_dropped_labels(&self, set: &Value) {
+        let Some(accepted) = set["labels"].as_array() else { return };
+        let names: Vec<&str> = accepted.iter().filter_map(|label| label["name"].as_str()).collect();
+        let is_dropped = |label: &&String| !names.iter().any(|name| name.eq_ignore_ascii_case(label));
+        // The first label is the scale set's name, which always selects it.
+        let dropped: Vec<String> = self.labels[1..].iter().filter(is_dropped).cloned().collect();
+        if !dropped.is_empty() {
+            tracing::warn!(
+                "GitHub did not accept the labels {}, so jobs that ask for them will wait. GitHub Enterprise Server \
+                 before 3.21 keeps only the first label by default: run one `remuda runners` for each label",
+                remuda_daemon::escape::line(&dropped.join(", "))
+            );
+        }
+        self.dropped_labels.replace(dropped);
     }
 
     /// Opens the session through which GitHub sends job messages for the runner scale set. Only one can exist, so a
@@ -229,14 +254,21 @@ impl Github {
     }
 }
 
+/// Converts the name of a result, which is the same in GitHub's messages and in the runner's output.
+fn parse_result(name: &str) -> JobResult {
+    match name.to_lowercase().as_str() {
+        "succeeded" | "succeededwithissues" | "skipped" => JobResult::Succeeded,
+        "canceled" | "cancelled" => JobResult::Cancelled,
+        _ => JobResult::Failed,
+    }
+}
+
 /// Extracts the runner's name and its job from a `JobStarted` or `JobCompleted` event.
 fn parse_job_event(event: &Value) -> Option<(String, CiJob)> {
     let text = |field: &str| event[field].as_str().unwrap_or_default();
-    let result = match (text("messageType"), text("result").to_lowercase().as_str()) {
-        ("JobStarted", _) => None,
-        ("JobCompleted", "succeeded" | "succeededwithissues" | "skipped") => Some(JobResult::Succeeded),
-        ("JobCompleted", "canceled" | "cancelled") => Some(JobResult::Cancelled),
-        ("JobCompleted", _) => Some(JobResult::Failed),
+    let result = match text("messageType") {
+        "JobStarted" => None,
+        "JobCompleted" => Some(parse_result(text("result"))),
         _ => return None,
     };
     let job = CiJob {
@@ -260,6 +292,7 @@ impl CiSystem for Github {
             ["/opt/actions-runner/bin/Runner.Listener", "/home/runner/bin/Runner.Listener"].map(str::to_owned).into();
         RunnerProgram {
             relative_paths: &["bin/Runner.Listener"],
+            settings_files: &[".env"],
             installed,
             server: self.service.url.to_string(),
             needs: &["git"],
@@ -267,13 +300,25 @@ impl CiSystem for Github {
         }
     }
 
-    async fn connect(&self) -> Result<String, CiServerError> {
+    async fn connect(&self) -> Result<(), CiServerError> {
         self.fetch_first_item(
             SCALE_SETS_PATH,
             &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])],
         )
-        .await?;
-        Ok(format!("jobs of {} with `runs-on: {}`", self.service.url, self.labels.join("` or `")))
+        .await
+        .map(drop)
+    }
+
+    fn describe_jobs(&self) -> String {
+        let mut labels = self.labels.clone();
+        labels.retain(|label| !self.dropped_labels.borrow().contains(label));
+        format!("jobs of {} with `runs-on: {}`", self.service.url, labels.join("` or `"))
+    }
+
+    /// Recognizes the line `TIME: Job NAME completed with result: RESULT`.
+    fn parse_output_line(&self, line: &str) -> Option<RunnerReport> {
+        let (_, result) = line.rsplit_once(" completed with result: ")?;
+        Some(RunnerReport::JobEnded(parse_result(result.trim())))
     }
 
     async fn poll(&self, asked: PollRequest<'_>) -> Result<PolledJobs, CiServerError> {
@@ -306,12 +351,13 @@ impl CiSystem for Github {
         let path = format!("{SCALE_SETS_PATH}/{}/generatejitconfig", self.set.get());
         let asked = json!({ "name": runner.name, "workFolder": "_work" });
         let response: Value = self.service.call(Method::POST, &path, |request| request.json(&asked)).await?;
+        let secret = response["encodedJITConfig"].as_str().unwrap_or_default().to_owned();
         let env = env_map([
-            ("ACTIONS_RUNNER_INPUT_JITCONFIG", response["encodedJITConfig"].as_str().unwrap_or_default()),
+            ("ACTIONS_RUNNER_INPUT_JITCONFIG", &secret),
             ("ACTIONS_RUNNER_RETURN_VERSION_DEPRECATED_EXIT_CODE", "1"),
             ("RUNNER_ALLOW_RUNASROOT", "1"),
         ]);
-        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, ..LaunchSpec::default() }))
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, secret, ..LaunchSpec::default() }))
     }
 
     async fn dismiss(&self, runner: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {

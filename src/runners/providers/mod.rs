@@ -58,13 +58,16 @@ impl Provider {
 
     /// Verifies the CI server's URL and token, and returns a description of the jobs that would be run.
     pub async fn connect(&self) -> Result<String, Error> {
-        let connected = match &self.0 {
-            AnyCiSystem::Gitea(source) => source.connect().await,
-            AnyCiSystem::Github(source) => source.connect().await,
-            AnyCiSystem::Buildkite(source) => source.connect().await,
-            AnyCiSystem::Command(source) => source.connect().await,
-        };
-        Ok(connected?)
+        async fn connect(source: &impl CiSystem) -> Result<String, Error> {
+            source.connect().await?;
+            Ok(source.describe_jobs())
+        }
+        match &self.0 {
+            AnyCiSystem::Gitea(source) => connect(&**source).await,
+            AnyCiSystem::Github(source) => connect(&**source).await,
+            AnyCiSystem::Buildkite(source) => connect(&**source).await,
+            AnyCiSystem::Command(source) => connect(&**source).await,
+        }
     }
 
     /// Runs the CI system's jobs on leased workers until `stop` is cancelled.

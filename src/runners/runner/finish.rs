@@ -2,22 +2,19 @@
 
 use std::time::Duration;
 
-use remuda_client::{Lease, WorkerReturnError};
+use remuda_client::{Lease, Patience, WorkerReturnError};
 use remuda_daemon::display::short_name;
 use remuda_daemon::escape::line;
-use remuda_wire::v1::JobOutcome;
+use remuda_wire::v1::{JobOutcome, StopJobRequest};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::describe::job_title;
-use super::lifecycle::{RETRY_DELAY, RunnerEnd};
-use super::{Runner, RunnerStage};
+use super::lifecycle::{RETRY_DELAY, RunnerEnd, is_transient};
+use super::{FAILED_START_WINDOW, Runner, RunnerStage};
 use crate::engine::{AutoscalingEngine, backoff_delay};
 use crate::frontend::Frontend;
 use crate::source::{CiJob, CiSystem, JobResult, RunnerRegistration};
 
-/// The minimum time that a runner must run for its failure not to count as a failed start. This only applies if there
-/// is no CI server to say whether it took a job.
-const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
 /// How long to wait for the CI server to report a job's result after its runner has exited successfully.
 const JOB_RESULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to hold a worker after a failed start, so that the retry gets a different worker.
@@ -65,9 +62,13 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                     !has_run || (self.has_ci_server() && !runner.may_have_job())
                 }
             };
-        if !matches!(end, RunnerEnd::Exited(..) | RunnerEnd::Dismissed) {
-            known.job.get_or_insert(CiJob { result: Some(JobResult::Failed), ..CiJob::default() });
-        }
+        let result_without_job = match end {
+            RunnerEnd::NotStarted(_) | RunnerEnd::Lost(_) => Some(JobResult::Failed),
+            RunnerEnd::Exited(0, _) if !is_unused && !self.source.is_exit_status_conclusive() => {
+                Some(runner.printed_result.get().unwrap_or(JobResult::Unknown))
+            }
+            RunnerEnd::Exited(..) | RunnerEnd::Dismissed | RunnerEnd::NotRegistered(_) => None,
+        };
         let mut keep = Duration::ZERO;
         match end {
             RunnerEnd::NotStarted(why) => {
@@ -86,7 +87,10 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             }
             _ => {}
         }
-        tokio::join!(self.update_lease_job(lease, &known, None), sleep(keep));
+        if known.job.is_none() && result_without_job.is_some() {
+            known.job = Some(CiJob { result: result_without_job, ..CiJob::default() });
+        }
+        tokio::join!(self.publish_result(lease, known), sleep(keep));
         let return_worker = async || match is_unused {
             true => self.client.return_unused(lease.key()).await,
             false => self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await,
@@ -99,6 +103,32 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.changed.notify_one();
     }
 
+    /// Records the job's result in the cluster. This must happen before the worker is returned, because the cluster
+    /// lists a returned job as succeeded unless it has been told otherwise.
+    ///
+    /// The cluster has no state for an unknown result, so such a job is stopped with a reason that says so.
+    async fn publish_result(&self, lease: &Lease, mut known: RunnerRegistration) {
+        loop {
+            while !self.update_lease_job(lease, &known, None).await {
+                sleep(RETRY_DELAY).await;
+            }
+            let Some(job) = known.job.as_mut().filter(|job| job.result == Some(JobResult::Unknown)) else { return };
+            let request = StopJobRequest {
+                worker: lease.worker().to_string(),
+                epoch: lease.key().epoch,
+                actor: "remuda runners".to_owned(),
+                reason: "the runner has exited, and its result is unknown; see the CI system".to_owned(),
+                ..Default::default()
+            };
+            match self.client.ask_with(Patience::default().with_effect(), request).await {
+                Ok(_) => return,
+                Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
+                // If the job cannot be stopped, listing it as failed is less misleading than listing it as succeeded.
+                Err(_) => job.result = Some(JobResult::Failed),
+            }
+        }
+    }
+
     /// Logs how a runner ended and updates the metrics. After a failure, delays the start of further runners for the
     /// same group of jobs.
     fn record_runner_end(&self, runner: &Runner, lease: &Lease, end: &RunnerEnd) {
@@ -107,6 +137,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.metrics.record_runner_end(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {
+                self.record_failing_runner();
                 let pause = self.back_off(&wanted.group, None).as_secs_f32().ceil();
                 tracing::warn!(
                     "{name} did not start on {worker}: {}. Next try in {pause} s",
@@ -114,6 +145,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 );
             }
             (RunnerEnd::NotRegistered(error), _) => {
+                self.record_failing_runner();
                 self.back_off(&wanted.group, error.retry_after);
                 self.log_server_error(error);
             }
@@ -124,8 +156,15 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             }
             (RunnerEnd::Exited(..), Some(job)) => {
                 self.reset_backoff(&wanted.group);
-                let result = job.result.map_or("its result is not known", JobResult::as_str);
+                let result = job.result.filter(|result| *result != JobResult::Unknown);
+                let result = result.map_or("its result is not known", JobResult::as_str);
                 tracing::info!("{} on {worker}: {result}", job_title(&job));
+            }
+            (RunnerEnd::Exited(0, _), None) if !self.has_ci_server() && !runner.is_dismissed.get() => {
+                self.reset_backoff(&wanted.group);
+                let result =
+                    runner.printed_result.get().map(|result| format!("; its job's result: {}", result.as_str()));
+                tracing::info!("{name} on {worker} has ended with status 0{}", result.unwrap_or_default());
             }
             (RunnerEnd::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {
                 if !self.has_ci_server() {
@@ -152,15 +191,18 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 }
                 Err(error) => self.log_server_error(&error),
             }
-            if Instant::now() >= deadline {
+            // A printed result only ends the wait once the CI server has said which job it belongs to.
+            let is_named = runner.job().is_some_and(|job| !job.name.is_empty());
+            if Instant::now() >= deadline || (is_named && runner.printed_result.get().is_some()) {
                 break;
             }
             if runner.job().is_none_or(|job| job.result.is_none()) {
                 let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;
             }
         }
-        if let Some(job) = runner.registration.borrow_mut().job.as_mut().filter(|_| status != Some(0)) {
-            job.result.get_or_insert(JobResult::Failed);
+        if let Some(job) = runner.registration.borrow_mut().job.as_mut() {
+            let fallback = if status == Some(0) { JobResult::Unknown } else { JobResult::Failed };
+            job.result.get_or_insert(runner.printed_result.get().unwrap_or(fallback));
         }
     }
 

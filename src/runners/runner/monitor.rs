@@ -14,7 +14,7 @@ use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, 
 use super::{ConditionTimer, Runner};
 use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
-use crate::source::{CiSystem, DismissalResult, JobStatus};
+use crate::source::{CiSystem, DismissalResult, JobStatus, RunnerReport};
 
 /// How long a runner has to exit once its job is over or it is asked to shut down. This is also how long an idle runner
 /// is kept while its worker's agent is unresponsive.
@@ -24,8 +24,6 @@ const RUNNER_EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SERVER_RECHECK_DELAY: Duration = Duration::from_secs(5);
 /// The maximum interval between queries to the CI server about a busy runner.
 const SERVER_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The number of bytes at the end of a runner's output that are kept for log messages.
-const OUTPUT_TAIL_BYTES: usize = 600;
 
 /// Schedules a repeated query to the CI server: once after a short delay, and then at the regular interval.
 #[derive(Debug, Default)]
@@ -54,7 +52,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             Err(error) => return RunnerEnd::Lost(error.message().to_owned()),
         };
         let end = tokio::select! {
-            end = read_output::<F>(runner, &execution) => end,
+            end = read_output::<F>(&self.source, runner, &execution) => end,
             end = self.monitor(runner, lease, &execution) => end,
         };
         match end {
@@ -167,15 +165,24 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     }
 }
 
-async fn read_output<F: Frontend>(runner: &Runner, execution: &Execution) -> RunnerEnd {
+/// Reads a runner's output until the runner exits or reports that it cannot work.
+async fn read_output<F: Frontend>(source: &impl CiSystem, runner: &Runner, execution: &Execution) -> RunnerEnd {
     let mut attachment = execution.attach();
     while let Some(output) = attachment.next().await {
         match output {
             Ok(Output::Stdout(data) | Output::Stderr(data)) => {
-                let mut tail = runner.tail.borrow_mut();
-                tail.extend(data);
-                let cut = tail.len().saturating_sub(OUTPUT_TAIL_BYTES);
-                tail.drain(..cut);
+                let lines = runner.output.borrow_mut().append(&data);
+                for report in lines.iter().filter_map(|line| source.parse_output_line(line)) {
+                    match report {
+                        RunnerReport::JobEnded(result) => runner.set_printed_result(result),
+                        RunnerReport::Rejected => {
+                            let output = runner.output_tail();
+                            return RunnerEnd::NotStarted(format!(
+                                "the CI server rejected its token. Its last output: {output}"
+                            ));
+                        }
+                    }
+                }
             }
             Ok(Output::Exit(exit)) if !exit.failure.is_empty() => return RunnerEnd::NotStarted(exit.failure),
             Ok(Output::Exit(exit)) => {

@@ -42,9 +42,9 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         };
         self.back_off(&wanted.group, None);
         tracing::warn!("cannot lease a worker for {}: {}", job_title(&wanted), line(error.message()));
-        if error.is(reasons::JOB_KEY_FENCED.name)
-            && let Err(error) = self.source.refuse(&wanted, error.message()).await
-        {
+        if !error.is(reasons::JOB_KEY_FENCED.name) {
+            self.record_failing_runner();
+        } else if let Err(error) = self.source.refuse(&wanted, error.message()).await {
             self.log_server_error(&error);
         }
         None
@@ -65,6 +65,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             return Err(RunnerEnd::Dismissed);
         };
         let job = launch.job.take();
+        runner.output.borrow_mut().secret = std::mem::take(&mut launch.secret);
         let (command, env) = self.settings.software.command(launch, &self.settings.env);
         let started = async { self.client.execution(lease.key())?.merging_output().start(command, env, false).await };
         started.await.map_err(|error| RunnerEnd::NotStarted(error.message().to_owned()))?;

@@ -33,12 +33,15 @@ impl CheckResult {
     }
 
     /// Returns `true` if no job can run when this check fails. Other failures only affect some jobs.
-    fn is_required(&self) -> bool {
-        ["server", "runner", "network"].contains(&&*self.name)
+    fn is_required(&self, program: &RunnerProgram) -> bool {
+        ["server", "runner", "network"].contains(&&*self.name) || (self.name == "docker" && program.needs_docker)
     }
 
-    /// Returns advice for fixing a failed check. `is_loopback` says whether the CI server has a loopback address.
-    fn remedy(&self, spec: &PoolSpec, pool: &str, is_loopback: bool) -> String {
+    /// Returns advice for fixing a failed check.
+    fn remedy(&self, spec: &PoolSpec, pool: &str, program: &RunnerProgram) -> String {
+        if let Some(limitation) = program.limitation.as_ref().filter(|limitation| limitation.name == self.name) {
+            return limitation.remedy.to_owned();
+        }
         let has_root = spec.root.as_ref().is_some_and(|root| !root.from.is_empty());
         let install = if has_root {
             "install it on the hosts, or with the pool's root.prepare"
@@ -49,7 +52,7 @@ impl CheckResult {
             "server" | "runner" => String::new(),
             "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
             "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
-            "network" if has_root && is_loopback => LOOPBACK_ADVICE.to_owned(),
+            "network" if has_root && program.has_loopback_server() => LOOPBACK_ADVICE.to_owned(),
             "network" => {
                 "workers must be able to reach the server and trust its CA; pass any proxy settings with --env"
                     .to_owned()
@@ -60,6 +63,9 @@ impl CheckResult {
             "docker" => {
                 "for `container:`, `services:` and `docker build`: start dockerd in the pool's root.start".to_owned()
             }
+            "node-tls" => "actions need the server's CA: add it to the system trust store on the workers, or pass \
+                --env NODE_EXTRA_CA_CERTS=FILE"
+                .to_owned(),
             "node" => format!("actions such as checkout need it: {install}"),
             _ => install.to_owned(),
         }
@@ -91,21 +97,20 @@ pub(super) async fn check_runner_setup(
     let on_worker = inspect_worker(client, &lease, settings, &program).await;
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
-    let is_loopback = program.has_loopback_server();
+    findings.extend(program.limitation.iter().map(|limit| CheckResult::new(limit.name, Err(limit.detail.clone()))));
     let mut lines = vec![format!("As a job on {}:", formatting::short_name(lease.worker().as_str()))];
     for finding in &findings {
-        let word = match (finding.passed, finding.is_required()) {
+        let word = match (finding.passed, finding.is_required(&program)) {
             (true, _) => "ok",
             (false, true) => "FAILED",
             (false, false) => "missing",
         };
         lines.push(format!("{word:<8} {:<11} {}", finding.name, finding.detail));
-        let remedy =
-            Some(finding.remedy(spec, &pool, is_loopback)).filter(|remedy| !finding.passed && !remedy.is_empty());
+        let remedy = Some(finding.remedy(spec, &pool, &program)).filter(|remedy| !finding.passed && !remedy.is_empty());
         lines.extend(remedy.map(|remedy| format!("{:20} -> {remedy}", "")));
     }
     lines.iter().try_for_each(|line| output::print_line(&remuda_daemon::escape::line(line.trim_end())))?;
-    match findings.iter().any(|finding| finding.is_required() && !finding.passed) {
+    match findings.iter().any(|finding| finding.is_required(&program) && !finding.passed) {
         true => Err(Failure::Unhealthy("runners cannot work until the failed checks are fixed".to_owned())),
         false => Ok(()),
     }

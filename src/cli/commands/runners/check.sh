@@ -16,6 +16,20 @@ if [ -n "$RUNNER_SERVER" ]; then
   elif command -v bash >/dev/null; then
     try_command network bash -c ': <"/dev/tcp/$0/$1"' "$RUNNER_HOST" "$RUNNER_PORT"
   fi
+  # Node.js has its own list of CAs. It also ignores proxies, so a failure to connect is left to the check above.
+  verify='const [host, port] = process.argv.slice(1), servername = require("net").isIP(host) ? undefined : host;
+    const socket = require("tls").connect({host, port, servername, rejectUnauthorized: false}, () => {
+      console.log(socket.authorized ? "trusted" : socket.authorizationError); process.exit() });
+    socket.on("error", () => process.exit()).setTimeout(5000, () => process.exit())'
+  for node in "${program%/bin/*}"/externals/node*/bin/node node; do
+    [ "${RUNNER_SERVER%%:*}" = https ] && command -v "$node" >/dev/null || continue
+    case $(with_timeout "$node" -e "$verify" "$RUNNER_HOST" "$RUNNER_PORT" 2>/dev/null </dev/null) in
+      trusted) report node-tls ok "Node.js trusts the server's certificate" ;;
+      ?*) report node-tls no "Node.js does not trust the server's certificate" ;;
+      *) continue ;;
+    esac
+    break
+  done
 else
   report runner ok "$program"
 fi

@@ -1,0 +1,94 @@
+"""The emulator of GitHub's scale sets from the crate `scaleset`, and a proxy that changes its responses."""
+
+import json
+import shutil
+import subprocess
+from contextlib import closing, suppress
+from http.client import HTTPConnection
+from http.server import ThreadingHTTPServer
+
+from farm import STAND_INS, TOOLS, QuietHandler, answers, fetch, until
+
+TOKEN = "ghp_emulator"
+
+
+class Github:
+    def __init__(self, farm, *flags):
+        self.farm, port = farm, next(farm.ports)
+        self.url, self.software = f"http://127.0.0.1:{port}", farm.folder / "actions-runner"
+        words = [TOOLS / "bin/scaleset-emulator", "--port", str(port), "--long-poll-ms", "2000", *flags]
+        farm.started.append(subprocess.Popen(words, stdout=subprocess.DEVNULL))
+        # As a runner leaves its folder that has been registered, and has updated itself.
+        for name in ["bin.2.400.0", "externals", "_work"]:
+            (self.software / name).mkdir(parents=True)
+        (self.software / "bin").symlink_to("bin.2.400.0")
+        shutil.copy(STAND_INS / "Runner.Listener", self.software / "bin")
+        for name in ["externals/node", ".credentials", "_work/checkout"]:
+            (self.software / name).write_text("" if "node" in name else "of-an-earlier-runner")
+        until(lambda: answers(f"{self.url}/_emulator/state"))
+
+    def ask(self, path, body=None, method=None):
+        return json.loads(fetch(f"{self.url}/_emulator/{path}", body, method) or "null")
+
+    def engine(self, *more, scope="my-org", **environment):
+        words = ["github", f"{self.url}/{scope}", "--software", self.software, *more]
+        return self.farm.runners(*words, **{"GITHUB_TOKEN": TOKEN, **environment})
+
+    def set(self):
+        return self.ask("state")["scaleSets"][0]["id"]
+
+    def queue(self, *labels):
+        return f"job-{self.ask('jobs', {'scaleSetId': self.set(), 'labels': labels})['runnerRequestId']}"
+
+    def cancel(self, job):
+        self.ask(f"jobs/{job.removeprefix('job-')}/complete", {"result": "canceled"})
+
+    def states(self):
+        return [job["state"] for job in self.ask("state")["jobs"]]
+
+    def fault(self, endpoint, times=1, **response):
+        self.ask("faults", {"endpoint": endpoint, "response": {"kind": "status", **response}, "times": times})
+
+    def settles(self):
+        until(lambda: all(job["state"] == "completed" for job in self.ask("state")["jobs"]))
+        self.farm.settles()
+        assert not self.ask("state")["runners"]
+
+
+class ProxyHandler(QuietHandler):
+    def forward(self):
+        # Either side may be gone at the end of a test.
+        with suppress(OSError):
+            self.respond(*self.server.respond(self))
+
+    do_GET = do_POST = do_PATCH = do_DELETE = forward  # noqa: N815
+
+
+class Proxy(ThreadingHTTPServer):
+    """Sits between the engine and the emulator, and removes runner names or labels from its responses."""
+
+    def __init__(self, github):
+        super().__init__(("127.0.0.1", next(github.farm.ports)), ProxyHandler)
+        self.upstream = github.url.removeprefix("http://")
+        self.address = f"127.0.0.1:{self.server_port}"
+        github.url = f"http://{self.address}"
+        self.unnamed = set()
+        self.keeps_one_label = False
+        self.refused_removals = 0
+
+    def respond(self, request):
+        with closing(HTTPConnection(self.upstream, timeout=30)) as upstream:
+            upstream.request(request.command, request.path, request.read_body(), dict(request.headers))
+            response = upstream.getresponse()
+            return response.status, self.edit(response.read().decode().replace(self.upstream, self.address)).encode()
+
+    def edit(self, text):
+        self.refused_removals += "JobStillRunningException" in text
+        if self.keeps_one_label and text.startswith("{") and "labels" in (scale_set := json.loads(text)):
+            return json.dumps(scale_set | {"labels": scale_set["labels"][:1]})
+        if "RunnerScaleSetJobMessages" not in text:
+            return text
+        message = json.loads(text)
+        events = json.loads(message["body"])
+        events = [event | {"runnerName": ""} if event["messageType"] in self.unnamed else event for event in events]
+        return json.dumps(message | {"body": json.dumps(events)})
