@@ -10,6 +10,7 @@
 //! * Only objects that belong to the worker's own user are removed.
 
 use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -70,8 +71,14 @@ pub(super) fn remove_sysv_objects(uid: u32, control: &StepControl, tally: &mut S
                 let mut command = Command::new(&remover);
                 command.args([ipcrm_option(kind), &object.id]).env_clear();
                 command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-                // Ignore the exit status, because the objects are listed again afterwards.
-                let _ = orphans::spawn_tracked_child(|| command.spawn(), |child| Some(child.id()))?.wait()?;
+                let run = |command: &mut Command| {
+                    orphans::spawn_tracked_child(|| command.spawn(), |child| Some(child.id()))?.wait()
+                };
+                // Without CAP_SYS_ADMIN, as in a container, only the object's owner may remove it. The outcome of that
+                // attempt is ignored, because the objects are listed again afterwards.
+                if !run(&mut command)?.success() {
+                    let _ = run(command.uid(uid).gid(uid));
+                }
             }
         }
         add_to_tally(kind, found.len(), list_owned()?.len(), tally);

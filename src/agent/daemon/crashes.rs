@@ -182,13 +182,18 @@ impl CrashScenario {
         let mut seen = 0;
         for id in tagged_processes(&self.process_tag) {
             // Skip processes that have exited in the meantime.
-            if let (Some(theirs), Ok(mine)) = (space(&id.pid.to_string()), crate::os::process::has_user(id.pid, me)) {
+            if let (theirs, Ok(mine)) = (space(&id.pid.to_string()), crate::os::process::has_user(id.pid, me)) {
                 if !crate::os::process::is_alive(id) {
                     continue;
                 }
                 assert_eq!(mine, lacks("own-uid"), "{}: the job has the agent's user; {missing:?}", self.place);
-                let shared = Some(theirs) == space("self");
-                assert_eq!(shared, lacks("namespaces"), "{}: the job sees the host; {missing:?}", self.place);
+                // Another user's namespace cannot be read without CAP_SYS_PTRACE.
+                if theirs.is_some() {
+                    let shared = theirs == space("self");
+                    assert_eq!(shared, lacks("namespaces"), "{}: the job sees the host; {missing:?}", self.place);
+                } else if !lacks("namespaces") {
+                    continue;
+                }
                 seen += 1;
             }
         }
@@ -223,9 +228,10 @@ impl CrashScenario {
             "mkdir -p deep/er; echo x > deep/er/f; echo x > \"$TMPDIR/t\"; echo x > {extra_directory}/f; \
              chmod 000 deep/er; chmod 700 {extra_directory}; \
              (trap '' TERM; setsid sh -c 'trap \"\" TERM; echo > {extra_directory}/daemon; \
-             while :; do sleep 0.05; done' &) ; \
+             while :; do sleep 0.05; done' {tag} &) ; \
              while :; do sleep 0.05; done",
-            extra_directory = self.extra_directory().display()
+            extra_directory = self.extra_directory().display(),
+            tag = self.process_tag,
         );
         let command = ["sh", "-c", &script].map(str::to_owned).to_vec();
         let env = HashMap::from([("STORY".to_owned(), self.process_tag.clone())]);
@@ -330,13 +336,16 @@ fn plan_with_steps(extra_directory: &Path, kinds: &[Kind]) -> v1::CleaningPlan {
     v1::CleaningPlan { steps: kinds.iter().enumerate().map(step).collect(), ..whole.clone() }
 }
 
-/// Returns the live processes that have this tag in their environment.
+/// Returns the live processes that have this tag in their environment or arguments. Without `CAP_SYS_PTRACE`, only the
+/// arguments of another user's process can be read.
 fn tagged_processes(process_tag: &str) -> Vec<Id> {
     let entry = format!("STORY={process_tag}");
     let all = crate::os::process::all().unwrap().processes;
     let has = |pid| {
         let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         environment.split(|byte| *byte == 0).any(|known| known == entry.as_bytes())
+            || String::from_utf8_lossy(&arguments).contains(process_tag)
     };
     all.iter().filter(|process| process.is_alive() && has(process.id.pid)).map(|process| process.id).collect()
 }

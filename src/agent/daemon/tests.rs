@@ -23,17 +23,18 @@ const W1: &str = "pools/ci/workers/w-1";
 async fn start_sleeping_job(rig: &Rig, agent: &HostAgent) -> u32 {
     let epoch = rig.registry.lease(W1, b"s");
     let tag = format!("whole-{}-{epoch}-{}", std::process::id(), rig.home.path().display());
-    let command = ["sh", "-c", "exec sleep 60"].map(str::to_owned).to_vec();
+    let command = ["bash", "-c", "exec -a \"$0\" sleep 60", &tag].map(str::to_owned).to_vec();
     let lease = LeaseProof { worker: W1.into(), epoch, secret: b"s".into(), granted_revision: 0 };
-    let env = std::collections::HashMap::from([("STORY".to_owned(), tag.clone())]);
-    let request = ExecuteRequest { lease: Some(lease), command, env, ..Default::default() };
+    let request = ExecuteRequest { lease: Some(lease), command, ..Default::default() };
     agent.executions().await.execute(request).await.unwrap();
-    // Find the process by its environment, because inside a PID namespace it does not know its PID on the host.
-    let entry = format!("STORY={tag}");
+    // Find the process by its arguments, because inside a PID namespace it does not know its PID on the host. Reading
+    // another user's environment instead would need CAP_SYS_PTRACE.
     let find = || {
         let all = crate::os::process::all().unwrap().processes.into_iter();
         let mut sleepers = all.filter(|process| process.name == b"sleep").map(|process| process.id.pid);
-        sleepers.find(|pid| matches!(crate::os::process::environment_entry(*pid, entry.as_bytes()), Ok(Some(_))))
+        sleepers.find(|pid| {
+            std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(tag.as_bytes()))
+        })
     };
     eventually("the job", || find().is_some()).await;
     find().and_then(|pid| u32::try_from(pid).ok()).unwrap()

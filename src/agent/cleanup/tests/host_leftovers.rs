@@ -64,6 +64,9 @@ async fn removes_only_the_ipc_objects_of_the_workers_user() {
 #[tokio::test]
 async fn kills_the_workers_processes_that_hold_sockets() {
     let Some(bench) = bench_with_dedicated_user() else { return };
+    if !rustix::thread::capabilities(None).unwrap().effective.contains(rustix::thread::CapabilitySet::SYS_PTRACE) {
+        return skip("without CAP_SYS_PTRACE, the holder of another user's socket cannot be found");
+    }
     let script = "exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalAddr => \"127.0.0.1\", Listen => 5); \
                   open F, \">\", \"$ENV{HOME}/listens\"; close F; sleep 1000'";
     let lease = bench.start(7, script).await;

@@ -129,8 +129,8 @@ async fn modes_of_the_workers_directories_are_restored() {
     let (bench, _, plan) = bench();
     let directories: Vec<PathBuf> =
         ["", "leases", "tmp", "aside", "kept"].iter().map(|part| bench.roots.folder().join(part)).collect();
-    job(&bench, 1, &plan).await;
     let before: Vec<u32> = directories.iter().map(|directory| mode(directory)).collect();
+    job(&bench, 1, &plan).await;
     for directory in directories.iter().rev() {
         fs::set_permissions(directory, fs::Permissions::from_mode(0o000)).unwrap();
     }
