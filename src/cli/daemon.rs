@@ -11,6 +11,7 @@ use std::fs::File;
 use remuda_daemon::settings::{Sources, unquote};
 use remuda_daemon::{log, parent};
 use remuda_server::config::ServerConfig;
+use remuda_server::raft::shutdown_noise;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -153,6 +154,5 @@ mod deployments;
 mod log_targets;
 #[cfg(test)]
 mod shipped_settings;
-mod shutdown_noise;
 #[cfg(test)]
 mod tests;
