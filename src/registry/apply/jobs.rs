@@ -65,7 +65,15 @@ impl Entry<'_> {
         // These labels cannot change, because permissions, caches and the return depend on them.
         let fixed = [TEAM_LABEL, &self.spec(id).faults.job_key, ACQUIRED_AS_LABEL];
         let mut labels = Labels::clone(&lease.job_labels);
-        labels.extend(new_labels.clone().into_iter().filter(|(key, _)| !fixed.contains(&&**key)));
+        let sharing = &self.spec(id).placement.sharing;
+        let protects_sharing = sharing.is_set() && self.state.feature_level() >= limits::SHARING_LABELS_LEVEL;
+        for (key, value) in new_labels.iter().filter(|(key, _)| !fixed.contains(&&***key)) {
+            let before = protects_sharing.then(|| labels.clone());
+            labels.insert(key.clone(), value.clone());
+            if let Some(before) = before.filter(|before| sharing.is_escaped_by(before, &labels)) {
+                labels = before;
+            }
+        }
         let job = job.unwrap_or(&lease.job).clone();
         if job != lease.job {
             labels.entry(ACQUIRED_AS_LABEL.into()).or_insert_with(|| lease.job.0.clone());

@@ -149,6 +149,24 @@ impl Sharing {
         self.counters(job_labels).iter().map(|counter| self.applied_limit(counter)).collect()
     }
 
+    /// Returns `true` if changing a job's labels from `before` to `after` would end its preemptibility, or take it out of
+    /// its team or one of its limits.
+    ///
+    /// A job that has no value yet for `share_by` or for a limit's `each` label may get one, because a CI runner may
+    /// learn its repository only after it has started.
+    pub(crate) fn is_escaped_by(&self, before: &Labels, after: &Labels) -> bool {
+        let leaves_group = |label: Option<&Arc<str>>| {
+            let value = label_value(label, before);
+            !value.is_empty() && value != label_value(label, after)
+        };
+        let leaves_limit = |limit: &Limit| {
+            limit.jobs.matches(before) && (!limit.jobs.matches(after) || leaves_group(limit.each.as_ref()))
+        };
+        (self.makes_way(before) && !self.makes_way(after))
+            || leaves_group(self.share_by.as_ref())
+            || self.limits.iter().any(leaves_limit)
+    }
+
     pub(crate) fn party(&self, job_labels: &Labels) -> TeamJobGroup {
         TeamJobGroup { makes_way: self.makes_way(job_labels), team: self.team(job_labels) }
     }

@@ -11,7 +11,8 @@ use crate::model::lease::JobOutcome;
 use crate::model::pool::PoolSpec;
 use crate::model::worker::StateKind;
 use crate::refusal::Refusal;
-use crate::scheduling::selector::Labels;
+use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
+use crate::scheduling::sharing::{Limit, Sharing};
 use crate::store::row::{Table, decode_ended_job};
 use crate::time::Millis;
 
@@ -103,6 +104,41 @@ fn described_job_keeps_name_and_result_without_blaming_worker() {
         assert!(job.job.as_str() == "build (1)" && format!("{:?}", job.end).starts_with(end), "{job:?}");
         assert!(group.state.worker(&id).expect("it stays").failures().failed_jobs.causes().is_empty());
     }
+}
+
+#[test]
+fn running_job_cannot_relabel_its_way_out_of_preemption_limits_or_its_share() {
+    let selector = |key: &str, condition| Selector::new(vec![Requirement { key: key.into(), condition }]);
+    let sharing = Sharing {
+        share_by: Some("user".into()),
+        make_way: Some(selector("nightly", Condition::In(["yes".into()].into()))),
+        limits: vec![
+            Limit { jobs: selector("env", Condition::Exists), each: Some("env".into()), workers: 1 },
+            Limit { jobs: selector("small", Condition::DoesNotExist), each: Some("repository".into()), workers: 1 },
+        ],
+    };
+    let relabel = |level, acquired: &[(&str, &str)], described: &[(&str, &str)]| {
+        let mut group = group(level);
+        let mut spec = PoolSpec::default();
+        spec.placement.sharing = sharing.clone();
+        group.update(spec);
+        let epoch = group.lease("w", acquired).expect("the worker is free");
+        let secret = group.row("w").lease().expect("it is held").secret;
+        let labels = Box::new(described.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect());
+        group.ok(Command::DescribeJob { worker: worker("w"), epoch, secret, job: None, labels });
+        let labels = group.row("w").lease().expect("it is held").job_labels.clone();
+        labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+    };
+    let acquired = [("env", "prod"), ("nightly", "yes"), ("user", "ann")];
+    let escape = [("env", "test"), ("nightly", "no"), ("note", "kept"), ("small", "yes"), ("user", "bob")];
+    assert_eq!(relabel(limits::SHARING_LABELS_LEVEL, &acquired, &escape), "env=prod,nightly=yes,note=kept,user=ann");
+    assert_eq!(
+        relabel(limits::SHARING_LEVEL, &acquired, &escape),
+        "env=test,nightly=no,note=kept,small=yes,user=bob",
+        "a released level must not change"
+    );
+    let learned = [("env", "prod"), ("nightly", "yes"), ("repository", "shop"), ("user", "ann")];
+    assert_eq!(relabel(limits::SHARING_LABELS_LEVEL, &[], &learned), "env=prod,nightly=yes,repository=shop,user=ann");
 }
 
 #[test]
