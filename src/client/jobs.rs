@@ -6,7 +6,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use remuda_wire::agent::v1::output_service_client::OutputServiceClient;
-use remuda_wire::agent::v1::{ListCommandsRequest, ListCommandsResponse, ReadOutputRequest, ReadOutputResponse};
+use remuda_wire::agent::v1::{
+    ListCommandsRequest, ListCommandsResponse, OutputPiece, ReadOutputRequest, ReadOutputResponse,
+};
 use remuda_wire::v1;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -110,6 +112,29 @@ impl Logs {
     /// # Errors
     /// Returns the same errors as [`Logs::commands`].
     pub async fn read(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
+        self.read_output(id, offsets, wait, false).await
+    }
+
+    /// Reads output like [`Logs::read`], but returns it in the response's `pieces`, in the order in which the command
+    /// wrote it. Agents from earlier releases do not record that order, so their standard output comes first.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Logs::commands`].
+    pub async fn read_in_order(&self, id: &str, offsets: [u64; 2], wait: bool) -> Result<ReadOutputResponse, Error> {
+        let mut response = self.read_output(id, offsets, wait, true).await?;
+        let stdout = response.stdout.take().map(|chunk| OutputPiece { stdout: Some(chunk), stderr: None });
+        let stderr = response.stderr.take().map(|chunk| OutputPiece { stdout: None, stderr: Some(chunk) });
+        response.pieces.extend(stdout.into_iter().chain(stderr));
+        Ok(response)
+    }
+
+    async fn read_output(
+        &self,
+        id: &str,
+        offsets: [u64; 2],
+        wait: bool,
+        ordered: bool,
+    ) -> Result<ReadOutputResponse, Error> {
         let [stdout_offset, stderr_offset] = offsets;
         let lease = Some(lease_proof(&self.key));
         let id = id.to_owned();
@@ -120,6 +145,7 @@ impl Logs {
             stdout_offset,
             stderr_offset,
             wait,
+            ordered,
         }))
         .await
     }

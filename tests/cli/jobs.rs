@@ -80,6 +80,38 @@ fn finished_job_is_listed_with_its_status_and_output() -> Result<()> {
 }
 
 #[test]
+fn logs_interleave_both_streams_and_leave_the_terminal_readable() -> Result<()> {
+    // Each step waits until the previous one's output has reached the agent.
+    let steps = r#"job=$(remuda run -d -- sh -c 'next() { until [ -e $1 ]; do sleep 0.02; done; }
+            echo a; next a; echo B >&2; next B; echo c; next c; echo D >&2; next D; echo e; next e')
+        for step in a B c D e; do when "remuda logs $job 2>&1 | grep -x $step"; [ $step = e ] || remuda exec $job -- touch $step; done
+        logs() { remuda logs $job "$@" 2>&1 | grep -x . | xargs; }"#;
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
+        (
+            "the order while the job runs, in its last lines and from the archive, with the streams kept apart",
+            &format!(
+                "{steps}; logs; logs --tail 2; remuda stop $job > /dev/null; when 'remuda worker list | grep Available'
+                logs; logs -f; remuda logs $job 2> /dev/null | xargs"
+            ),
+            "a B c D e\nB c D e\na B c D e\na B c D e\na c e\n",
+        ),
+        (
+            "colors are reset before a note and at the end, and only on a terminal",
+            r#"remuda run --job hides -- sh -c 'printf "\033[8m"; exit 1' > /dev/null; raw 'remuda logs hides' | tail -n 2 | cat -v
+            remuda run --job red -- printf '\033[31mred' > /dev/null; raw 'remuda logs red 2> /dev/null' | cat -v; echo; remuda logs red | cat -v"#,
+            "^[[8m^[[0m^M\nremuda: hides failed with status 1 after {}\n^[[31mred^[[0m\n^[[31mred",
+        ),
+        (
+            "colors are reset after a signal",
+            r#"job=$(remuda run -d -- sh -c 'printf "\033[8mhidden"; exec sleep 600')
+            raw "echo \$\$ > pid; exec remuda logs -f $job 2> /dev/null" > shown & when 'grep hidden shown'
+            kill $(cat pid); wait; cat -v shown; remuda stop $job > /dev/null"#,
+            "^[[8mhidden^[[0m",
+        ),
+    ])
+}
+
+#[test]
 fn job_can_be_entered_and_stopped_by_name() -> Result<()> {
     Machine::with_dev(&["--workers", "1"])?.shows(&[
         (

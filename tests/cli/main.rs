@@ -29,6 +29,7 @@ mod many_clients;
 mod multi_acquire;
 mod nohup;
 mod operator_actions;
+mod out_of_memory;
 mod output;
 mod pipes;
 mod projects;

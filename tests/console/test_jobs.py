@@ -47,6 +47,19 @@ def detach(cluster, account, job, script):
     cluster.run("--token-file", cluster.folder / account, "run", "-d", "--job", job, "--", "sh", "-c", script)
 
 
+def test_errors_are_shown_between_the_steps_that_caused_them(secure, signed_in):
+    wait = "next() { until [ -e $1 ]; do sleep 0.05; done; }"
+    detach(secure, "ci-bot", "steps", f"{wait}; echo one; next one; echo two >&2; next two; echo three; sleep 600")
+    for step in ("one", "two", "three"):
+        shown = f"until {secure.remuda} logs steps 2>&1 | grep -x {step}; do sleep 0.05; done"
+        secure.shell(f"timeout 60 sh -c '{shown}'")
+        secure.run("exec", "steps", "--", "touch", step)
+    console = signed_in("alice")
+    console.click("main a", "steps")
+    text = console.until(f"{OUTPUT}?.includes('two') && {OUTPUT}.includes('three') && {OUTPUT}")
+    assert text == "one\ntwo\nthree\n"
+
+
 def test_why_did_my_build_fail(secure, signed_in):
     detach(secure, "ci-bot", "build-17", ODD)
     console = signed_in("alice")

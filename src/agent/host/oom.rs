@@ -232,6 +232,14 @@ fn read_kill_count_and_log() -> io::Result<(u64, Vec<OomKill>)> {
     Err(io::Error::other("the kernel's out-of-memory kill count keeps changing"))
 }
 
+/// Returns the user IDs of the processes that were killed since the host's kill count was `earlier_count`, as far as the
+/// kernel log still lists them.
+pub(crate) fn users_killed_since(earlier_count: u64) -> io::Result<Vec<u32>> {
+    let (count, log) = read_kill_count_and_log()?;
+    let new_kills = usize::try_from(count.saturating_sub(earlier_count)).unwrap_or(usize::MAX);
+    Ok(log.iter().rev().take(new_kills).filter_map(|killed| killed.uid).collect())
+}
+
 fn cgroups_count_kills(worker_paths: &Roots) -> bool {
     cgroup_parent(worker_paths).is_some_and(|groups| has_memory_controller(&groups))
 }
@@ -304,12 +312,12 @@ fn write_record(worker_paths: &Roots, before: &OomRecord, oom_record: &OomRecord
 }
 
 /// Returns the host's out-of-memory kill count since boot, or `None` if the kernel does not count kills.
-fn host_oom_kill_count() -> io::Result<Option<u64>> {
+pub(crate) fn host_oom_kill_count() -> io::Result<Option<u64>> {
     Ok(parse_counter(&kernel::read_text("/proc/vmstat")?, "oom_kill"))
 }
 
 /// Returns the out-of-memory kill count of a cgroup and its descendants.
-fn cgroup_oom_kill_count(group: &Path) -> Option<u64> {
+pub(crate) fn cgroup_oom_kill_count(group: &Path) -> Option<u64> {
     parse_counter(&kernel::read_text(group.join("memory.events")).ok()?, "oom_kill")
 }
 
@@ -323,7 +331,7 @@ fn has_memory_controller(groups: &Path) -> bool {
 }
 
 /// Returns the value for `key` from a file of `key value` lines.
-fn parse_counter(text: &str, key: &str) -> Option<u64> {
+pub(crate) fn parse_counter(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 

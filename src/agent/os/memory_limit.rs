@@ -7,7 +7,11 @@
 //! ```
 //!
 //! Swap counts toward the limit. Otherwise a job over its limit would slow the host down instead of being killed. OOM
-//! kills are counted in `host::oom`.
+//! kills are counted in `host::oom` and `supervisor::out_of_memory`.
+//!
+//! # Invariants
+//!
+//! * A supervisor does not stay under its job's limit, because it must survive to record that the job was killed.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -26,10 +30,9 @@ pub(crate) struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Applies the limit to processes started in the `job` cgroup. With v1, this process joins the limited cgroup and
-    /// its children inherit it.
+    /// Sets the limit on the `job` cgroup. With v1 it is set on a separate cgroup, which the process that starts the job
+    /// must join with [`Self::enter`].
     pub(crate) fn set(&self, job: Option<&Cgroup>) -> io::Result<()> {
-        let with_context = |error: io::Error| io::Error::new(error.kind(), format!("job_memory_bytes: {error}"));
         let bytes = self.bytes.to_string();
         let Some(group) = &self.v1 else {
             let job = job
@@ -48,8 +51,23 @@ impl MemoryLimit {
         set_swap_limit("-1");
         fs::write(group.join("memory.limit_in_bytes"), &bytes).map_err(with_context)?;
         set_swap_limit(&bytes);
-        Cgroup::at(group.clone()).enter().map_err(with_context)
+        Ok(())
     }
+
+    /// Moves this process into the limited v1 cgroup, which its children inherit. Does nothing with v2.
+    pub(crate) fn enter(&self) -> io::Result<()> {
+        self.v1.iter().try_for_each(|group| Cgroup::at(group.clone()).enter()).map_err(with_context)
+    }
+
+    /// Moves this process from the limited v1 cgroup back to the agent's. Does nothing with v2.
+    pub(crate) fn leave(&self) -> io::Result<()> {
+        let agents_group = self.v1.as_ref().and_then(|group| group.ancestors().nth(2));
+        agents_group.map_or(Ok(()), |group| Cgroup::at(group.to_owned()).enter()).map_err(with_context)
+    }
+}
+
+fn with_context(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("job_memory_bytes: {error}"))
 }
 
 /// Returns this process's cgroup in the v1 memory hierarchy, or `None` if the host has no such hierarchy.

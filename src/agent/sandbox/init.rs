@@ -95,6 +95,7 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
     };
     let containment = &spec.containment;
     let groups = spec.groups();
+    containment.memory.iter().try_for_each(|limit| limit.enter()).map_err(uncontained)?;
     containment.root.iter().try_for_each(|root| root.enter_cgroup()).map_err(uncontained)?;
     // Start the helper early, because a fresh root may lack its libraries. Terminal jobs need it to start their
     // session.

@@ -149,7 +149,11 @@ pub(crate) fn start_job_process(spec: &ProcessSpec, pipes: JobPipes) -> Result<S
     if let Some((job, _)) = &groups {
         job.enter().map_err(SpawnError::Containment)?;
     }
+    containment.memory.iter().try_for_each(|limit| limit.enter()).map_err(SpawnError::Containment)?;
     let child = spec.spawn(pipes);
+    if let Some(Err(error)) = containment.memory.as_ref().map(|limit| limit.leave()) {
+        log::say(&format!("cannot move the supervisor out of the job's memory cgroup: {error}"));
+    }
     if let Some((_, own)) = &groups
         && let Err(error) = own.enter()
     {

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
+use super::order::{self, ORDER_STREAM, Switch};
 use super::spec::ExecutionSpec;
 use super::{Chunk, ExecutionState, Exit, HelperWork, Stream, execution_state, executions, spool, supervisor_record};
 use crate::host::archive::{self, RECORD_FILE, RetentionInfo};
@@ -199,11 +200,62 @@ pub(crate) fn peek_output(
     offset: u64,
     max: usize,
 ) -> io::Result<Option<Chunk>> {
-    let locations = [stream.path(execution), archive_directory(execution).join(stream.name())];
+    peek_stream(&stream_locations(execution, stream.name()), offset, max)
+}
+
+/// Reads up to `max` bytes of each output stream like [`peek_output`], and returns them as pieces in the order in which
+/// they arrived. The result is only empty if both streams have no further bytes.
+pub(crate) fn peek_in_order(execution: &LeasePaths, offsets: [u64; 2], max: usize) -> io::Result<Vec<(Stream, Chunk)>> {
+    let peek_stdout = || peek_output(execution, Stream::Stdout, offsets[0], max);
+    let mut stdout = peek_stdout()?;
+    let stderr = peek_output(execution, Stream::Stderr, offsets[1], max)?;
+    if stdout.is_none() && stderr.is_some() {
+        // The command may have written to both streams between the two reads.
+        stdout = peek_stdout()?;
+    }
+    Ok(match (stdout, stderr) {
+        (Some(stdout), Some(stderr)) => {
+            let (switches, has_last_switch) = next_switches(execution, [stdout.offset, stderr.offset])?;
+            order::interleave(&[stdout, stderr], &switches, has_last_switch)
+        }
+        (Some(stdout), None) => vec![(Stream::Stdout, stdout)],
+        (None, stderr) => stderr.into_iter().map(|stderr| (Stream::Stderr, stderr)).collect(),
+    })
+}
+
+/// Returns the first segment of a command's switches (see `order`) that extends past `offsets`, and `true` if no later
+/// segment exists.
+fn next_switches(execution: &LeasePaths, offsets: [u64; 2]) -> io::Result<(Vec<Switch>, bool)> {
+    let locations = stream_locations(execution, ORDER_STREAM);
+    let mut next = (Vec::new(), true);
+    // Search from the end, where a reader that follows the command is.
+    for (index, begin) in segment_offsets(&locations)?.into_iter().rev().enumerate() {
+        let segment = peek_stream(&locations, begin, order::SEGMENT_BYTES)?.filter(|chunk| chunk.offset == begin);
+        let switches = order::decode_switches(&segment.map(|chunk| chunk.data).unwrap_or_default());
+        match switches.last() {
+            Some(last) if last[0] > offsets[0] || last[1] > offsets[1] => next = (switches, index == 0),
+            Some(_) => break,
+            None => {}
+        }
+    }
+    Ok(next)
+}
+
+/// Returns the paths of a command's stream in the lease's directory and in the archive.
+fn stream_locations(execution: &LeasePaths, name: &str) -> [PathBuf; 2] {
+    [execution.records().join(name), archive_directory(execution).join(name)]
+}
+
+fn segment_offsets(locations: &[PathBuf; 2]) -> io::Result<BTreeSet<u64>> {
     let mut begins = BTreeSet::new();
-    for location in &locations {
+    for location in locations {
         begins.extend(spool::segment_offsets(location)?);
     }
+    Ok(begins)
+}
+
+fn peek_stream(locations: &[PathBuf; 2], offset: u64, max: usize) -> io::Result<Option<Chunk>> {
+    let begins = segment_offsets(locations)?;
     let first = begins.range(..=offset).next_back().copied().unwrap_or(0);
     for begin in begins.range(first..) {
         let Some(file) =
@@ -251,9 +303,8 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
         command.running = false;
         let execution = lease.execution(command.id.as_deref());
         let before = moves.len();
-        for stream in OUTPUT_STREAMS.into_iter().filter(|_| command.readable) {
-            let from = stream.path(&execution);
-            let to = archive_directory(&execution).join(stream.name());
+        for name in OUTPUT_STREAMS.map(Stream::name).into_iter().chain([ORDER_STREAM]).filter(|_| command.readable) {
+            let [from, to] = stream_locations(&execution, name);
             for begin in spool::segment_offsets(&from)? {
                 let found = fs::symlink_metadata(spool::segment_path(&from, begin))?;
                 if found.is_file() {

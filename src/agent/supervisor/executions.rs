@@ -10,6 +10,7 @@
 
 use std::{fs, io};
 
+use super::order::ORDER_STREAM;
 use super::spec::ExecutionSpec;
 use super::{finished, spare, spool};
 use crate::host::LeasePaths;
@@ -34,7 +35,7 @@ pub fn remove_output(lease: &LeasePaths) -> io::Result<bool> {
     if !finished::has_supervisor_finished(lease) {
         return Ok(false);
     }
-    for stream in ["out", "err", "in"].map(|name| lease.records().join(name)) {
+    for stream in ["out", "err", "in", ORDER_STREAM].map(|name| lease.records().join(name)) {
         spool::remove(&stream)?;
         spare::release_reserved_space(&stream)?;
     }

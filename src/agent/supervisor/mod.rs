@@ -16,6 +16,7 @@
 //!                  control     a FIFO; each byte is a signal number, 0 for "check again", or "close this output"
 //!                  in.read     the job has read some of its input; in.end: no more input will come
 //!                  out, err, in    streams (see spool)      work, home, run, tmp, var-tmp    the job's directories
+//!                  order       a stream that says how out and err were interleaved
 //!                  detached.json   the lease's secret, if the agent renews and returns the lease
 //!                  rooms.json, namespaces      what later executions share with the first
 //! ```
@@ -62,6 +63,8 @@ pub(crate) mod executions;
 pub(crate) mod finished;
 mod follower;
 mod input;
+mod order;
+mod out_of_memory;
 mod package_managers;
 mod pumps;
 mod search_path;
@@ -77,6 +80,7 @@ use spec::ExecutionSpec;
 pub use changes::Changes;
 pub(crate) use close_lease::{close_lease, is_lease_closed};
 pub use executions::remove_output;
+pub use out_of_memory::OutOfMemory;
 pub(crate) use search_path::accessible_search_path;
 pub(crate) use serve::supervise;
 pub use spec::HelperWork;
@@ -207,6 +211,9 @@ pub struct Exit {
     /// The number of bytes read from standard input, if the supervisor reports it.
     #[serde(default)]
     pub stdin_bytes: Option<u64>,
+    /// The job's processes that the kernel killed for lack of memory while the command ran, if any.
+    #[serde(default)]
+    pub out_of_memory: Option<OutOfMemory>,
 }
 
 /// The record of the supervisor process that is responsible for a command, stored as `lease.json`.

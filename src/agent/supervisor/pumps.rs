@@ -5,12 +5,15 @@
 //!
 //! * Output that a reader still needs is never dropped. The job blocks instead, as it would on a full pipe.
 
+use std::cell::RefCell;
 use std::io;
 use std::path::Path;
+use std::rc::Rc;
 
 use tokio::net::unix::pipe;
 
-use super::spool;
+use super::order::OrderWriter;
+use super::{Stream, spool};
 
 mod limits {
     use std::time::Duration;
@@ -26,14 +29,23 @@ mod limits {
 pub(super) struct OutputPump {
     pub(super) pipe: Option<pipe::Receiver>,
     pub(super) spool: spool::SpoolWriter,
+    stream: Stream,
+    /// The record of how the two streams are interleaved, which both pumps write to.
+    order: Rc<RefCell<OrderWriter>>,
 }
 
 impl OutputPump {
-    pub(super) fn new(stream: &Path, max_bytes: u64) -> io::Result<Self> {
+    /// Creates the pumps for standard output and standard error of the command whose records are in `directory`. Each
+    /// stream keeps `max_bytes`.
+    pub(super) fn pair(directory: &Path, max_bytes: u64) -> io::Result<(Self, Self)> {
         let segment = (max_bytes / super::limits::OUTPUT_SEGMENTS).max(1);
-        let spool =
-            spool::SpoolWriter::open(stream, segment, max_bytes)?.with_reader_timeout(limits::READER_GRACE_PERIOD);
-        Ok(Self { pipe: None, spool })
+        let order = Rc::new(RefCell::new(OrderWriter::open(directory)?));
+        let pump = |stream: Stream| {
+            let spool = spool::SpoolWriter::open(&directory.join(stream.name()), segment, max_bytes)?
+                .with_reader_timeout(limits::READER_GRACE_PERIOD);
+            io::Result::Ok(Self { pipe: None, spool, stream, order: Rc::clone(&order) })
+        };
+        Ok((pump(Stream::Stdout)?, pump(Stream::Stderr)?))
     }
 
     /// Returns the number of bytes that can be moved now, which is zero while a reader is behind.
@@ -77,6 +89,7 @@ impl OutputPump {
     fn handle_read(&mut self, read: io::Result<usize>, bytes: &[u8]) -> usize {
         match read {
             Ok(count @ 1..) => {
+                self.order.borrow_mut().record(self.stream, count);
                 self.spool.append(&bytes[..count]);
                 return count;
             }

@@ -23,6 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::claim::{ClaimedJob, ReservedRecords, claim_job, log_line};
 use super::input::JobInput;
+use super::out_of_memory::OomWatch;
 use super::pumps::OutputPump;
 use super::spec::ExecutionSpec;
 use super::streams::{CLOSE_STDERR_BYTE, CLOSE_STDOUT_BYTE};
@@ -84,6 +85,8 @@ struct Supervisor {
     out: OutputPump,
     err: OutputPump,
     input: JobInput,
+    /// The counter of the job's out-of-memory kills, once the job's sandbox is ready.
+    oom_watch: Option<OomWatch>,
     slot: ReservedRecord,
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
@@ -97,6 +100,7 @@ impl Supervisor {
         mut record: SupervisorRecord,
         mut slots: ReservedRecords,
     ) -> io::Result<Self> {
+        let (out, err) = OutputPump::pair(directory, spec.output_bytes)?;
         let mut this = Self {
             folder: directory.to_path_buf(),
             begun: Instant::now(),
@@ -104,9 +108,10 @@ impl Supervisor {
             init: None,
             namespaced_main: None,
             childless: false,
-            out: OutputPump::new(&directory.join("out"), spec.output_bytes)?,
-            err: OutputPump::new(&directory.join("err"), spec.output_bytes)?,
+            out,
+            err,
             input: JobInput::new(directory),
+            oom_watch: None,
             slot: slots.exit,
             pending_exit: None,
             exited: false,
@@ -119,7 +124,9 @@ impl Supervisor {
             };
             io::Result::Ok((spec.process_spec(lease, record.grouped, root)?, ends?))
         };
-        let started = prepare()
+        let prepared = prepare();
+        this.oom_watch = prepared.is_ok().then(|| OomWatch::start(spec));
+        let started = prepared
             .map_err(SpawnError::Containment)
             .and_then(|(spec, (theirs, ours))| Ok((sandbox::start_job_process(&spec, theirs)?, ours)));
         match started {
@@ -291,7 +298,9 @@ impl Supervisor {
         let stdout_bytes = self.out.spool.end();
         let stderr_bytes = self.err.spool.end();
         let stdin_bytes = Some(self.input.bytes_read());
-        self.pending_exit = Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes });
+        let out_of_memory = self.oom_watch.as_ref().and_then(OomWatch::kills);
+        self.pending_exit =
+            Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes, out_of_memory });
     }
 
     /// Writes the exit status to disk. A failed write is retried later, and the supervisor keeps reaping in the

@@ -28,7 +28,7 @@ use prost::Message as _;
 use remuda_wire::agent::v1::execution_service_server::ExecutionService;
 use remuda_wire::agent::v1::{
     AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, GetExecutionRequest,
-    GetExecutionResponse, LeaseProof, RemoveOutputRequest, RemoveOutputResponse, ResizeTerminalRequest,
+    GetExecutionResponse, LeaseProof, OutOfMemory, RemoveOutputRequest, RemoveOutputResponse, ResizeTerminalRequest,
     ResizeTerminalResponse, SignalExecutionRequest, SignalExecutionResponse, WriteInputRequest, WriteInputResponse,
     attach_execution_response::Part, file_copy::Direction,
 };
@@ -529,7 +529,9 @@ fn exit_to_proto(exit: &Exit) -> ExitStatus {
     let code = exit.code;
     let signal = exit.signal;
     let failure = exit.failure.clone();
-    ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes }
+    let out_of_memory =
+        exit.out_of_memory.map(|oom| OutOfMemory { kills: oom.kills, limit_bytes: oom.limit_bytes.unwrap_or(0) });
+    ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes, out_of_memory }
 }
 
 fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {

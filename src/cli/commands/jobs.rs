@@ -8,7 +8,7 @@ use remuda_client::Client;
 use remuda_client::jobs::Logs;
 use remuda_runners::ci_origin;
 use remuda_wire::MAKE_WAY_ACTOR;
-use remuda_wire::agent::v1::JobCommand;
+use remuda_wire::agent::v1::{JobCommand, OutOfMemory};
 use remuda_wire::v1::{GetJobRequest, GetJobResponse, Job, Role, Visit, Waiter, job::State};
 use serde_json::{Value, json};
 
@@ -127,6 +127,16 @@ pub(crate) fn describe_job_ending(job: &Job) -> String {
     }
 }
 
+/// Describes a job's out-of-memory kills, as a sentence without a final period.
+pub(crate) fn describe_out_of_memory(oom: &OutOfMemory) -> String {
+    let processes = if oom.kills == 1 { "1 process".to_owned() } else { format!("{} processes", oom.kills) };
+    let cause = match oom.limit_bytes {
+        0 => "The worker's host, or a container on it, had no memory left".to_owned(),
+        bytes => format!("The job's limit is {} (the agent's job_memory_bytes)", formatting::format_size(bytes)),
+    };
+    format!("out of memory: the kernel killed {processes} of the job. {cause}")
+}
+
 /// Describes every waiting or running job in `jobs`, or else the latest one, and lists earlier jobs with the same name.
 async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
     let (shown_jobs, earlier) = jobs.split_at(jobs.iter().filter(|job| job.is_live()).count().max(1));
@@ -197,6 +207,9 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
     let shown = commands.iter().filter(|command| command.results.is_empty());
     let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED_ITEMS));
     let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
+    // Commands that ran concurrently report the same kills, so show only the one that saw the most.
+    let oom = commands.iter().filter_map(|command| command.exit.as_ref()?.out_of_memory).max_by_key(|oom| oom.kills);
+    details.extend(oom.map(|oom| ("  problem", describe_out_of_memory(&oom))));
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
     details.extend([
         ("  worker", short_name(&job.worker) + &host),

@@ -45,7 +45,7 @@ pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::parse_env_args;
 pub(crate) use exec::exec;
 pub(crate) use exit_status::{EXIT_REMUDA_FAILED, shell_status};
-use exit_status::{JobExit, exit_status_for_signal, explain_start_failure, into_exit_code, job_exit_code};
+use exit_status::{JobExit, exit_status_for_signal, explain_exit, into_exit_code, job_exit_code};
 pub(crate) use forward::wait_until_lost;
 use forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
 use lease_terms::LeaseTerms;
@@ -141,6 +141,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let outcome = if succeeded { JobOutcome::Success } else { JobOutcome::Failure };
     let exit_code = ended.and_then(job_exit_code);
     report.job_status = exit_code;
+    report.out_of_memory = ended.and_then(|ended| ended.out_of_memory);
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
     let wait = if args.wait_clean { CleaningWaitMode::Clean } else { CleaningWaitMode::for_job_files(&files) };
     let result = start_attempted.then_some((outcome, exit_code));
@@ -246,7 +247,7 @@ async fn report_detached(lease: &Lease, report: &mut StatusReport) -> Result<u8,
     let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
     let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
     let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
-    explain_start_failure(&exit);
+    explain_exit(&exit);
     report.not_started = Some(exit.failure.clone());
     Ok(shell_status(&exit))
 }

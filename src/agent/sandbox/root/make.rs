@@ -123,7 +123,7 @@ fn enter_cgroups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
     }
     // Without the pids controller, only the user namespace has this limit (see `resource_limits`).
     let _ = fs::write(job.path().join("pids.max"), spec.processes.to_string());
-    spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)))
+    spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)).and_then(|()| limit.enter()))
 }
 
 /// Lets the next executed program keep all capabilities in the user namespace, where its user is not yet root.

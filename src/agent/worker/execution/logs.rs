@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use remuda_wire::agent::v1::output_service_server::OutputService;
 use remuda_wire::agent::v1::{
-    JobCommand, LeaseProof, ListCommandsRequest, ListCommandsResponse, OutputChunk, ReadOutputRequest,
+    JobCommand, LeaseProof, ListCommandsRequest, ListCommandsResponse, OutputChunk, OutputPiece, ReadOutputRequest,
     ReadOutputResponse,
 };
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ use super::refusal::refusal_error;
 use super::{Executions, check, check_secret, exit_to_proto, grant, run_blocking_io, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
-use crate::supervisor::{Changes, ExecutionState, Stream, execution_state};
+use crate::supervisor::{Changes, Chunk, ExecutionState, Stream, execution_state};
 use crate::{cleanup, transfer};
 
 /// The maximum number of bytes per stream in one response. Both streams together stay well below gRPC's default limit
@@ -92,12 +92,14 @@ impl OutputService for Executions {
         let is_last_command = command.is_results || !commands.iter().any(|command| command.is_results);
         let execution = lease.execution(id);
         let offsets = [request.stdout_offset, request.stderr_offset];
+        let ordered = request.ordered;
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
         let changes = command.running.then(|| Changes::of(&execution));
         let deadline = Instant::now() + wait.min(MAX_OUTPUT_WAIT);
         let response = loop {
             let execution = execution.clone();
-            let response = run_blocking_io(move || read_next_output(&execution, offsets, is_last_command)).await?;
+            let response =
+                run_blocking_io(move || read_next_output(&execution, offsets, ordered, is_last_command)).await?;
             let Some(changes) = changes.as_ref().filter(|_| response == ReadOutputResponse::default()) else {
                 break response;
             };
@@ -113,26 +115,34 @@ impl OutputService for Executions {
     }
 }
 
-/// Reads the next chunk of each stream. If `is_last_command` is set, this is the job's final command, and reading it to
-/// the end marks the job as read.
+/// Reads the next chunk of each stream, and interleaves them if `ordered` is set. If `is_last_command` is set, this is
+/// the job's final command, and reading it to the end marks the job as read.
 fn read_next_output(
     execution: &LeasePaths,
     offsets: [u64; 2],
+    ordered: bool,
     is_last_command: bool,
 ) -> std::io::Result<ReadOutputResponse> {
     // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
-    let next = |stream, offset| {
-        let chunk = commands::peek_output(execution, stream, offset, MAX_CHUNK_BYTES)?;
-        std::io::Result::Ok(chunk.map(|chunk| OutputChunk { offset: chunk.offset, data: chunk.data }))
-    };
-    let stdout = next(Stream::Stdout, offsets[0])?;
-    let stderr = next(Stream::Stderr, offsets[1])?;
-    let ended = !is_running && stdout.is_none() && stderr.is_none();
-    if ended && is_last_command {
+    let to_proto = |chunk: Chunk| OutputChunk { offset: chunk.offset, data: chunk.data };
+    let mut response = ReadOutputResponse::default();
+    if ordered {
+        let piece = |(stream, chunk)| match stream {
+            Stream::Stdout => OutputPiece { stdout: Some(to_proto(chunk)), stderr: None },
+            Stream::Stderr => OutputPiece { stdout: None, stderr: Some(to_proto(chunk)) },
+        };
+        response.pieces =
+            commands::peek_in_order(execution, offsets, MAX_CHUNK_BYTES)?.into_iter().map(piece).collect();
+    } else {
+        response.stdout = commands::peek_output(execution, Stream::Stdout, offsets[0], MAX_CHUNK_BYTES)?.map(to_proto);
+        response.stderr = commands::peek_output(execution, Stream::Stderr, offsets[1], MAX_CHUNK_BYTES)?.map(to_proto);
+    }
+    response.ended = !is_running && response == ReadOutputResponse::default();
+    if response.ended && is_last_command {
         execution.roots().host().archive().mark_output_read(execution.epoch());
     }
-    Ok(ReadOutputResponse { stdout, stderr, ended })
+    Ok(response)
 }
 
 fn command_to_proto(command: CommandRecord) -> JobCommand {

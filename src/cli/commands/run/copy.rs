@@ -291,6 +291,7 @@ async fn read_remote_output(
                 return Err(Failure::other(format!("on the worker: {}", exit.failure)));
             }
             Output::Exit(exit) if exit.signal != 0 => {
+                super::exit_status::explain_exit(&exit);
                 return Err(Failure::other(format!("on the worker: the copy was ended by signal {}", exit.signal)));
             }
             Output::Exit(exit) => return Ok(shell_status(&exit) == 0),

@@ -7,46 +7,60 @@ use std::io::Write as _;
 
 use anstyle_parse::{Params, Parser, Perform};
 
+/// The escape sequence that restores a terminal's default colors and text attributes.
+pub(super) const RESET_STYLE: &[u8] = b"\x1b[0m";
+
 /// A filter that removes unsafe escape sequences from one output stream. A sequence may be split across chunks.
 #[derive(Default)]
-pub(super) struct EscapeFilter(Parser);
+pub(super) struct EscapeFilter {
+    parser: Parser,
+    /// Whether the output so far may have left the terminal with other than its default colors and text attributes.
+    pub(super) is_styled: bool,
+}
 
 impl EscapeFilter {
     pub(super) fn sanitize(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let mut kept = FilteredOutput(Vec::with_capacity(bytes.len()));
+        let mut kept = FilteredOutput { bytes: Vec::with_capacity(bytes.len()), is_styled: self.is_styled };
         for byte in bytes {
             if *byte == b'\n' {
                 // Reset the parser at each newline, so that an unterminated sequence hides at most the rest of its
                 // line.
-                self.0 = Parser::default();
+                self.parser = Parser::default();
             }
-            self.0.advance(&mut kept, *byte);
+            self.parser.advance(&mut kept, *byte);
         }
-        kept.0
+        self.is_styled = kept.is_styled;
+        kept.bytes
     }
 }
 
-struct FilteredOutput(Vec<u8>);
+struct FilteredOutput {
+    bytes: Vec<u8>,
+    is_styled: bool,
+}
 
 impl Perform for FilteredOutput {
     fn print(&mut self, character: char) {
         if !character.is_control() {
-            self.0.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+            self.bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
     }
 
     fn execute(&mut self, byte: u8) {
         if matches!(byte, b'\n' | b'\r' | b'\t') {
-            self.0.push(byte);
+            self.bytes.push(byte);
         }
     }
 
     fn csi_dispatch(&mut self, params: &Params, intermediates: &[u8], ignore: bool, action: u8) {
         // Keep colors, and the erase-line sequence that progress bars use.
         if matches!(action, b'm' | b'K') && intermediates.is_empty() && !ignore {
+            if action == b'm' {
+                self.is_styled = params.iter().flatten().any(|number| *number != 0);
+            }
             let joined = |numbers: &[u16]| numbers.iter().map(u16::to_string).collect::<Vec<_>>().join(":");
             let params = params.iter().map(joined).collect::<Vec<_>>().join(";");
-            let _ = write!(self.0, "\x1b[{params}{}", char::from(action));
+            let _ = write!(self.bytes, "\x1b[{params}{}", char::from(action));
         }
     }
 }

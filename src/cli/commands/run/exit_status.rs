@@ -1,5 +1,5 @@
 //! Converts the result of a remote command into this process's exit status, following the conventions of shells, and
-//! explains why a command could not be started.
+//! explains why a command could not be started or was killed.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use remuda_wire::agent::v1::ExitStatus;
 
 use super::local_program::missing_on_worker_hint;
+use crate::commands::jobs::describe_out_of_memory;
 use crate::error::Failure;
 
 /// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
@@ -31,7 +32,7 @@ impl JobExit {
     /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
     /// fetch results.
     pub(super) fn final_status(&self, fetched: Result<(), Failure>, command_kind: &str) -> Result<u8, Failure> {
-        explain_start_failure(&self.status);
+        explain_exit(&self.status);
         match (shell_status(&self.status), fetched) {
             (0, Err(failure)) => Err(failure),
             (0, Ok(())) if self.missing > 0 => Err(Failure::other(format!(
@@ -58,14 +59,19 @@ pub(super) fn into_exit_code(result: Result<u8, Failure>) -> ExitCode {
     }
 }
 
-pub(super) fn explain_start_failure(exit: &ExitStatus) {
-    if exit.failure.is_empty() {
-        return;
-    }
-    crate::output::streams::print_note(format_args!("remuda: the job could not be started: {}", exit.failure));
-    if let Some(hint) = not_found_hint(&exit.failure) {
-        crate::output::streams::print_note(format_args!("hint: {hint}"));
-    }
+/// Prints the notes from [`exit_notes`].
+pub(super) fn explain_exit(exit: &ExitStatus) {
+    exit_notes(exit).into_iter().for_each(crate::output::streams::print_note);
+}
+
+/// Returns the lines that explain why a command could not be started, or that the job ran out of memory.
+pub(super) fn exit_notes(exit: &ExitStatus) -> Vec<String> {
+    let notes = [
+        (!exit.failure.is_empty()).then(|| format!("remuda: the job could not be started: {}", exit.failure)),
+        not_found_hint(&exit.failure).map(|hint| format!("hint: {hint}")),
+        exit.out_of_memory.as_ref().map(|oom| format!("remuda: {}", describe_out_of_memory(oom))),
+    ];
+    notes.into_iter().flatten().collect()
 }
 
 /// Returns a hint for a command that was not found.

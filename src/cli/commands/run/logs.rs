@@ -12,8 +12,8 @@ use remuda_wire::agent::v1::JobCommand;
 use remuda_wire::v1::job::State;
 use tokio::sync::mpsc;
 
-use super::escape_filter::EscapeFilter;
-use super::exit_status::{EXIT_REMUDA_FAILED, exit_status_for_signal, explain_start_failure, shell_status};
+use super::escape_filter::{EscapeFilter, RESET_STYLE};
+use super::exit_status::{EXIT_REMUDA_FAILED, exit_notes, exit_status_for_signal, shell_status};
 use super::output_writer::{self, OutputError, Stream};
 use super::reader::JobReader;
 use crate::args::{Context, LogsArgs};
@@ -26,50 +26,81 @@ use crate::signals::TerminationSignals;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of bytes at the end of each stream in which `--tail` looks for lines.
 const TAIL_SEARCH_BYTES: u64 = 8 << 20;
+/// The maximum number of bytes in one write to a terminal. It keeps the backlog short when the user presses Ctrl-C.
+const MAX_TERMINAL_WRITE_BYTES: usize = 16 << 10;
+/// How long to wait, after a signal, for the terminal to accept the backlog and the reset of its colors.
+const TERMINAL_RESET_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run_logs_command(context: &Context, args: LogsArgs) -> ExitCode {
-    let shown = async {
-        let mut signals = TerminationSignals::new()?;
-        let (outputs, mut errors) = output_writer::start_output_writer();
-        let shown = async move {
-            let reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
-            print_job_output(reader, &args, &mut JobOutputPrinter::new(outputs)).await
-        };
-        let mut shown = std::pin::pin!(shown);
-        let mut ended = None;
-        loop {
-            tokio::select! {
-                status = &mut shown, if ended.is_none() => ended = Some(status),
-                // The channel closes once all output has been written.
-                error = errors.recv() => match error {
-                    Some(OutputError::Closed(_)) => return Ok(0),
-                    Some(OutputError::Failed(error)) => {
-                        return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
+    print_logs(context, &args).await.map_or_else(|failure| failure.report(), ExitCode::from)
+}
+
+/// Prints the job's output until it ends, our output is closed or a signal arrives. Returns the exit status for this
+/// process.
+async fn print_logs(context: &Context, args: &LogsArgs) -> Result<u8, Failure> {
+    let mut signals = TerminationSignals::new()?;
+    let (outputs, mut errors) = output_writer::start_output_writer();
+    let mut printer = JobOutputPrinter::new(outputs);
+    let mut is_lost = false;
+    let printed = async {
+        let mut reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
+        let status = print_job_output(&mut reader, args, &mut printer).await;
+        is_lost = args.follow && reader.is_lost();
+        printer.reset_style().await.and(status)
+    };
+    let interrupted = tokio::select! {
+        biased;
+        signal = signals.next() => Ok(exit_status_for_signal(signal)),
+        Some(error) = errors.recv() => status_after_write_error(&error),
+        status = printed => {
+            drop(printer);
+            // The channel closes once all output has been written.
+            return tokio::select! {
+                error = errors.recv() => match (error, status) {
+                    (Some(error), _) => status_after_write_error(&error),
+                    (None, Err(failure)) if is_lost => {
+                        failure.print();
+                        Ok(EXIT_REMUDA_FAILED)
                     }
-                    None => return ended.unwrap_or(Err(Failure::StdoutClosed)),
+                    (None, status) => status,
                 },
-                signal = signals.next() => return Ok(exit_status_for_signal(signal)),
-            }
+                signal = signals.next() => {
+                    let _ = tokio::time::timeout(TERMINAL_RESET_TIMEOUT, errors.recv()).await;
+                    Ok(exit_status_for_signal(signal))
+                }
+            };
         }
     };
-    shown.await.map_or_else(|failure| failure.report(), ExitCode::from)
+    if printer.assume_styled() {
+        let reset = async {
+            let _ = printer.reset_style().await;
+            drop(printer);
+            while errors.recv().await.is_some() {}
+        };
+        let _ = tokio::time::timeout(TERMINAL_RESET_TIMEOUT, reset).await;
+    }
+    interrupted
+}
+
+/// Returns the result of this command if its output cannot be written. A reader that leaves early is not an error.
+fn status_after_write_error(error: &OutputError) -> Result<u8, Failure> {
+    match error {
+        OutputError::Closed(_) => Ok(0),
+        OutputError::Failed(error) => {
+            Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(*error))))
+        }
+    }
 }
 
 /// Prints the output of each of the job's commands, and returns the exit status for this process.
 async fn print_job_output(
-    mut reader: JobReader,
+    reader: &mut JobReader,
     args: &LogsArgs,
     printer: &mut JobOutputPrinter,
 ) -> Result<u8, Failure> {
     let mut seen = HashSet::new();
     let commands = loop {
-        let mut listed = match reader.commands().await {
-            Err(failure) if args.follow && reader.is_lost() => {
-                failure.print();
-                return Ok(EXIT_REMUDA_FAILED);
-            }
-            listed => listed?,
-        };
+        let mut listed = reader.commands().await?;
         listed.commands.retain(|command| command.results.is_empty());
         let is_only_command = matches!(&listed.commands[..], [only] if only.id.is_empty());
         let new: Vec<_> = listed.commands.iter().filter(|command| seen.insert(command.id.clone())).collect();
@@ -77,7 +108,7 @@ async fn print_job_output(
             if !is_only_command || terminal::stderr_is_terminal() {
                 printer.note(&format!("$ {}", jobs::format_command(&command.command))).await?;
             }
-            match print_command_output(&mut reader, command, args, printer).await {
+            match print_command_output(reader, command, args, printer).await {
                 Err(failure) if args.follow && reader.is_lost() => {
                     printer.note(&format!("remuda: {}", failure.message())).await?;
                     return Ok(EXIT_REMUDA_FAILED);
@@ -94,7 +125,13 @@ async fn print_job_output(
         }
     };
     let own = commands.iter().find(|command| command.id.is_empty()).and_then(|command| command.exit.as_ref());
-    own.into_iter().for_each(explain_start_failure);
+    // Commands that ran concurrently report the same out-of-memory kills, so mention them only once.
+    let any_oom =
+        commands.iter().rev().filter_map(|command| command.exit.as_ref()).find(|exit| exit.out_of_memory.is_some());
+    let other = any_oom.filter(|_| own.is_none_or(|own| own.out_of_memory.is_none()));
+    for note in own.into_iter().chain(other).flat_map(exit_notes) {
+        printer.note(&note).await?;
+    }
     let job = reader.job().await.filter(|job| job.state() != State::Running);
     if let Some(job) = job.as_ref().filter(|job| terminal::stderr_is_terminal() && job.state() != State::Succeeded) {
         printer.note(&format!("remuda: {}", jobs::describe_job_ending(job))).await?;
@@ -120,33 +157,30 @@ async fn print_command_output(
     let ends = [command.stdout_bytes, command.stderr_bytes];
     let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL_SEARCH_BYTES)) } else { [0; 2] };
     // With `--tail`, buffer the output until it is known which lines are the last.
-    let mut tail = args.tail.map(|lines| (lines, [Vec::new(), Vec::new()]));
+    let mut tail = args.tail.map(|lines| (lines, Vec::new()));
     loop {
         let is_caught_up = offsets[0] >= ends[0] && offsets[1] >= ends[1];
         let is_enough = is_caught_up && command.running && !args.follow;
         let answer = if is_enough {
             None
         } else {
-            Some(reader.read(&command.id, offsets, is_caught_up && tail.is_none()).await?)
+            Some(reader.read_in_order(&command.id, offsets, is_caught_up && tail.is_none()).await?)
         };
-        let (chunks, ended) =
-            answer.map_or(([None, None], true), |answer| ([answer.stdout, answer.stderr], answer.ended));
-        let has_no_data = chunks == [None, None];
+        let (pieces, ended) = answer.map_or((Vec::new(), true), |answer| (answer.pieces, answer.ended));
+        let has_no_data = pieces.is_empty();
         if let Some((lines, held)) = tail.take_if(|_| is_caught_up || has_no_data) {
-            for (stream, data) in [Stream::Stdout, Stream::Stderr].into_iter().zip(held) {
-                printer.print(stream, last_lines(&data, lines).to_vec()).await?;
+            for (stream, data) in last_lines_of_each_stream(held, lines) {
+                printer.print(stream, data).await?;
             }
         }
-        for (at, stream, chunk) in [Stream::Stdout, Stream::Stderr]
-            .into_iter()
-            .zip(chunks)
-            .enumerate()
-            .filter_map(|(at, (stream, chunk))| Some((at, stream, chunk?)))
-        {
-            let missed = chunk.offset.saturating_sub(offsets[at]);
-            offsets[at] = chunk.offset + chunk.data.len() as u64;
+        let chunks =
+            pieces.into_iter().flat_map(|piece| [(Stream::Stdout, piece.stdout), (Stream::Stderr, piece.stderr)]);
+        for (stream, chunk) in chunks.filter_map(|(stream, chunk)| Some((stream, chunk?))) {
+            let offset = &mut offsets[usize::from(stream == Stream::Stderr)];
+            let missed = chunk.offset.saturating_sub(*offset);
+            *offset = chunk.offset + chunk.data.len() as u64;
             if let Some((_, held)) = &mut tail {
-                held[at].extend(chunk.data);
+                held.push((stream, chunk.data));
                 continue;
             }
             if missed > 0 {
@@ -165,6 +199,20 @@ async fn print_command_output(
     }
 }
 
+/// Trims interleaved pieces of output to the last `lines` lines of each stream.
+fn last_lines_of_each_stream(mut pieces: Vec<(Stream, Vec<u8>)>, lines: usize) -> Vec<(Stream, Vec<u8>)> {
+    for stream in [Stream::Stdout, Stream::Stderr] {
+        let mut own: Vec<_> = pieces.iter_mut().filter(|(of, _)| *of == stream).map(|(_, data)| data).collect();
+        let whole: Vec<u8> = own.iter().flat_map(|data| data.iter().copied()).collect();
+        let mut surplus = whole.len() - last_lines(&whole, lines).len();
+        for data in &mut own {
+            surplus -= data.drain(..surplus.min(data.len())).len();
+        }
+    }
+    pieces.retain(|(_, data)| !data.is_empty());
+    pieces
+}
+
 /// Returns the last `lines` lines of `data`. A final line without a newline counts as one.
 fn last_lines(data: &[u8], lines: usize) -> &[u8] {
     let last = data.split_inclusive(|byte| *byte == b'\n').rev().take(lines);
@@ -172,7 +220,7 @@ fn last_lines(data: &[u8], lines: usize) -> &[u8] {
 }
 
 /// Writes a job's output and our own notes in order. On a terminal, control sequences other than colors are removed,
-/// because the job may be someone else's.
+/// because the job may be someone else's, and the job's colors do not extend to our notes.
 struct JobOutputPrinter {
     outputs: mpsc::Sender<Output>,
     filters: [Option<EscapeFilter>; 2],
@@ -187,20 +235,46 @@ impl JobOutputPrinter {
         Self { outputs, filters, at_line_start: true }
     }
 
-    async fn print(&mut self, stream: Stream, mut data: Vec<u8>) -> Result<(), Failure> {
-        if let Some(filter) = &mut self.filters[usize::from(stream == Stream::Stderr)] {
-            data = filter.sanitize(&data);
-            self.at_line_start = data.last().map_or(self.at_line_start, |last| *last == b'\n');
+    async fn print(&mut self, stream: Stream, data: Vec<u8>) -> Result<(), Failure> {
+        let Some(filter) = &mut self.filters[usize::from(stream == Stream::Stderr)] else {
+            return send(&self.outputs, stream, data).await;
+        };
+        for part in data.chunks(MAX_TERMINAL_WRITE_BYTES) {
+            let part = filter.sanitize(part);
+            self.at_line_start = part.last().map_or(self.at_line_start, |last| *last == b'\n');
+            send(&self.outputs, stream, part).await?;
         }
-        let output = if stream == Stream::Stdout { Output::Stdout(data) } else { Output::Stderr(data) };
-        self.outputs.send(output).await.map_err(|_| Failure::StdoutClosed)
+        Ok(())
     }
 
     async fn note(&mut self, text: &str) -> Result<(), Failure> {
+        self.reset_style().await?;
         let begin = if std::mem::replace(&mut self.at_line_start, true) { "" } else { "\n" };
         let line = format!("{begin}{}\n", remuda_daemon::escape::line(text));
-        self.outputs.send(Output::Stderr(line.into_bytes())).await.map_err(|_| Failure::StdoutClosed)
+        send(&self.outputs, Stream::Stderr, line.into_bytes()).await
     }
+
+    /// Restores the terminal's default colors if the job's output has changed them.
+    async fn reset_style(&mut self) -> Result<(), Failure> {
+        for (stream, filter) in [Stream::Stdout, Stream::Stderr].into_iter().zip(&mut self.filters) {
+            if filter.as_mut().is_some_and(|filter| std::mem::take(&mut filter.is_styled)) {
+                send(&self.outputs, stream, RESET_STYLE.to_vec()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the next reset unconditional, because Ctrl-C discards output that the terminal has not shown yet, which may
+    /// include the job's own reset. Returns `false` if we do not write to a terminal.
+    fn assume_styled(&mut self) -> bool {
+        self.filters.iter_mut().flatten().for_each(|filter| filter.is_styled = true);
+        self.filters.iter().any(Option::is_some)
+    }
+}
+
+async fn send(outputs: &mpsc::Sender<Output>, stream: Stream, data: Vec<u8>) -> Result<(), Failure> {
+    let output = if stream == Stream::Stdout { Output::Stdout(data) } else { Output::Stderr(data) };
+    outputs.send(output).await.map_err(|_| Failure::StdoutClosed)
 }
 
 #[cfg(test)]

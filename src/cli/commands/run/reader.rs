@@ -81,6 +81,15 @@ impl JobReader {
         self.call(async |logs| logs.read(id, offsets, wait).await).await
     }
 
+    pub(super) async fn read_in_order(
+        &mut self,
+        id: &str,
+        offsets: [u64; 2],
+        wait: bool,
+    ) -> Result<ReadOutputResponse, Failure> {
+        self.call(async |logs| logs.read_in_order(id, offsets, wait).await).await
+    }
+
     async fn call<T>(&mut self, call: impl AsyncFn(&Logs) -> Result<T, Error>) -> Result<T, Failure> {
         let mut line = StatusLine::default();
         let mut since = None;

@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::exec::{find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
-use super::exit_status::{exit_status_for_signal, explain_start_failure, into_exit_code, shell_status};
+use super::exit_status::{exit_status_for_signal, explain_exit, into_exit_code, shell_status};
 use super::forward::{JobEnd, forward_io};
 use super::raw_terminal::RawTerminal;
 use super::relayed_signals::RelayedSignals;
@@ -167,7 +167,7 @@ async fn run_remote_shell(
         Ok(JobEnd::Exited(ended)) => {
             let is_killed = ended.status.signal == SIGINT && typed_ctrl_c.load(Ordering::Relaxed);
             args.killed_by_ctrl_c.store(is_killed, Ordering::Relaxed);
-            explain_start_failure(&ended.status);
+            explain_exit(&ended.status);
             shell_status(&ended.status)
         }
         Ok(JobEnd::Signalled(signal, _)) => return Ok(exit_status_for_signal(signal)),

@@ -13,6 +13,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
+use remuda_wire::agent::v1::OutOfMemory;
 use serde_json::json;
 
 use super::exit_status::EXIT_REMUDA_FAILED;
@@ -30,6 +31,8 @@ pub(super) struct StatusReport {
     pub(super) job_status: Option<u8>,
     /// The reason why the command could not be started on the worker.
     pub(super) not_started: Option<String>,
+    /// The job's processes that the kernel killed for lack of memory, if any.
+    pub(super) out_of_memory: Option<OutOfMemory>,
 }
 
 impl StatusReport {
@@ -52,13 +55,16 @@ impl StatusReport {
                 |why| json!({ "reason": null, "status": error::EXIT_OTHER, "message": format!("not started: {why}") }),
             ),
         };
-        let text = json!({
+        let mut text = json!({
             "exitStatus": result.as_ref().copied().unwrap_or(EXIT_REMUDA_FAILED),
             "job": self.job,
             "worker": self.worker,
             "jobStatus": self.job_status,
             "failure": failure,
         });
+        if let Some(OutOfMemory { kills, limit_bytes }) = self.out_of_memory {
+            text["outOfMemory"] = json!({ "kills": kills, "limitBytes": (limit_bytes > 0).then_some(limit_bytes) });
+        }
         let written = file.write_all(format!("{text}\n").as_bytes());
         written.map_err(|error| Failure::other(format!("cannot write the status file: {error}")))
     }

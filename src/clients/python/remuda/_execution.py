@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from remuda import _rpc
 from remuda._cluster import Cluster, Patience
 from remuda._connections import Way, agent_address
-from remuda._lease import Lease
+from remuda._lease import Lease, log
 from remuda._output import Output, Source
 from remuda._token import is_private
 from remuda.agent.v1 import execution_pb2
@@ -190,6 +190,7 @@ class Execution:
                 out_of_reach, pause = None, PAUSE_MIN
                 while part := await stream.read():
                     if part.HasField("exit"):
+                        _warn_of_oom_kills(self._lease.worker, part.exit)
                         await self._tidy()
                         return part.exit
                     if part.HasField("stdout"):
@@ -313,3 +314,15 @@ async def _wrong_agent_note(cluster: Cluster, worker: str, epoch: int, endpoint:
                 " set `listen` and `advertise` of the worker's agent to an address that clients can reach"
             )
     return ""
+
+
+def _warn_of_oom_kills(worker: str, ended: execution_pb2.ExitStatus) -> None:
+    """Log a warning if the kernel killed any of the job's processes for lack of memory, which no exit status shows."""
+    if not ended.HasField("out_of_memory"):
+        return
+    kills, limit = ended.out_of_memory.kills, ended.out_of_memory.limit_bytes
+    cause = "The worker's host, or a container on it, had no memory left"
+    if limit:
+        cause = f"The job's limit is {limit / 1e6:.1f} MB (the agent's job_memory_bytes)"
+    processes = "1 process" if kills == 1 else f"{kills} processes"
+    log.warning("out of memory on %s: the kernel killed %s of the job. %s", worker, processes, cause)

@@ -63,11 +63,12 @@ export function output() {
   const streams = { stdout: stream(), stderr: stream() };
   /** Characters of each child of `whole`. @type {number[]} */
   const sizes = [];
+  /** Complete lines that were added since the last `draw`. */
+  let [pending, pendingSize] = [h("span"), 0];
   return {
     element,
-    /** @param {"stdout" | "stderr"} name @param {Uint8Array} bytes */
+    /** Adds a piece of output, which `draw` then shows. @param {"stdout" | "stderr"} name @param {Uint8Array} bytes */
     add(name, bytes) {
-      const atEnd = element.scrollHeight - element.scrollTop - element.clientHeight < 40;
       const own = streams[name];
       const text = own.rest + own.decoder.decode(bytes, { stream: true });
       const end = text.lastIndexOf("\n") + 1;
@@ -76,8 +77,17 @@ export function output() {
       if (cut) {
         const [lines, pen] = drawn(text.slice(0, cut), own.pen);
         own.pen = pen;
-        whole.append(lines);
-        sizes.push(cut);
+        pending.append(lines);
+        pendingSize += cut;
+      }
+    },
+    /** Shows the added pieces. It is separate from `add`, because a layout for each of thousands of pieces is slow. */
+    draw() {
+      const atEnd = element.scrollHeight - element.scrollTop - element.clientHeight < 40;
+      if (pendingSize) {
+        whole.append(pending);
+        sizes.push(pendingSize);
+        [pending, pendingSize] = [h("span"), 0];
       }
       for (
         let all = sizes.reduce((sum, size) => sum + size, 0);

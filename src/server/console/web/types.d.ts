@@ -366,4 +366,10 @@ export interface JobCommand {
   stderrBytes?: string;
   readable?: boolean;
   results?: string[];
+  exit?: { outOfMemory?: OutOfMemory };
+}
+
+export interface OutOfMemory {
+  kills?: string;
+  limitBytes?: string;
 }

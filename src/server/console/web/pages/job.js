@@ -69,6 +69,14 @@ function facts(job, { visits = [], waited, reason }) {
   return rows.filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]);
 }
 
+/** @param {import("../types.d.ts").OutOfMemory} outOfMemory */
+function describeOutOfMemory({ kills = "1", limitBytes }) {
+  const cause = Number(limitBytes ?? 0)
+    ? `The job's limit is ${bytes(limitBytes)} (the agent's job_memory_bytes).`
+    : "The worker's host, or a container on it, had no memory left.";
+  return `Out of memory: the kernel killed ${kills} ${kills === "1" ? "process" : "processes"} of the job. ${cause}`;
+}
+
 /** Shows a job's commands in `place`, by a visit. Each call reads what is new. @param {Element} place @param {Job} job */
 function reader(place, job) {
   const { worker, epoch } = job;
@@ -112,16 +120,25 @@ function reader(place, job) {
         stdoutOffset: from(one.at.stdout, command.stdoutBytes),
         stderrOffset: from(one.at.stderr, command.stderrBytes),
       };
-      const answer = (await ask({ id, ...offsets })).output ?? {};
-      for (const name of /** @type {const} */ (["stdout", "stderr"])) {
-        const data = Uint8Array.from(atob(answer[name]?.data ?? ""), (letter) => letter.charCodeAt(0));
-        if (!data.length) continue;
-        one.at[name] = Number(answer[name].offset ?? 0) + data.length;
-        one.view.add(name, data);
+      const answer = (await ask({ id, ...offsets, ordered: true })).output ?? {};
+      // An older agent ignores `ordered`, and responds with one chunk of each stream.
+      for (const piece of answer.pieces ?? [answer]) {
+        for (const name of /** @type {const} */ (["stdout", "stderr"])) {
+          const data = Uint8Array.from(atob(piece[name]?.data ?? ""), (letter) => letter.charCodeAt(0));
+          if (!data.length) continue;
+          one.at[name] = Number(piece[name].offset ?? 0) + data.length;
+          one.view.add(name, data);
+        }
       }
+      one.view.draw();
       one.ended = Boolean(answer.ended);
     }
-    refill(note, last.length ? null : h("p", { class: "dim" }, "It has started no command yet."));
+    const outOfMemory = all.findLast((command) => command.exit?.outOfMemory)?.exit?.outOfMemory;
+    refill(
+      note,
+      last.length ? null : h("p", { class: "dim" }, "It has started no command yet."),
+      outOfMemory ? h("p", {}, describeOutOfMemory(outOfMemory)) : null,
+    );
     done = over && [...shown.values()].every(({ ended }) => ended);
   };
   const instead = (/** @type {string} */ why) =>
