@@ -32,7 +32,7 @@ pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs, ToolsMode};
 pub(crate) use jobs::{JobNameArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use leases::{
-    AcquireArgs, CopyArgs, DockerCompatArgs, ExecArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg,
+    AcquireArgs, CopyArgs, ExecArgs, GitArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg,
     RenewArgs, ReturnArgs, RunArgs, ShellArgs,
 };
 pub(crate) use operators::{
@@ -78,7 +78,7 @@ command could not be executed, and 127 that the command was not found.
 
 Standard input, output and error are forwarded as in a pipeline. Input from a file or pipe that the command does not read is left
 unconsumed, so `while read` loops work. With -n, no input is read. A terminal is only read while remuda is in the foreground, and
-the command does not get a terminal of its own.
+the command gets a terminal of its own only with -t.
 
 Signals are forwarded to the job, which then has 5 seconds to exit, or the pool's lease.stop_grace if that is longer. A second
 Ctrl-C returns the worker immediately.
@@ -87,6 +87,7 @@ A job can run for at most the pool's lease.max, 24 hours by default. A warning i
 
 Examples:
   remuda run . -- make test
+  remuda run --git -t . -- pre-commit run --all-files
   remuda run . --fetch report.xml -- pytest --junitxml=report.xml
   remuda run . --detach -- ./soak.sh
   remuda run --pool gpu --selector gpu=a100 -- nvidia-smi";

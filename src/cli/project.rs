@@ -2,7 +2,7 @@
 //!
 //! These are the tracked and untracked files that git sees in the whole work tree, in their current state on disk.
 //! `.remudaignore` can exclude more files or include ignored ones. Outside a git repository, all files are uploaded.
-//! The upload itself is in `commands/run/copy/project.rs`.
+//! With `--git`, `repository.rs` adds a `.git` for the job. The upload itself is in `commands/run/copy/project.rs`.
 //!
 //! # Invariants
 //!
@@ -11,8 +11,9 @@
 
 mod git;
 mod key;
+mod repository;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
@@ -20,12 +21,14 @@ use std::{fs, io};
 
 use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
-use remuda_transfer::project::{FILES_MAX, Rules, Source, reject_if_too_broad};
+use remuda_transfer::project::{FILES_MAX, Rules, Source, is_in_git_directory, reject_if_too_broad};
 use remuda_transfer::shown;
 use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 
 use crate::error::Failure;
+use crate::output::streams::print_note;
 use crate::state::atomic_file;
+use repository::Store;
 
 /// The name of Remuda's ignore files, which use `.gitignore` syntax.
 const IGNORE_FILE: &str = ".remudaignore";
@@ -44,8 +47,20 @@ pub(crate) struct Project {
     /// this key.
     pub(crate) key: String,
     has_git: bool,
+    /// Whether the project's root is the root of a git work tree.
+    pub(crate) is_repository: bool,
+    /// Whether the job gets a copy of the git repository.
+    pub(crate) sends_git: bool,
     /// If set, only these entries of the root directory belong to the project.
     entries: Option<Vec<OsString>>,
+}
+
+/// A project's files, ready to be uploaded.
+#[derive(Debug)]
+pub(crate) struct Listing {
+    pub(crate) source: Source,
+    /// The stores that hold the external files of `source`. They must be kept until the upload has ended.
+    _stores: Vec<Store>,
 }
 
 impl Project {
@@ -65,23 +80,54 @@ impl Project {
         let top = tree.clone().filter(|top| reject_if_too_broad(top).is_ok()).unwrap_or_else(|| directory.clone());
         let within = directory.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
-        let remote = if tree.as_ref() == Some(&top) { git::remote_url(&top)? } else { None };
+        let is_repository = tree.as_ref() == Some(&top);
+        let remote = if is_repository { git::remote_url(&top)? } else { None };
         let key = remote
             .as_deref()
             .and_then(key::from_remote)
             .unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
-        Ok(Self { work_dir: within.to_owned(), key, top, has_git: tree.is_some(), entries: None })
+        Ok(Self {
+            work_dir: within.to_owned(),
+            key,
+            top,
+            has_git: tree.is_some(),
+            is_repository,
+            sends_git: false,
+            entries: None,
+        })
+    }
+
+    /// Includes the project's git repository in the upload, if it has one. Prints a note if local git commands would
+    /// find a repository that the job will not get.
+    pub(crate) fn with_git(self) -> Self {
+        if !self.is_repository && git::is_below_repository(&self.top) {
+            print_note(format_args!(
+                "remuda: the job gets no git repository, because the one that contains {} ignores it or includes your \
+                 home directory",
+                shown(&self.top)
+            ));
+        }
+        Self { sends_git: self.is_repository, ..self }
     }
 
     /// Creates a project from selected entries of a directory, without consulting git.
     pub(crate) fn from_entries(top: PathBuf, entries: Vec<OsString>) -> Self {
-        Self { top, work_dir: String::new(), key: String::new(), has_git: false, entries: Some(entries) }
+        Self {
+            top,
+            work_dir: String::new(),
+            key: String::new(),
+            has_git: false,
+            is_repository: false,
+            sends_git: false,
+            entries: Some(entries),
+        }
     }
 
     /// Lists the files to upload.
-    pub(crate) fn list_files(&self) -> Result<Source, Failure> {
-        let mut paths = if self.has_git { git::list_files(&self.top)? } else { Vec::new() };
-        let mut ignored = ProjectDone { git: self.has_git, ..ProjectDone::default() };
+    pub(crate) fn list_files(&self) -> Result<Listing, Failure> {
+        let git::WorkTreeFiles { mut paths, repositories } =
+            if self.has_git { git::list_files(&self.top)? } else { git::WorkTreeFiles::default() };
+        let mut ignored = ProjectDone { git: self.entries.is_none(), ..ProjectDone::default() };
         if self.has_git {
             ignored.excludes = git::exclude_patterns(&self.top)?;
         }
@@ -97,6 +143,10 @@ impl Project {
             paths.extend(self.walk(&mut rules, &mut ignored)?);
         }
         paths.retain(|path| rules.ignore(as_path(path), false) != Some(true));
+        if self.sends_git {
+            // A `!` pattern must not mix the real repository, which may hold credentials, into the job's.
+            paths.retain(|path| !is_in_git_directory(path));
+        }
         paths.extend((!self.work_dir.is_empty()).then(|| self.work_dir.clone().into_bytes()));
         paths.sort_unstable();
         paths.dedup();
@@ -110,15 +160,26 @@ impl Project {
         }
         let cache = cache_directory();
         let index = cache.as_ref().map(|cache| cache.join(&directory_id(&self.top).to_hex()[..32]));
-        let key = cache.and_then(|cache| signing_key(&cache)).unwrap_or_else(rand::random);
-        Ok(Source {
+        let key = cache.as_deref().and_then(signing_key).unwrap_or_else(rand::random);
+        let mut source = Source {
             top: self.top.clone(),
             paths,
+            external: HashMap::new(),
+            list_committed: if self.has_git { git::list_committed } else { |_| HashSet::new() },
             id: directory_id(&self.top).as_bytes().to_vec(),
             key,
             index,
             ignored,
-        })
+        };
+        let mut stores = Vec::new();
+        for prefix in repositories.iter().filter(|_| self.sends_git) {
+            // Leave out the history of a submodule that `.remudaignore` excludes, either by name or file by file.
+            let is_sent = has_path_with_prefix(&source.paths, prefix);
+            if prefix.is_empty() || is_sent && rules.ignore(as_path(prefix), true) != Some(true) {
+                stores.push(repository::add_repository(&mut source, prefix, cache.as_deref())?);
+            }
+        }
+        Ok(Listing { source, _stores: stores })
     }
 
     fn too_many_files_error(&self) -> Failure {
@@ -211,6 +272,11 @@ fn directory_id(top: &Path) -> blake3::Hash {
         .update(b"\0")
         .update(top.as_os_str().as_bytes())
         .finalize()
+}
+
+/// Returns `true` if one of the sorted `paths` starts with `prefix`.
+fn has_path_with_prefix(paths: &[Vec<u8>], prefix: &[u8]) -> bool {
+    paths.get(paths.partition_point(|path| &path[..] < prefix)).is_some_and(|path| path.starts_with(prefix))
 }
 
 fn as_path(bytes: &[u8]) -> &Path {

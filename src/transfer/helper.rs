@@ -70,7 +70,7 @@ pub fn run(task: Task, paths: &[OsString]) -> ExitCode {
     let result = match task {
         Task::Send => send(paths, &mut report),
         Task::Receive { into_folder } => receive_files(paths, into_folder, &mut report),
-        Task::Project => receive_project(),
+        Task::Project => receive_project(&mut report),
         Task::Results => {
             let limit = std::env::var(RESULTS_LIMIT_VARIABLE).ok().and_then(|bytes| bytes.parse().ok());
             raw_stdout().and_then(|to| project::send_results(&project_location(), paths, limit, to, &mut report))
@@ -104,10 +104,10 @@ fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> 
     receive(&target, BufReader::with_capacity(limits::MAX_DATA_CHUNK_BYTES, input), report)
 }
 
-fn receive_project() -> io::Result<()> {
+fn receive_project(report: &mut Report) -> io::Result<()> {
     let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
     enlarge_pipe(rustix::stdio::stdin());
-    project::receive(&project_location(), input, raw_stdout()?)
+    project::receive(&project_location(), input, raw_stdout()?, report)
 }
 
 /// Returns the working directory, file index path and lease epoch that a project sync uses for the current job.

@@ -141,8 +141,7 @@ fn syntax_from_other_tools_works_or_gets_a_hint(machine: &Machine) -> Result<()>
         ("remuda acquire --pool default/w-7 --wait 100ms", 5, "there is no worker of that name"),
         ("remuda exec w-1 --help | grep -q Usage", 0, ""),
         ("remuda exec -i w-1 -- true", 0, ""),
-        ("remuda exec -it w-1 -- sh", 125, "remuda shell w-1 -- sh"),
-        ("remuda run -it --pool default -- bash", 125, "remuda shell --pool default -- bash"),
+        ("remuda exec -it w-1 -- test -t 0", 0, ""),
     ] {
         let said = machine.types(&format!("{lines}; exit $?"))?;
         ensure!(said.status.code() == Some(status) && said.err.contains(expected_error), "{lines}: {said:?}");

@@ -107,6 +107,80 @@ fn second_run_syncs_local_changes() -> Result<()> {
     ])
 }
 
+#[test]
+fn only_the_first_sync_of_a_lease_deletes_what_jobs_created() -> Result<()> {
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
+        (
+            "a build directory that is not ignored, and directories that the caller deletes",
+            "mkdir -p a/deep b; touch a/deep/f b/f; commit; remuda acquire -- sh -c '
+                remuda exec . -- sh -c \"mkdir build; touch build/cache b/made; echo job > README\"; remuda cp README :copied
+                rm -r a b; remuda exec . -- sh -c \"find * | sort; cat README\"'",
+            "README\nb\nb/made\nbuild\nbuild/cache\ncopied\nx\n",
+        ),
+        (
+            "the next lease names what it deletes",
+            "remuda run . -- mkdir -p build/deep; typed 'remuda run . -- ls'",
+            "default/w-1: {}; deleted build/ (not ignored)\nREADME\n",
+        ),
+        (
+            "without git, everything is sent and .gitignore still protects build products",
+            "rm -rf .git; echo '*.o' > .gitignore; touch local.o
+            remuda run . -- sh -c 'touch built.o stray; mkdir venv; echo \"*\" > venv/.gitignore'; remuda run . -- ls",
+            "README\nbuilt.o\nlocal.o\nvenv\n",
+        ),
+    ])
+}
+
+#[test]
+fn make_regenerates_a_committed_file_whose_source_was_edited() -> Result<()> {
+    let setup = r#"printf 'p.c: p.y\n\t@cp p.y p.c\np.y: p.in\n\t@cp p.in p.y\n' > Makefile; echo old | tee p.in p.y > p.c
+        edit() { echo $2 > $1; touch -d "$3 seconds ago" $1; }; touch -d '99 seconds ago' p.*
+        build() { remuda run . -- sh -c 'make -s; cat p.c'; }
+        "#;
+    let cases = [
+        ("on a cold worker, and after the job has regenerated it", "commit; edit p.y new 5; build; build; build", "new\nnew\nnew\n"),
+        ("the generated file was edited last", "commit; edit p.y new 9; edit p.c by-hand 5; build", "by-hand\n"),
+        ("a chain of edits", "commit; edit p.c a 9; edit p.y b 7; edit p.in new 5; build", "new\n"),
+        ("a staged edit", "commit; edit p.y new 5; git add p.y; build", "new\n"),
+        ("no git", "rm -rf .git; edit p.y new 5; build", "new\n"),
+        ("a fresh clone has no order", "edit p.y new 5; commit; build", "old\n"),
+        (
+            "in a submodule",
+            "commit; git clone -q . ../lib; git -c protocol.file.allow=always submodule add -q $PWD/../lib lib; commit
+            cd lib; touch -d '99 seconds ago' p.*; edit p.y new 5; cd ..; remuda run . -- sh -c 'make -sC lib; cat lib/p.c'",
+            "new\n",
+        ),
+    ];
+    let scripts = cases.map(|case| format!("{setup}{}", case.1));
+    let cases: Vec<_> = cases.iter().zip(&scripts).map(|(case, script)| (case.0, &**script, case.2)).collect();
+    Machine::with_dev(&["--workers", "1"])?.shows(&cases)
+}
+
+#[test]
+fn notes_explain_how_a_job_differs_from_a_local_command() -> Result<()> {
+    Machine::with_dev(&["--workers", "1"])?.shows(&[
+        (
+            "links that leave the project",
+            "touch ../shared; mkdir d; ln -s ../../shared d/out; ln -s ../README d/in; remuda run . -- true
+            rm d/out; ln -s $PWD/README absolute; remuda run . -- true",
+            "warning: d/out: links to ../../shared, which is absolute or outside the project{}\n\
+             warning: absolute: links to /{}\n",
+        ),
+        (
+            "a formatter's changes, unless they are fetched",
+            r#"touch a b; typed 'remuda run . --fetch b -- sh -c "echo 1 | tee b > README; rm a; touch new"' | tail -n +2"#,
+            "default/w-1: README, a changed only on the worker; --fetch copies files back\ndefault/w-1: b fetched\n",
+        ),
+        (
+            "a job fails with the files of an earlier one",
+            r#"echo config.h > .gitignore
+            typed 'remuda run . -- sh -c "touch config.h; false"; remuda run . -- true; remuda run . -- false
+                remuda run . --no-cache -- false' | grep -v 'without .git'"#,
+            "default/w-1: the job reused config.h from an earlier job; --no-cache starts afresh\n",
+        ),
+    ])
+}
+
 /// Shell helpers that run `remuda` with a clock that is off by `$skew` seconds, and give edited files matching
 /// timestamps.
 const SKEWED_CLOCK_HELPERS: &str = r#"

@@ -21,8 +21,8 @@ fn runs_a_project_and_fetches_its_result() -> Result<()> {
         (
             "at a terminal",
             &session("typed"),
-            "default/w-{}: make-{}, 4 files sent ({} B, {} s)\ncp cart.c cart.o\n40 passed\nmake: *** {} Error 1\n2\n\
-             default/w-{}: make-{}, 1 of 4 files changed\ncp cart.c cart.o\n40 passed\ndefault/w-{}: report.xml fetched\n40 passed\n",
+            "default/w-{}: make-{}, 4 files sent ({} B, {} s), without .git (see --git)\ncp cart.c cart.o\n40 passed\nmake: *** {} Error 1\n2\n\
+             default/w-{}: make-{}, 1 of 4 files changed, without .git (see --git)\ncp cart.c cart.o\n40 passed\ndefault/w-{}: report.xml fetched\n40 passed\n",
         ),
         (
             "in a pipe",
@@ -35,7 +35,7 @@ fn runs_a_project_and_fetches_its_result() -> Result<()> {
                 "{CREATE_PROJECT}; echo mended > cart.c
                 typed 'remuda acquire; remuda exec . -- make -s test; remuda cp :cart.o .; remuda return'; cat cart.o"
             ),
-            "default/w-{} is yours {}\n{}default/w-{}: {}4 files sent ({})\n40 passed\ndefault/w-{} is clean again ({} s).\nmended\n",
+            "default/w-{} is yours {}\n{}default/w-{}: {}4 files sent ({}), without .git (see --git)\n40 passed\ndefault/w-{} is clean again ({} s).\nmended\n",
         ),
         (
             "a shell with nothing held",
@@ -64,7 +64,7 @@ fn detached_job_can_be_listed_entered_and_followed() -> Result<()> {
             "at a terminal",
             &session("typed", "shell"),
             &format!(
-                "default/w-1: soak, 2 files sent ({{}})\ndefault/w-1: follow it with `remuda logs -f soak`{{}}\nsoak\n{listed}\
+                "default/w-1: soak, 2 files sent ({{}}), without .git (see --git)\ndefault/w-1: follow it with `remuda logs -f soak`{{}}\nsoak\n{listed}\
                  $ sh soak.sh\nbegun\ndone\n$ touch go\nremuda: this command's output was not kept; it went only to its caller\n\
                  remuda: soak failed with status 3 after {{}}\n3\n"
             ),

@@ -1,12 +1,14 @@
 //! Arguments of the commands that lease and use workers: `run`, `exec`, `shell`, `cp`, `acquire`, `renew` and `return`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum, ValueHint};
 
 use crate::args::value_parsers;
+use crate::error::Failure;
 
 /// The highest value that `--priority` accepts.
 const MAX_PRIORITY: u64 = u32::MAX as u64;
@@ -18,9 +20,30 @@ pub(crate) struct DockerCompatArgs {
     /// Accepted for compatibility with `docker run -i`. Has no effect, because standard input is always forwarded
     #[arg(short = 'i', long = "interactive", hide = true)]
     pub(crate) _interactive: bool,
-    /// Not supported. Use `remuda shell` to run a command in a terminal
-    #[arg(short = 't', long = "tty", hide = true)]
+    /// Run the command in a terminal, so that it shows colors, progress and each line as it is printed. Its standard
+    /// error is merged into standard output, and `remuda logs` does not keep the output
+    #[arg(short = 't', long = "tty")]
     pub(crate) is_wanted: bool,
+}
+
+// The option that adds the git repository to an uploaded project.
+#[derive(Debug, Args)]
+pub(crate) struct GitArgs {
+    /// Give the job a git repository with the history of HEAD, its upstream and the default branch, their tags and the
+    /// index. Credentials, hooks and the stash are not sent
+    #[arg(long, env = "REMUDA_GIT", hide_env_values = true, value_parser = BoolishValueParser::new())]
+    git: bool,
+}
+
+impl GitArgs {
+    /// Returns `true` if the project's repository is to be sent. Fails if `--git` was given without a project, unless
+    /// the variable asks for it in general.
+    pub(crate) fn is_wanted(&self, directory: Option<&Path>) -> Result<bool, Failure> {
+        if self.git && directory.is_none() && std::env::var_os("REMUDA_GIT").is_none_or(|value| value.is_empty()) {
+            return Err(Failure::usage("--git needs a project: add its directory, such as `.`, before the `--`"));
+        }
+        Ok(self.git)
+    }
 }
 
 // Options that describe which worker to lease and for which job.
@@ -78,14 +101,16 @@ impl WorkerAndProjectArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
-    #[command(flatten)]
-    pub(crate) terminal: DockerCompatArgs,
     /// Project directory to upload: the files that git sees in its work tree, including uncommitted changes. If
     /// omitted, the job starts in an empty directory
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub(crate) directory: Option<PathBuf>,
     #[command(flatten)]
+    pub(crate) git: GitArgs,
+    #[command(flatten)]
     pub(crate) fetch: FetchArgs,
+    #[command(flatten)]
+    pub(crate) terminal: DockerCompatArgs,
     #[command(flatten)]
     pub(crate) wanted: LeaseRequestArgs,
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C in a terminal and for 30s
@@ -107,7 +132,7 @@ pub(crate) struct RunArgs {
     pub(crate) no_input: bool,
     /// Print the job's name and exit once the job has started. The worker's host then renews the lease, and keeps the
     /// output and any --fetch files for a day
-    #[arg(short, long, conflicts_with = "wait_clean")]
+    #[arg(short, long, conflicts_with_all = ["wait_clean", "is_wanted"])]
     pub(crate) detach: bool,
     /// Wait until the worker has been cleaned and checked. Exits with 125 if it is not clean after 5 minutes
     #[arg(long)]
@@ -143,6 +168,8 @@ pub(crate) struct ExecArgs {
     #[command(flatten)]
     pub(crate) place: WorkerAndProjectArgs,
     #[command(flatten)]
+    pub(crate) git: GitArgs,
+    #[command(flatten)]
     pub(crate) fetch: FetchArgs,
     #[command(flatten)]
     pub(crate) terminal: DockerCompatArgs,
@@ -165,6 +192,8 @@ pub(crate) struct ExecArgs {
 pub(crate) struct ShellArgs {
     #[command(flatten)]
     pub(crate) place: WorkerAndProjectArgs,
+    #[command(flatten)]
+    pub(crate) git: GitArgs,
     /// Lease a worker from this pool (or a specific POOL/WORKER) for the shell, and return it afterward. If you hold no
     /// worker, one is leased even without this flag
     #[arg(long)]

@@ -22,7 +22,6 @@
 //! the output later. `exec.rs`, `shell.rs` and `copy.rs` use the same machinery for further commands under an existing
 //! lease.
 
-use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -32,7 +31,7 @@ use remuda_client::jobs::Logs;
 use remuda_client::{Client, Lease, WorkerId, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
-use crate::args::{Context, DockerCompatArgs, LeaseRequestArgs, RunArgs};
+use crate::args::{Context, LeaseRequestArgs, RunArgs};
 use crate::commands::leases;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
@@ -44,15 +43,17 @@ use copy::{JobFiles, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::parse_env_args;
 pub(crate) use exec::exec;
+use exec::new_execution_id;
 pub(crate) use exit_status::{EXIT_REMUDA_FAILED, shell_status};
 use exit_status::{JobExit, exit_status_for_signal, explain_exit, into_exit_code, job_exit_code};
 pub(crate) use forward::wait_until_lost;
-use forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
+use forward::{JobCommand, JobEnd, merge_output_if_shared};
 use lease_terms::LeaseTerms;
 pub(crate) use local_command::acquire_and_run;
 pub(crate) use logs::run_logs_command;
 pub(crate) use shell::run_shell_command;
 use status_file::StatusReport;
+use terminal::{pass_on_ctrl_c, start_and_forward_command};
 use worker_return::{CleaningWaitMode, return_worker};
 
 mod copy;
@@ -72,6 +73,7 @@ mod reader;
 mod relayed_signals;
 mod shell;
 mod status_file;
+mod terminal;
 mod worker_return;
 
 /// The name of the label that groups related jobs so that they share caches, unless the pool configures a different
@@ -84,7 +86,7 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
         Err(failure) => return into_exit_code(Err(failure)),
     };
     let ended = run_and_return(context, args, &mut report).await;
-    match (report.write(&ended), ended) {
+    let code = match (report.write(&ended), ended) {
         // Failing to write the status file only determines the exit status if the job succeeded.
         (Err(write_failure), Ok(0)) => into_exit_code(Err(write_failure)),
         (written, ended) => {
@@ -93,14 +95,14 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
             }
             into_exit_code(ended)
         }
-    }
+    };
+    pass_on_ctrl_c();
+    code
 }
 
 async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusReport) -> Result<u8, Failure> {
-    let pool_args: Vec<&str> = args.wanted.pool.iter().flat_map(|pool| ["--pool", pool]).collect();
-    reject_tty_flag(&args.terminal, &pool_args, &args.command)?;
     let env = parse_env_args(&args.env)?;
-    let mut files = JobFiles::new(args.directory.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(args.directory.as_deref(), &args.git, &args.fetch.paths)?;
     files.no_cache = args.no_cache;
     let mut signals = TerminationSignals::new()?;
     let client = context.client()?.held_by(&user_at_host());
@@ -115,7 +117,12 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         }
     };
     report.worker = Some(lease.worker().to_string());
-    let job = JobCommand { command: args.command, env, input: !args.no_input && !args.detach };
+    let job = JobCommand {
+        command: args.command,
+        env,
+        input: !args.no_input && !args.detach,
+        terminal: args.terminal.is_wanted,
+    };
     // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
     let stored = LeaseFileGuard::new(lease.key());
     let terms = LeaseTerms::new(&client, lease.worker());
@@ -128,7 +135,12 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         return report_detached(&lease, report).await;
     };
     let fetched = match &end {
-        Ok(JobEnd::Exited(_)) => files.fetch((&client, &lease), &mut signals).await,
+        Ok(JobEnd::Exited(exit)) => {
+            if !exit.output_closed && job_exit_code(&exit.status).is_some_and(|code| code != 0) {
+                files.print_cache_hint(&lease);
+            }
+            files.fetch((&client, &lease), &mut signals).await
+        }
         Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };
     drop(stored);
@@ -188,18 +200,6 @@ async fn acquire_worker(
     .await
 }
 
-/// Fails if the user passed `-t` to request a terminal, as with `docker run`. The error suggests the equivalent `remuda
-/// shell` command.
-fn reject_tty_flag(terminal: &DockerCompatArgs, pool_args: &[&str], command: &[OsString]) -> Result<(), Failure> {
-    if !terminal.is_wanted {
-        return Ok(());
-    }
-    let command = command.iter().map(|word| word.to_string_lossy());
-    let words = pool_args.iter().copied().chain(["--"]).map(Cow::Borrowed).chain(command);
-    let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-    Err(Failure::usage(format!("only `remuda shell` allocates a terminal: remuda shell {}", words.join(" "))))
-}
-
 fn report_unresponsive_agent(worker: &WorkerId) {
     crate::output::streams::print_note(format_args!(
         "remuda: the agent of {worker} does not answer; nothing was started there, and the worker is returned"
@@ -221,8 +221,14 @@ async fn upload_and_run(
         sent => sent?.map(|sent| format!(", {sent}")),
     };
     print_progress(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
-    let execution = client.execution(lease.key())?.in_folder(files.work_dir()).without_cache(files.no_cache);
-    let execution = Arc::new(merge_output_if_shared(execution));
+    let execution = if job.terminal {
+        // Agents only give a terminal to a command that has an ID.
+        client.execution_with_id(lease.key(), new_execution_id("run"))?
+    } else {
+        client.execution(lease.key())?
+    };
+    let execution = merge_output_if_shared(execution.in_folder(files.work_dir()).without_cache(files.no_cache));
+    let execution = Arc::new(terminal::with_terminal_if(job.terminal, execution));
     *start_attempted = true;
     if detach {
         let started = tokio::select! {
@@ -238,7 +244,7 @@ async fn upload_and_run(
             "remuda: the agent of {worker} is too old for --detach, so this command waits for the job"
         ));
     }
-    start_and_forward(&execution, (client, lease), job, signals).await.map(Some)
+    start_and_forward_command(&execution, (client, lease), job, signals).await.map(Some)
 }
 
 /// Prints the name of a detached job. Returns status 0 unless its command could not be started.

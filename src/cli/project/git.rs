@@ -1,7 +1,9 @@
 //! Queries git about a project. This runs the `git` program, because nothing else honors all of its settings, its index
 //! and its ignore patterns.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
+use std::io::Write as _;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -16,38 +18,103 @@ use crate::output::streams::print_note;
 /// submodules.
 const HOOK_ENV_VARS: [&str; 5] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_COMMON_DIR"];
 
+/// Runs git commands in one directory.
+#[derive(Debug, Clone)]
+pub(super) struct Git {
+    pub(super) directory: PathBuf,
+    env: Vec<(&'static str, OsString)>,
+}
+
+impl Git {
+    pub(super) fn new(directory: &Path) -> Self {
+        Self { directory: directory.to_owned(), env: Vec::new() }
+    }
+
+    /// Returns a copy that sets an environment variable for its commands.
+    pub(super) fn with_env(&self, name: &'static str, value: impl Into<OsString>) -> Self {
+        let mut git = self.clone();
+        git.env.push((name, value.into()));
+        git
+    }
+
+    /// Makes the commands use the index that git has named to a hook, if it belongs to this repository. During `git
+    /// commit -a`, only that temporary index has the changes that are being committed.
+    pub(super) fn with_index_of_hook(self) -> Self {
+        let Some(index) = std::env::var_os("GIT_INDEX_FILE").and_then(|index| std::fs::canonicalize(index).ok()) else {
+            return self;
+        };
+        let git_directory = self.stdout(&["rev-parse", "--absolute-git-dir"], b"").map(parse_path_line);
+        let is_ours = git_directory.is_ok_and(|directory| index.parent() == Some(&directory));
+        if is_ours { self.with_env("GIT_INDEX_FILE", index) } else { self }
+    }
+
+    fn run(&self, args: &[&str], input: &[u8]) -> Result<Output, Failure> {
+        let mut command = Command::new("git");
+        for name in HOOK_ENV_VARS {
+            command.env_remove(name);
+        }
+        command.args(args).envs(self.env.iter().cloned()).current_dir(&self.directory);
+        command.stdin(if input.is_empty() { Stdio::null() } else { Stdio::piped() });
+        let output = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().and_then(|mut child| {
+            std::thread::scope(|scope| {
+                if let Some(mut stdin) = child.stdin.take() {
+                    // If git stops reading, its exit status reports the reason.
+                    scope.spawn(move || stdin.write_all(input).is_ok());
+                }
+                child.wait_with_output()
+            })
+        });
+        output.map_err(|error| {
+            Failure::other(format!(
+                "{} is in a git repository, but git cannot be run to find out which files are ignored: {error}",
+                shown(&self.directory)
+            ))
+        })
+    }
+
+    /// Runs a command that must succeed, with `input` as its stdin, and returns its stdout.
+    pub(super) fn stdout(&self, args: &[&str], input: &[u8]) -> Result<Vec<u8>, Failure> {
+        let output = self.run(args, input)?;
+        if output.status.success() {
+            return Ok(output.stdout);
+        }
+        let why = String::from_utf8_lossy(&output.stderr);
+        Err(Failure::other(format!("git failed to read the repository in {}:\n{why}", shown(&self.directory))))
+    }
+
+    /// Runs a command like [`Self::stdout`], and returns the lines of its output.
+    pub(super) fn lines(&self, args: &[&str], input: &[u8]) -> Result<Vec<String>, Failure> {
+        Ok(String::from_utf8_lossy(&self.stdout(args, input)?).lines().map(str::to_owned).collect())
+    }
+
+    /// Returns the first line that a command prints, or `None` if it fails.
+    pub(super) fn value(&self, args: &[&str]) -> Option<String> {
+        self.lines(args, b"").ok()?.into_iter().next()
+    }
+}
+
 fn run_git(directory: &Path, args: &[&str]) -> Result<Output, Failure> {
-    let mut command = Command::new("git");
-    for name in HOOK_ENV_VARS {
-        command.env_remove(name);
-    }
-    command.args(args).current_dir(directory).stdin(Stdio::null()).output().map_err(|error| {
-        Failure::other(format!(
-            "{} is in a git repository, but git cannot be run to find out which files are ignored: {error}",
-            shown(directory)
-        ))
-    })
+    Git::new(directory).run(args, b"")
 }
 
-/// Runs a git command that must succeed, and returns its stdout.
 fn git_stdout(directory: &Path, args: &[&str]) -> Result<Vec<u8>, Failure> {
-    let output = run_git(directory, args)?;
-    if output.status.success() {
-        return Ok(output.stdout);
-    }
-    let why = String::from_utf8_lossy(&output.stderr);
-    Err(Failure::other(format!("git failed to list the files in {}:\n{why}", shown(directory))))
+    Git::new(directory).stdout(args, b"")
 }
 
-fn parse_path_line(mut line: Vec<u8>) -> PathBuf {
+pub(super) fn parse_path_line(mut line: Vec<u8>) -> PathBuf {
     line.pop_if(|end| *end == b'\n');
     OsString::from_vec(line).into()
+}
+
+/// Returns `true` if a directory or one of its ancestors has a `.git`.
+pub(super) fn is_below_repository(directory: &Path) -> bool {
+    directory.ancestors().any(|above| above.join(".git").exists())
 }
 
 /// Returns the root of the work tree that contains a directory, or `None` if there is none or git ignores the
 /// directory.
 pub(super) fn find_work_tree(directory: &Path) -> Result<Option<PathBuf>, Failure> {
-    if !directory.ancestors().any(|above| above.join(".git").exists()) {
+    if !is_below_repository(directory) {
         return Ok(None);
     }
     let top = parse_path_line(git_stdout(directory, &["rev-parse", "--show-toplevel"])?);
@@ -55,10 +122,19 @@ pub(super) fn find_work_tree(directory: &Path) -> Result<Option<PathBuf>, Failur
     Ok(Some(top).filter(|_| !is_ignored))
 }
 
+/// The files that git sees in a work tree.
+#[derive(Debug, Default)]
+pub(super) struct WorkTreeFiles {
+    pub(super) paths: Vec<Vec<u8>>,
+    /// The repositories that the files belong to, each as the prefix of their paths: empty, or ending in `/`.
+    pub(super) repositories: Vec<Vec<u8>>,
+}
+
 /// Lists the tracked files and the untracked, unignored files under `top`, including those of submodules and nested
 /// repositories.
-pub(super) fn list_files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
+pub(super) fn list_files(top: &Path) -> Result<WorkTreeFiles, Failure> {
     let mut found = Vec::new();
+    let mut repositories = Vec::new();
     let mut pending = vec![Vec::new()];
     while let Some(repository) = pending.pop() {
         let args = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
@@ -68,7 +144,7 @@ pub(super) fn list_files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
             let full_path = || top.join(as_path(&path));
             if !is_repository {
                 found.push(path);
-            } else if !full_path().is_symlink() && full_path().join(".git").exists() {
+            } else if is_checked_out(&full_path()) {
                 pending.push([&path[..], b"/"].concat());
             } else {
                 if full_path().is_dir() {
@@ -80,8 +156,49 @@ pub(super) fn list_files(top: &Path) -> Result<Vec<Vec<u8>>, Failure> {
                 found.push(path);
             }
         }
+        repositories.push(repository);
     }
-    Ok(found)
+    Ok(WorkTreeFiles { paths: found, repositories })
+}
+
+/// A file's two status letters, for the index and the work tree, and its path.
+pub(super) type Change = ([u8; 2], Vec<u8>);
+
+/// Lists the tracked files that differ from `HEAD`.
+pub(super) fn list_changes(git: &Git) -> Result<Vec<Change>, Failure> {
+    let args = ["--no-optional-locks", "status", "--porcelain", "-z", "-uno", "--no-renames", "--ignore-submodules"];
+    let listed = git.stdout(&args, b"")?;
+    let parse = |line: &[u8]| Some((*line.first_chunk()?, line.get(3..)?.to_vec()));
+    Ok(listed.split(|byte| *byte == 0).filter_map(parse).collect())
+}
+
+/// Lists the files under `top` that are the same as in `HEAD`, including those of submodules. A repository that git
+/// cannot read has no such files.
+pub(super) fn list_committed(top: &Path) -> HashSet<Vec<u8>> {
+    let mut committed = HashSet::new();
+    let mut pending = vec![Vec::new()];
+    while let Some(repository) = pending.pop() {
+        let directory = top.join(as_path(&repository));
+        let Ok(listed) = git_stdout(&directory, &["ls-files", "-z", "-t", "--stage"]) else { continue };
+        // Unlike the paths of `ls-files`, those of `status` start at the root of the work tree, which may be above `top`.
+        let Ok(within) = git_stdout(&directory, &["rev-parse", "--show-prefix"]) else { continue };
+        let within = within.strip_suffix(b"\n").unwrap_or(&within);
+        let Ok(changes) = list_changes(&Git::new(&directory)) else { continue };
+        let changed: HashSet<_> = changes.iter().filter_map(|(_, path)| path.strip_prefix(within)).collect();
+        for (name, is_repository) in listed.split(|byte| *byte == 0).filter_map(parse_ls_files_line) {
+            let path = [&repository[..], name].concat();
+            if is_repository && is_checked_out(&top.join(as_path(&path))) {
+                pending.push([&path[..], b"/"].concat());
+            } else if !changed.contains(name) {
+                committed.insert(path);
+            }
+        }
+    }
+    committed
+}
+
+fn is_checked_out(repository: &Path) -> bool {
+    !repository.is_symlink() && repository.join(".git").exists()
 }
 
 /// Parses a line of `ls-files`, either `? PATH` or `H MODE OBJECT STAGE\tPATH`. Returns the path and whether it is a

@@ -1,7 +1,7 @@
 //! Inspects, reads and writes a project's files without following symlinks in their paths. Both sides of a sync use
 //! this.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write};
@@ -28,6 +28,11 @@ pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
     path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
 }
 
+/// Returns `true` if a path is a `.git` directory or is inside one.
+pub fn is_in_git_directory(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').any(|name| name == b".git")
+}
+
 /// Validates the path and type of a file entry that was received during a project sync, and returns its type.
 pub(super) fn validated_file_type(file: &ProjectFile) -> io::Result<FileType> {
     let kind = FileType::from_raw_mode(file.mode);
@@ -51,20 +56,34 @@ pub(super) fn portable_file_mode(metadata: &Metadata) -> Option<u32> {
 pub(super) struct ProjectTree {
     top: PathBuf,
     known_directories: HashSet<Vec<u8>>,
+    /// The project files that are stored outside the tree, with their locations.
+    external: HashMap<Vec<u8>, PathBuf>,
 }
 
 impl ProjectTree {
     pub(super) fn new(root: &Path) -> Self {
-        Self { top: root.to_owned(), known_directories: HashSet::new() }
+        Self::with_external(root, HashMap::new())
+    }
+
+    pub(super) fn with_external(root: &Path, external: HashMap<Vec<u8>, PathBuf>) -> Self {
+        Self { top: root.to_owned(), known_directories: HashSet::new(), external }
+    }
+
+    /// Returns `true` if a project file is stored outside the tree.
+    pub(super) fn is_external(&self, path: &[u8]) -> bool {
+        self.external.contains_key(path)
     }
 
     pub(super) fn path(&self, path: &[u8]) -> PathBuf {
-        self.top.join(as_path(path))
+        self.external.get(path).cloned().unwrap_or_else(|| self.top.join(as_path(path)))
     }
 
     /// Returns the metadata at a path. Returns `None` if nothing is there, or if one of its parents is not a real
-    /// directory.
+    /// directory. An external file must exist.
     pub(super) fn metadata(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
+        if let Some(location) = self.external.get(path) {
+            return fs::symlink_metadata(location).map(Some).map_err(|error| with_path(location, &error));
+        }
         if let Some(directory) = parent_of(path)
             && !self.known_directories.contains(directory)
         {

@@ -26,7 +26,7 @@ use super::files;
 /// signature of the rest. A file in another format is ignored.
 const INDEX_FORMAT_VERSION: u8 = 1;
 /// The resolution of the kernel's file timestamps at 100 Hz.
-const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(10);
+pub(super) const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(10);
 /// The timestamp resolution of coarse file systems such as FAT.
 const COARSE_TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
@@ -89,6 +89,9 @@ pub(super) struct FileHashIndex {
     /// The epoch (fencing token) of the lease under which the project was sent to the worker. Unused on the client.
     pub(super) lease: u64,
     pub(super) files: HashMap<Vec<u8>, FileHashEntry>,
+    /// Whether the index was loaded with a valid signature, so that no job can have written it.
+    #[serde(skip)]
+    pub(super) is_authentic: bool,
 }
 
 impl FileHashIndex {
@@ -104,7 +107,8 @@ impl FileHashIndex {
             return Self::default();
         };
         let mut index: Self = postcard::from_bytes(rest).unwrap_or_default();
-        if blake3::keyed_hash(key, rest) != *signature {
+        index.is_authentic = blake3::keyed_hash(key, rest) == *signature;
+        if !index.is_authentic {
             index.files.retain(|path, known| {
                 known.stamp = None;
                 crate::is_below(path)

@@ -12,8 +12,9 @@
 //! # Invariants
 //!
 //! * After a sync, every project file has the client's contents, whatever an earlier job did to it.
-//! * A received file gets the worker's current time, and all others keep theirs. `make` therefore rebuilds exactly what
-//!   changed, regardless of clock skew.
+//! * A received file gets the worker's current time, so `make` rebuilds what changed regardless of clock skew. Other
+//!   files keep their times, unless that would break the order of the user's edits (see `order.rs`).
+//! * Only the first sync of a lease sweeps. Later ones keep whatever the lease's commands have created.
 //! * Neither side follows a symlink in the path of a project file, and the worker gets no file that is not on the
 //!   client's list.
 
@@ -24,7 +25,9 @@ mod fetch;
 mod files;
 mod groups;
 mod index;
+mod order;
 mod receive;
+mod repository;
 mod results;
 mod root;
 mod rules;
@@ -35,17 +38,29 @@ mod sweep;
 mod tests;
 
 pub use fetch::{Wanted, fetch};
+pub use files::is_in_git_directory;
 pub(super) use receive::receive;
 pub(super) use results::send_results;
 pub use root::reject_if_too_broad;
 pub use rules::Rules;
-pub use send::{Progress, Sent, Source, send};
+pub use send::{Progress, Sent, Source, list_modified, send};
 
 /// The maximum number of files in a project. Both sides keep the list in memory, at about 200 bytes per file.
 pub const FILES_MAX: usize = 1_000_000;
 
 /// The maximum length of a path, which matches the kernel's limit.
 const PATH_MAX: usize = 4096;
+
+/// The maximum number of paths in a list that the worker reports, chosen so that two such lists fit in one message.
+const MAX_REPORTED_PATHS: usize = 200;
+
+/// Sorts a list of paths, and shortens it so that it fits in a message.
+fn shorten_path_list(mut paths: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    paths.retain(|path| path.len() <= PATH_MAX / 2);
+    paths.sort_unstable();
+    paths.truncate(MAX_REPORTED_PATHS);
+    paths
+}
 
 /// The location of a job's project on the worker.
 #[derive(Debug, Clone)]

@@ -3,27 +3,34 @@
 //! # Invariants
 //!
 //! * The index is written last. After an interrupted sync, the next one sees different stamps and compares contents.
-//! * All files in one sync get the same timestamp, so that their order of arrival does not trigger a rebuild.
+//! * A file's timestamp depends only on the start of the sync and on its rank, so that the order of arrival does not
+//!   trigger a rebuild.
+//! * A job cannot suppress the next lease's sweep, because only an index with a valid signature proves an earlier sync.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use remuda_wire::agent::v1::project_part::Part;
-use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectSummary};
+use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOutcome, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, ProjectTree, SparseFileWriter, as_path, parent_of};
+use super::files::{self, ProjectTree, SparseFileWriter, as_path, is_in_git_directory, parent_of};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, finalize_content_hash};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
-use super::{FILES_MAX, ProjectLocation, groups, protocol_error, sweep};
-use crate::{is_below, with_path};
+use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shorten_path_list, sweep};
+use crate::{Report, is_below, with_path};
 
 /// Receives a project's files from the client, and makes the job's working directory match them.
-pub(crate) fn receive(location: &ProjectLocation, from: impl Read, to: impl Write) -> io::Result<()> {
+pub(crate) fn receive(
+    location: &ProjectLocation,
+    from: impl Read,
+    to: impl Write,
+    report: &mut Report,
+) -> io::Result<()> {
     let mut from = SyncStreamReader::new(from)?;
     let mut to = SyncStreamWriter::new(to)?;
     let Part::Offer(offer) = from.next()? else {
@@ -42,10 +49,16 @@ pub(crate) fn receive(location: &ProjectLocation, from: impl Read, to: impl Writ
     }
     let mut incoming =
         IncomingProject { tree: ProjectTree::new(&location.folder), files: HashMap::new(), time: SystemTime::now() };
-    let existing = incoming.existing_files(index);
+    let is_first_sync = !index.is_authentic || index.lease != location.lease;
+    let (existing, modified) = incoming.existing_files(index);
     let count = groups::group_count_for(existing.len());
-    to.send_now(Part::Summary(ProjectSummary { digests: groups::group_digests(&existing, count) }))?;
-    let ignored = loop {
+    let digests = groups::group_digests(&existing, count);
+    to.send_now(Part::Summary(ProjectSummary { digests, sends_outcome: true, modified: shorten_path_list(modified) }))?;
+    if offer.summary_only {
+        return Ok(());
+    }
+    let mut removed = Vec::new();
+    let done = loop {
         match from.next()? {
             Part::Query(query) => {
                 let asked: HashSet<usize> = query.groups.into_iter().map(|group| group as usize).collect();
@@ -54,47 +67,67 @@ pub(crate) fn receive(location: &ProjectLocation, from: impl Read, to: impl Writ
                 files.try_for_each(|file| to.add(Part::File(file.clone())))?;
                 to.send_now(Part::Done(ProjectDone::default()))?;
             }
-            Part::Removed(path) if is_below(&path) => incoming.remove(&path)?,
+            Part::Removed(path) if is_below(&path) => {
+                if incoming.files.contains_key(&path) {
+                    removed.push(path.clone());
+                }
+                incoming.remove(&path)?;
+            }
+            Part::Touched(file) => incoming.touch(&file)?,
             Part::File(file) if incoming.files.len() <= FILES_MAX => incoming.write(file, &mut from)?,
-            Part::Done(ignored) => break ignored,
+            Part::Done(done) if done.repositories.iter().all(|path| path.is_empty() || is_below(path)) => break done,
             _ => return Err(protocol_error("received an unexpected message")),
         }
     };
-    sweep::remove_stray_files(&location.folder, &incoming.files, &ignored)?;
-    let mut index = FileHashIndex { id: offer.id, lease: location.lease, files: incoming.files };
+    let outcome = if is_first_sync {
+        sweep::remove_stray_files(&location.folder, &incoming.files, &done)?
+    } else {
+        removed.iter().for_each(|path| incoming.remove_empty_directories(path));
+        ProjectOutcome::default()
+    };
+    repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
+    let mut index = FileHashIndex { id: offer.id, lease: location.lease, files: incoming.files, is_authentic: true };
     // The job starts after this, and nothing else writes to these files.
     index.invalidate_recently_changed(SystemTime::now());
     // Ignore errors, since a job may have put anything at this path. Without an index, everything is sent again next
     // time.
     let _ = index.save(&location.list, &key);
-    Ok(())
+    to.send_now(Part::Outcome(outcome))
 }
 
 /// The state of a project while it is being received.
 struct IncomingProject {
     tree: ProjectTree,
     files: HashMap<Vec<u8>, FileHashEntry>,
-    /// The modification time to give to received files.
+    /// The modification time to give to received files of rank 0.
     time: SystemTime,
 }
 
 impl IncomingProject {
-    /// Returns the current state of the files from the previous sync (`index`) that still exist. An unreadable file
-    /// counts as missing.
-    fn existing_files(&mut self, index: FileHashIndex) -> Vec<ProjectFile> {
+    /// Returns the current state of the files from the previous sync (`index`) that still exist, and the paths of those
+    /// that a job has changed or removed. An unreadable file counts as missing.
+    fn existing_files(&mut self, index: FileHashIndex) -> (Vec<ProjectFile>, Vec<Vec<u8>>) {
         let mut existing = Vec::with_capacity(index.files.len());
+        let mut modified = Vec::new();
         self.files.reserve(index.files.len());
-        for (path, known) in index.files {
-            let Ok(Some(found)) = self.tree.metadata(&path) else { continue };
-            let Some(mode) = files::portable_file_mode(&found) else { continue };
-            let Ok(known) = FileHashEntry::cached_or_hashed(Some(&known), &self.tree.path(&path), &found, self.time)
-            else {
-                continue;
-            };
-            self.files.insert(path.clone(), known);
-            existing.push(ProjectFile { path, mode, hash: known.hash.to_vec() });
+        for (path, sent) in index.files {
+            let current = self.current_state(&path, &sent);
+            if current.is_none_or(|(_, known)| known.hash != sent.hash) && !is_in_git_directory(&path) {
+                modified.push(path.clone());
+            }
+            if let Some((mode, known)) = current {
+                self.files.insert(path.clone(), known);
+                existing.push(ProjectFile { path, mode, hash: known.hash.to_vec(), rank: 0 });
+            }
         }
-        existing
+        (existing, modified)
+    }
+
+    /// Returns the mode and hash that a file of the previous sync has now, or `None` if it cannot be read.
+    fn current_state(&mut self, path: &[u8], sent: &FileHashEntry) -> Option<(u32, FileHashEntry)> {
+        let found = self.tree.metadata(path).ok()??;
+        let mode = files::portable_file_mode(&found)?;
+        Some((mode, FileHashEntry::cached_or_hashed(Some(sent), &self.tree.path(path), &found, self.time).ok()?))
     }
 
     /// Runs `work` on a path. If permission is denied, makes the path's parent directories accessible and retries,
@@ -123,12 +156,46 @@ impl IncomingProject {
     fn remove(&mut self, path: &[u8]) -> io::Result<()> {
         self.files.remove(path);
         self.with_permission_retry(path, |tree| match tree.metadata(path)? {
-            // Leave directories to the sweep, since they may contain files that git ignores.
+            // Leave directories for later, since they may contain files that are kept.
             Some(found) if !found.is_dir() => {
                 fs::remove_file(tree.path(path)).map_err(|e| with_path(as_path(path), &e))
             }
             _ => Ok(()),
         })
+    }
+
+    /// Removes the directories at and above a removed path that are now empty, as git does, unless the project lists
+    /// them.
+    fn remove_empty_directories(&mut self, removed: &[u8]) {
+        for path in std::iter::successors(Some(removed), |path| parent_of(path)) {
+            if self.files.contains_key(path) {
+                return;
+            }
+            if self.tree.metadata(path).is_ok_and(|found| found.is_some()) {
+                if fs::remove_dir(self.tree.path(path)).is_err() {
+                    return;
+                }
+                self.tree.forget_directories();
+            }
+        }
+    }
+
+    /// Returns the modification time that a file's rank stands for.
+    fn time_of(&self, file: &ProjectFile) -> SystemTime {
+        self.time + Duration::from_micros(u64::from(file.rank).min(FILES_MAX as u64))
+    }
+
+    /// Gives an unchanged project file a new modification time. Does nothing if it is not a regular project file.
+    fn touch(&mut self, file: &ProjectFile) -> io::Result<()> {
+        let time = self.time_of(file);
+        let Some(known) = self.files.get_mut(&file.path) else { return Ok(()) };
+        if self.tree.metadata(&file.path)?.is_some_and(|found| found.is_file()) {
+            let touched = File::open(self.tree.path(&file.path))
+                .and_then(|opened| opened.set_modified(time).and_then(|()| opened.metadata()))
+                .map_err(|error| with_path(as_path(&file.path), &error))?;
+            known.stamp = Some(FileStatSnapshot::of(&touched));
+        }
+        Ok(())
     }
 
     /// Calls `make` to create a file, symlink or directory at `path`, replacing whatever is at that path or blocks one
@@ -194,7 +261,7 @@ impl IncomingProject {
             new.end()?;
             // Set the permissions explicitly, regardless of the umask.
             new.file.set_permissions(fs::Permissions::from_mode(file.mode & 0o777))?;
-            new.file.set_modified(self.time)?;
+            new.file.set_modified(self.time_of(file))?;
             new.file.metadata()
         };
         Ok(Some(finish().map_err(with_context)?).filter(|_| is_whole))

@@ -121,7 +121,8 @@ struct ResultFile {
 impl ResultFile {
     /// Sends the file. The outer error concerns the stream, and the inner one only this file.
     fn send(&self, to: &mut SyncStreamWriter<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
-        let file = ProjectFile { path: self.path.as_os_str().as_bytes().to_vec(), mode: self.mode, hash: Vec::new() };
+        let file =
+            ProjectFile { path: self.path.as_os_str().as_bytes().to_vec(), mode: self.mode, ..ProjectFile::default() };
         files::send_with_limit(to, file, (&self.source, &self.metadata), limit)
     }
 

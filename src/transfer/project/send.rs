@@ -1,23 +1,25 @@
 //! The client's side of a sync, which compares its files with the worker's and sends the differences.
 
-use std::collections::HashMap;
-use std::fs::Metadata;
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
-use std::path::PathBuf;
+use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use remuda_wire::agent::v1::project_part::Part;
-use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectQuery};
+use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectOutcome, ProjectQuery, ProjectSummary};
 
-use super::files::{self, ProjectTree, as_path};
+use super::files::{self, ProjectTree, as_path, is_in_git_directory};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, finalize_content_hash};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
-use super::{FILES_MAX, groups, protocol_error};
-use crate::{Report, with_path};
+use super::{FILES_MAX, groups, order, protocol_error};
+use crate::{Report, pattern, shown, with_path};
 
 /// The number of attempts to send a file that keeps changing while it is read.
 const MAX_SEND_ATTEMPTS: u32 = 3;
+/// The maximum number of links that leave the project to warn about by name, so that the job's output stays in view.
+const MAX_LINK_WARNINGS: usize = 3;
 
 /// A project on the client, ready to be sent.
 #[derive(Debug, Clone)]
@@ -27,6 +29,12 @@ pub struct Source {
     /// The paths of the project's files, symlinks and empty directories, without duplicates. Paths that do not exist
     /// are skipped.
     pub paths: Vec<Vec<u8>>,
+    /// Further project files that are stored outside `top`, each with its location. These make up the git repositories
+    /// that are prepared for the job.
+    pub external: HashMap<Vec<u8>, PathBuf>,
+    /// Lists the files below a project's root that are the same as in git's `HEAD`. It is only called if the order of
+    /// modification times matters.
+    pub list_committed: fn(&Path) -> HashSet<Vec<u8>>,
     /// An identifier that distinguishes this project from others.
     pub id: Vec<u8>,
     /// The client's secret key for signing the caches of file hashes. It must be the same for every sync.
@@ -46,8 +54,8 @@ pub struct Progress {
     pub sent: AtomicU64,
 }
 
-/// Statistics about a completed sync.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// Statistics about a completed sync. The counts of files do not include external ones.
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Sent {
     /// The number of files in the project.
     pub files: usize,
@@ -57,12 +65,18 @@ pub struct Sent {
     pub removed: usize,
     /// The number of content bytes sent, before compression.
     pub bytes: u64,
+    /// The number of further bytes that were sent for external files.
+    pub external_bytes: u64,
+    /// What the worker did with the files of earlier jobs, or `None` if its agent runs an earlier release.
+    pub outcome: Option<ProjectOutcome>,
 }
 
 /// One of the project's files, as found on the client.
-struct ListedFile {
-    file: ProjectFile,
+pub(super) struct ListedFile {
+    pub(super) file: ProjectFile,
     size: u64,
+    /// The modification time, or `None` for anything but a regular file outside `.git`.
+    pub(super) modified: Option<SystemTime>,
     /// The file's hash and the `stat` data for which it is valid, or `None` until the file has been hashed.
     known: Option<FileHashEntry>,
 }
@@ -79,19 +93,18 @@ pub fn send(
     (progress, planned): (&Progress, impl FnOnce(&mut dyn Iterator<Item = (&[u8], u64)>)),
     report: &mut Report,
 ) -> io::Result<Sent> {
-    let Source { top, paths, id, key, index: index_file, ignored } = source;
+    let Source { top, mut paths, external, list_committed, id, key, index: index_file, ignored } = source;
     let mut from = SyncStreamReader::new(from)?;
     let mut to = SyncStreamWriter::new(to)?;
     // Send the offer first, so that the worker scans its files while we scan ours.
-    to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec() }))?;
+    to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec(), summary_only: false }))?;
     let index = index_file.as_deref().map(|file| FileHashIndex::load(file, &key)).unwrap_or_default();
-    let mut tree = ProjectTree::new(&top);
+    paths.extend(external.keys().cloned());
+    let mut tree = ProjectTree::with_external(&top, external);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
-    let Part::Summary(summary) = from.next()? else {
-        return Err(protocol_error("expected a summary of the worker's files"));
-    };
-    let (changed, removed) = match summary.digests.len() / groups::GROUP_DIGEST_BYTES {
+    let summary = read_summary(&mut from)?;
+    let (changed, removed): (Vec<_>, _) = match summary.digests.len() / groups::GROUP_DIGEST_BYTES {
         // The worker has nothing, so send every file and hash it as it is sent.
         0 => ((0..listed.len()).collect(), Vec::new()),
         _ => {
@@ -102,10 +115,25 @@ pub fn send(
     progress.total.store(changed.iter().map(|number| listed[*number].size).sum(), Ordering::Relaxed);
     planned(&mut changed.iter().map(|number| (&listed[*number].file.path[..], listed[*number].size)));
 
-    let sent = Sent { files: listed.len(), changed: changed.len(), removed: removed.len(), bytes: 0 };
+    let mut sent = Sent {
+        files: listed.iter().filter(|entry| !tree.is_external(&entry.file.path)).count(),
+        removed: removed.iter().filter(|path| !is_in_git_directory(path)).count(),
+        ..Sent::default()
+    };
+    let mut ranks = order::rank_edited_files(&listed, &changed, !summary.modified.is_empty(), || list_committed(&top));
     removed.into_iter().try_for_each(|path| to.add(Part::Removed(path)))?;
     for number in changed {
-        listed[number].known = send_file(&mut tree, &listed[number].file.path, &mut to, progress, report)?;
+        let ListedFile { file, size, known, .. } = &mut listed[number];
+        if tree.is_external(&file.path) {
+            sent.external_bytes += *size;
+        } else {
+            sent.changed += 1;
+        }
+        let rank = ranks.remove(&number).unwrap_or(0);
+        *known = send_file(&mut tree, (&file.path, rank), &mut to, progress, report)?;
+    }
+    for (number, rank) in ranks {
+        to.add(Part::Touched(ProjectFile { rank, ..listed[number].file.clone() }))?;
     }
     to.send_now(Part::Done(ignored))?;
 
@@ -115,7 +143,48 @@ pub fn send(
         // If the index cannot be saved, the files are hashed again next time.
         let _ = FileHashIndex { files, ..FileHashIndex::default() }.save(&file, &key);
     }
-    Ok(Sent { bytes: progress.sent.load(Ordering::Relaxed), ..sent })
+    if summary.sends_outcome {
+        let Part::Outcome(outcome) = from.next()? else { return Err(protocol_error("expected the sync's outcome")) };
+        sent.outcome = Some(outcome);
+    }
+    Ok(Sent { bytes: progress.sent.load(Ordering::Relaxed).saturating_sub(sent.external_bytes), ..sent })
+}
+
+/// Asks the worker which project files were changed or removed there since the last sync, and returns those that match
+/// none of the patterns in `except`. `id` and `key` are those of the [`Source`]. The worker must be one that reported an
+/// outcome for that sync.
+///
+/// # Errors
+///
+/// Fails if the exchange is interrupted.
+pub fn list_modified(
+    (id, key): (Vec<u8>, [u8; 32]),
+    except: &[PathBuf],
+    (from, to): (impl Read, impl Write),
+) -> io::Result<Vec<Vec<u8>>> {
+    SyncStreamWriter::new(to)?.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec(), summary_only: true }))?;
+    let mut modified = read_summary(&mut SyncStreamReader::new(from)?)?.modified;
+    modified.retain(|path| !except.iter().any(|except| pattern::matches_path_or_parent(except, as_path(path))));
+    Ok(modified)
+}
+
+fn read_summary(from: &mut SyncStreamReader<impl Read>) -> io::Result<ProjectSummary> {
+    match from.next()? {
+        Part::Summary(summary) => Ok(summary),
+        _ => Err(protocol_error("expected a summary of the worker's files")),
+    }
+}
+
+/// Returns the target of the link at `path` if the link works here, but is absolute or leads out of the project.
+fn outside_link_target(tree: &ProjectTree, path: &[u8]) -> Option<PathBuf> {
+    let target = fs::read_link(tree.path(path)).ok()?;
+    let depth = target.components().try_fold(as_path(path).iter().count() - 1, |depth, part| match part {
+        Component::Normal(_) => Some(depth + 1),
+        Component::CurDir => Some(depth),
+        Component::ParentDir => depth.checked_sub(1),
+        Component::RootDir | Component::Prefix(_) => None,
+    });
+    (depth.is_none() && tree.path(path).exists()).then_some(target)
 }
 
 /// Returns a file's mode as git sees it, keeping only whether it is executable. Otherwise, two people with different
@@ -133,15 +202,34 @@ fn list_files(
     report: &mut Report,
 ) -> io::Result<Vec<ListedFile>> {
     let mut listed = Vec::with_capacity(paths.len());
+    let mut outside_links = 0;
     for path in paths {
         let Some(found) = tree.metadata(&path)? else { continue };
         let Some(mode) = git_file_mode(&found) else {
             report.warn(as_path(&path), "skipped because it is not a regular file, symlink or directory");
             continue;
         };
+        if found.is_symlink()
+            && let Some(target) = outside_link_target(tree, &path)
+        {
+            outside_links += 1;
+            if outside_links <= MAX_LINK_WARNINGS {
+                let target = shown(&target);
+                report.warn(
+                    as_path(&path),
+                    format_args!(
+                        "links to {target}, which is absolute or outside the project and may not exist on the worker"
+                    ),
+                );
+            }
+        }
         let known = index.files.get(&path).filter(|known| known.stamp == Some(FileStatSnapshot::of(&found))).copied();
         let size = if found.is_file() { found.len() } else { 0 };
-        listed.push(ListedFile { file: ProjectFile { path, mode, hash: Vec::new() }, size, known });
+        let modified = found.modified().ok().filter(|_| found.is_file() && !is_in_git_directory(&path));
+        listed.push(ListedFile { file: ProjectFile { path, mode, ..ProjectFile::default() }, size, modified, known });
+    }
+    if outside_links > MAX_LINK_WARNINGS {
+        (report.say)(format!("{outside_links} links in all are absolute or lead out of the project"));
     }
     Ok(listed)
 }
@@ -202,7 +290,7 @@ fn compare_file_lists(
 /// Sends a file's current contents and returns its hash and `stat` data, or `None` if it disappeared or kept changing.
 fn send_file(
     tree: &mut ProjectTree,
-    path: &[u8],
+    (path, rank): (&[u8], u32),
     to: &mut SyncStreamWriter<impl Write>,
     progress: &Progress,
     report: &mut Report,
@@ -215,7 +303,7 @@ fn send_file(
             return to.add(Part::Removed(path.to_vec())).map(|()| None);
         };
         let mut hasher = blake3::Hasher::new();
-        let file = ProjectFile { path: path.to_vec(), mode, hash: Vec::new() };
+        let file = ProjectFile { path: path.to_vec(), mode, hash: Vec::new(), rank };
         let read = files::send(to, file, (&tree.path(path), &found), |data| {
             hasher.update(data);
             progress.sent.fetch_add(data.len() as u64, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Finishes a sync on the worker by removing files that are neither in the project nor ignored by git. As with `git
+//! Finishes a lease's first sync by removing files that are neither in the project nor ignored by git. As with `git
 //! clean -d`, directories such as `target/` and `node_modules/` are kept.
 //!
 //! The worker makes this decision, not the client, because tools put a `.gitignore` in directories that only the worker
@@ -8,6 +8,7 @@
 //!
 //! * In a project directory, only a `.gitignore` that belongs to the project applies, so one left by a job protects
 //!   nothing. In other directories, a `.gitignore` applies if it is itself kept.
+//! * No pattern protects the `.git` of a project directory, so a job's hooks and settings never reach the next job.
 
 use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
@@ -17,11 +18,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use ignore::gitignore::Gitignore;
-use remuda_wire::agent::v1::ProjectDone;
+use remuda_wire::agent::v1::{ProjectDone, ProjectOutcome};
 
-use super::files::{self, as_path, parent_of};
+use super::files::{self, as_path, is_in_git_directory, parent_of};
 use super::index::FileHashEntry;
 use super::rules::{Rules, ignore_decision, parse_ignore_file};
+use super::shorten_path_list;
 use crate::{stage, with_path};
 
 /// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
@@ -40,18 +42,19 @@ struct StrayFileSweep<'a> {
     /// The directories that contain project files.
     project_directories: HashSet<&'a [u8]>,
     rules: Rules,
-    has_git: bool,
+    uses_gitignore: bool,
     /// The git ignore patterns that apply to the current directory, each with its own directory, in increasing order of
     /// precedence.
     git: Vec<(PathBuf, LazyIgnorePatterns)>,
+    outcome: ProjectOutcome,
 }
 
-/// Removes everything below `root` that is neither one of `files` nor ignored.
+/// Removes everything below `root` that is neither one of `files` nor ignored, and returns what it removed and kept.
 pub(super) fn remove_stray_files(
     root: &Path,
     files: &HashMap<Vec<u8>, FileHashEntry>,
     ignored: &ProjectDone,
-) -> io::Result<()> {
+) -> io::Result<ProjectOutcome> {
     let mut project_directories = HashSet::from([&b""[..]]);
     for path in files.keys() {
         let mut directory = parent_of(path);
@@ -65,7 +68,14 @@ pub(super) fn remove_stray_files(
     }
     let excludes = ignored.excludes.clone();
     let git = vec![(PathBuf::new(), LazyIgnorePatterns::new(Box::new(move || parse_ignore_file(&excludes).0)))];
-    StrayFileSweep { top: root, files, project_directories, rules, has_git: ignored.git, git }.sweep_directory(b"", 0)
+    let outcome = ProjectOutcome::default();
+    let mut sweep =
+        StrayFileSweep { top: root, files, project_directories, rules, uses_gitignore: ignored.git, git, outcome };
+    sweep.sweep_directory(b"", 0)?;
+    Ok(ProjectOutcome {
+        removed_directories: shorten_path_list(sweep.outcome.removed_directories),
+        kept: shorten_path_list(sweep.outcome.kept),
+    })
 }
 
 impl StrayFileSweep<'_> {
@@ -85,7 +95,7 @@ impl StrayFileSweep<'_> {
                 as_path(directory).to_owned(),
                 LazyIgnorePatterns::new(Box::new(move || read_gitignore(&ignore_file))),
             ));
-            if depth > 0 && !self.is_ignored(as_path(&within(b".gitignore")), false, false) {
+            if depth > 0 && !self.is_ignored(as_path(&within(b".gitignore")), false) {
                 self.git.truncate(before);
             }
         }
@@ -99,30 +109,45 @@ impl StrayFileSweep<'_> {
                 }
                 continue;
             }
-            // Keep the project's own `.git`, which git ignores. A repository that a job cloned is removed entirely.
-            let is_repository = name == ".git" && depth == 0 && self.has_git;
-            let is_ours = path == OUTCOME_FILE || stage::is_staging_name(&name);
-            if is_ours || self.is_ignored(as_path(&path), is_directory, is_repository) {
-                continue;
-            }
-            if is_directory && depth < MAX_SWEEP_DEPTH {
-                self.sweep_directory(&path, depth + 1)?;
-                // The directory stays if anything in it was kept.
-                let _ = fs::remove_dir(entry.path());
-            } else {
-                files::remove_recursively(&entry.path()).map_err(|error| with_path(as_path(&path), &error))?;
-            }
+            self.sweep_stray_entry(path, is_directory, depth)?;
         }
         self.git.truncate(before);
         Ok(())
     }
 
-    fn is_ignored(&self, path: &Path, is_directory: bool, is_repository: bool) -> bool {
+    /// Removes an entry that does not belong to the project, except for what is ignored. `depth` is that of its parent.
+    fn sweep_stray_entry(&mut self, path: Vec<u8>, is_directory: bool, depth: usize) -> io::Result<()> {
+        let place = self.top.join(as_path(&path));
+        let remove = || files::remove_recursively(&place).map_err(|error| with_path(as_path(&path), &error));
+        if depth == 0 && is_in_git_directory(&path) {
+            return remove();
+        }
+        if path == OUTCOME_FILE || place.file_name().is_some_and(stage::is_staging_name) {
+            return Ok(());
+        }
+        let is_kept = if self.is_ignored(as_path(&path), is_directory) {
+            true
+        } else if is_directory && depth < MAX_SWEEP_DEPTH {
+            self.sweep_directory(&path, depth + 1)?;
+            // The directory stays if anything in it was kept.
+            fs::remove_dir(&place).is_err()
+        } else {
+            remove().map(|()| false)?
+        };
+        if depth == 0 && is_kept {
+            self.outcome.kept.push(path);
+        } else if depth == 0 && is_directory {
+            self.outcome.removed_directories.push(path);
+        }
+        Ok(())
+    }
+
+    fn is_ignored(&self, path: &Path, is_directory: bool) -> bool {
         let by_git = || {
             let mut ancestors = path.ancestors().filter(|ancestor| !ancestor.as_os_str().is_empty());
             ancestors.any(|ancestor| self.git_ignores(ancestor, is_directory || ancestor != path))
         };
-        self.rules.ignore(path, is_directory).unwrap_or_else(|| is_repository || self.has_git && by_git())
+        self.rules.ignore(path, is_directory).unwrap_or_else(|| self.uses_gitignore && by_git())
     }
 
     /// Returns `true` if git's patterns ignore this exact path, without considering its parents.

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use remuda_wire::agent::v1::project_part::Part;
-use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd};
+use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd, ProjectOutcome};
 use tempfile::TempDir;
 
 use super::index::{FileHashIndex, FileStatSnapshot};
@@ -68,6 +68,8 @@ impl SyncFixture {
         let source = Source {
             top: self.path("here"),
             paths: self.seen("here"),
+            external: Default::default(),
+            list_committed: |_| Default::default(),
             id: id.into(),
             key: [7; 32],
             index: Some(self.path("index")),
@@ -76,13 +78,14 @@ impl SyncFixture {
         let place = ProjectLocation { folder: self.path("there"), list: self.path("list"), lease };
         let (asked, ask) = io::pipe()?;
         let (answered, answer) = io::pipe()?;
-        let worker = std::thread::spawn(move || receive(&place, asked, answer));
+        let worker = std::thread::spawn(move || receive(&place, asked, answer, &mut Report::new(drop)));
         let sent = send(source, (answered, ask), (&Progress::default(), |_| {}), &mut Report::new(drop));
         worker.join().unwrap().and(sent)
     }
 
+    /// Syncs under a new lease.
     fn sync(&self) -> Sent {
-        self.sync_as("shop", 1).unwrap()
+        self.sync_as("shop", FileHashIndex::load(&self.path("list"), &[7; 32]).lease + 1).unwrap()
     }
 
     /// Waits until the files written so far have reliable stamps, then syncs.
@@ -156,7 +159,11 @@ fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
     let times = || ["there/a.c", "there/b.c"].map(|path| pair.path(path).metadata().unwrap().modified().unwrap());
     let before = times();
     fs::write(pair.path("here/b.c"), "c").unwrap();
-    assert_eq!(pair.sync(), Sent { files: 3, changed: 1, removed: 0, bytes: 1 });
+    let outcome = Some(ProjectOutcome {
+        removed_directories: vec!["new".into()],
+        kept: vec![".venv".into(), "a.o".into(), "target".into()],
+    });
+    assert_eq!(pair.sync(), Sent { files: 3, changed: 1, removed: 0, bytes: 1, external_bytes: 0, outcome });
     assert_eq!(left.map(|path| pair.path("there").join(path).exists()), [true, true, true, true, false, false]);
     assert!(!pair.path("there/new").exists());
     assert!(times()[0] == before[0] && times()[1] > before[1]);
@@ -183,6 +190,34 @@ fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
 }
 
 #[test]
+fn later_syncs_of_a_lease_deliver_random_edits_without_a_sweep() {
+    for seed in 0..30 {
+        let pair = SyncFixture::new();
+        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+        pair.sync_as("shop", 1).unwrap();
+        fs::write(pair.path("there/built"), "").unwrap();
+        for round in 0..6 {
+            (0..random.random_range(0..10)).try_for_each(|_| edit(&pair, "here", &mut random)).unwrap();
+            pair.sync_as("shop", 1).unwrap();
+            let mut there = pair.content("there");
+            assert!(there.remove(&PathBuf::from("built")).is_some(), "seed {seed}, round {round}");
+            assert_eq!(there, pair.content("here"), "seed {seed}, round {round}");
+        }
+    }
+}
+
+#[test]
+fn job_cannot_suppress_the_next_sweep_by_forging_the_index() {
+    let pair = SyncFixture::new();
+    pair.sync_as("shop", 1).unwrap();
+    fs::create_dir_all(pair.path("there/.git/hooks")).unwrap();
+    let list = FileHashIndex { lease: 2, ..FileHashIndex::load(&pair.path("list"), &[7; 32]) };
+    list.save(&pair.path("list"), &[8; 32]).unwrap();
+    pair.sync_as("shop", 2).unwrap();
+    assert!(!pair.path("there/.git").exists());
+}
+
+#[test]
 fn one_lease_has_one_project() {
     let pair = SyncFixture::new();
     fs::write(pair.path("here/a"), "a").unwrap();
@@ -199,7 +234,7 @@ fn fetched(pair: &SyncFixture, requested: &str, incoming: &[(&str, &str)]) -> Re
     let mut to = SyncStreamWriter::new(&mut stream).unwrap();
     for (path, text) in incoming {
         let (mode, data) = text.strip_prefix("-> ").map_or((0o106_755, *text), |target| (0o120_000, target));
-        to.add(Part::File(ProjectFile { path: (*path).into(), mode, hash: Vec::new() })).unwrap();
+        to.add(Part::File(ProjectFile { path: (*path).into(), mode, ..ProjectFile::default() })).unwrap();
         to.add(Part::Data(data.into())).and_then(|()| to.add(Part::End(ProjectFileEnd::default()))).unwrap();
     }
     to.send_now(Part::Done(ProjectDone::default())).unwrap();

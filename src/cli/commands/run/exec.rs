@@ -14,8 +14,9 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::exit_status::{exit_status_for_signal, into_exit_code};
-use super::forward::{JobCommand, JobEnd, merge_output_if_shared, start_and_forward};
-use super::{JobFiles, parse_env_args, print_progress, reject_tty_flag};
+use super::forward::{JobCommand, JobEnd, merge_output_if_shared};
+use super::terminal::{pass_on_ctrl_c, start_and_forward_command, with_terminal_if};
+use super::{JobFiles, parse_env_args, print_progress};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
 use crate::commands::jobs::keys;
 use crate::error::Failure;
@@ -31,28 +32,29 @@ const MAX_RENEWAL_AGE: Duration = Duration::from_secs(10);
 const SIGKILL: i32 = rustix::process::Signal::KILL.as_raw();
 
 pub(crate) async fn exec(context: &Context, args: ExecArgs) -> ExitCode {
-    into_exit_code(run_remote_command(context, args).await)
+    let code = into_exit_code(run_remote_command(context, args).await);
+    pass_on_ctrl_c();
+    code
 }
 
 async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Failure> {
     let (place, directory) = args.place.split();
-    reject_tty_flag(&args.terminal, &[place.worker.as_deref().unwrap_or_default()], &args.command)?;
     let env = parse_env_args(&args.env)?;
-    let mut files = JobFiles::new(directory.as_deref(), &args.fetch.paths)?;
+    let mut files = JobFiles::new(directory.as_deref(), &args.git, &args.fetch.paths)?;
     let mut signals = TerminationSignals::new()?;
     let (client, lease) = tokio::select! {
         held = find_and_hold_lease(context, &place) => held?,
         signal = signals.next() => return Ok(exit_status_for_signal(signal)),
     };
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
-    let execution =
-        Arc::new(merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir()));
+    let execution = merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir());
+    let execution = Arc::new(with_terminal_if(args.terminal.is_wanted, execution));
     let began = Instant::now();
     if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
         return Ok(exit_status_for_signal(signal));
     }
-    let job = JobCommand { command: args.command, env, input: !args.no_input };
-    let ended = start_and_forward(&execution, (&client, lease.clone()), job, &mut signals).await;
+    let job = JobCommand { command: args.command, env, input: !args.no_input, terminal: args.terminal.is_wanted };
+    let ended = start_and_forward_command(&execution, (&client, lease.clone()), job, &mut signals).await;
     let should_kill = match &ended {
         Ok(JobEnd::Exited(_)) => false,
         // The grace period is over, so kill the command unless it has exited.

@@ -34,6 +34,8 @@ pub(super) struct JobCommand {
     pub(super) env: HashMap<String, String>,
     /// Whether our standard input is forwarded to the command.
     pub(super) input: bool,
+    /// Whether the command runs in a terminal on the worker.
+    pub(super) terminal: bool,
 }
 
 /// Makes the remote command merge its stdout and stderr if this process's two streams go to the same destination, which

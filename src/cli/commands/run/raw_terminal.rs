@@ -91,7 +91,8 @@ pub(super) fn make_raw() -> Result<(), Errno> {
 
 /// Returns the terminal's size as rows and columns, or 24 by 80 if it is unknown.
 pub(super) fn terminal_size() -> (u16, u16) {
-    let size = rustix::termios::tcgetwinsize(rustix::stdio::stdin()).ok();
+    let size = rustix::termios::tcgetwinsize(rustix::stdio::stdin());
+    let size = size.or_else(|_| rustix::termios::tcgetwinsize(rustix::stdio::stdout())).ok();
     let size = size.filter(|size| size.ws_row > 0 && size.ws_col > 0);
     size.map_or((24, 80), |size| (size.ws_row, size.ws_col))
 }

@@ -16,64 +16,53 @@
 use std::collections::HashMap;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use remuda_client::execution::Execution;
 use remuda_client::{Client, Lease};
 use remuda_wire::v1::JobOutcome;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::exec::{find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
 use super::exit_status::{exit_status_for_signal, explain_exit, into_exit_code, shell_status};
-use super::forward::{JobEnd, forward_io};
-use super::raw_terminal::RawTerminal;
+use super::forward::JobEnd;
 use super::relayed_signals::RelayedSignals;
 use super::worker_return::{CleaningWaitMode, return_worker};
-use super::{JobFiles, acquire_worker, raw_terminal};
+use super::{JobFiles, acquire_worker, terminal};
 use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::commands::leases;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::waiting;
-use crate::signals::{CANCEL_GRACE_PERIOD, SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_group};
+use crate::signals::{CANCEL_GRACE_PERIOD, SIGHUP, TerminationSignals};
 use crate::state::lease_file::LeaseFileGuard;
 
 /// The default command, which starts bash if the worker has it and sh otherwise.
 const DEFAULT_SHELL: &str = "exec \"$(command -v bash || command -v sh)\"";
 
 /// The description of a shell to open.
-struct ShellOptions<'a> {
+struct ShellOptions {
     id: Option<String>,
     command: Vec<String>,
     files: JobFiles,
-    /// Set to `true` if the user's Ctrl-C killed the command.
-    killed_by_ctrl_c: &'a AtomicBool,
 }
 
 pub(crate) async fn run_shell_command(context: &Context, args: ShellArgs) -> ExitCode {
-    let killed_by_ctrl_c = AtomicBool::new(false);
-    let code = into_exit_code(lease_and_run_shell(context, args, &killed_by_ctrl_c).await);
-    // The Ctrl-C went only to the worker, so a script that runs this command has not been interrupted yet.
-    if killed_by_ctrl_c.into_inner() {
-        interrupt_foreground_group();
-    }
+    let code = into_exit_code(lease_and_run_shell(context, args).await);
+    terminal::pass_on_ctrl_c();
     code
 }
 
-async fn lease_and_run_shell(context: &Context, args: ShellArgs, killed_by_ctrl_c: &AtomicBool) -> Result<u8, Failure> {
+async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, Failure> {
     if !rustix::termios::isatty(rustix::stdio::stdin()) || !rustix::termios::isatty(rustix::stdio::stdout()) {
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
-    let ShellArgs { place, pool, selector, wait, id, command } = args;
+    let ShellArgs { place, git, pool, selector, wait, id, command } = args;
     let (place, directory) = place.split();
     let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some();
     if wants_new && place.worker.is_some() {
         return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
-    let shell = ShellOptions { id, command, files: JobFiles::new(directory.as_deref(), &[])?, killed_by_ctrl_c };
+    let shell = ShellOptions { id, command, files: JobFiles::new(directory.as_deref(), &git, &[])? };
     let mut signals = TerminationSignals::new()?;
     if !wants_new {
         let held = tokio::select! {
@@ -120,57 +109,40 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs, killed_by_ctrl_
 async fn run_remote_shell(
     client: &Client,
     lease: Lease,
-    mut args: ShellOptions<'_>,
+    mut args: ShellOptions,
     signals: &mut TerminationSignals,
 ) -> Result<u8, Failure> {
     if let Some(signal) = sync_project(&mut args.files, (client, &lease), signals).await? {
         return Ok(exit_status_for_signal(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
-    let (rows, columns) = raw_terminal::terminal_size();
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("shell"));
-    let execution = Arc::new(
-        client.execution_with_id(lease.key(), id)?.at_terminal(rows, columns).in_folder(args.files.work_dir()),
-    );
+    let execution = client.execution_with_id(lease.key(), id)?.in_folder(args.files.work_dir());
+    let execution = Arc::new(terminal::with_terminal_if(true, execution));
     let command =
         if args.command.is_empty() { ["sh", "-c", DEFAULT_SHELL].map(str::to_owned).to_vec() } else { args.command };
-    let terminal = std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned());
-    let env = HashMap::from([("TERM".to_owned(), terminal)]);
+    let env = terminal::with_terminal_type(HashMap::new());
     tokio::select! {
         started = execution.start(command, env, false) => started?,
         signal = signals.next() => return Ok(exit_status_for_signal(signal)),
     };
 
-    let (raw, typed_ahead) =
-        RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
-    let (leave, left) = oneshot::channel();
-    let typed_ctrl_c = Arc::new(AtomicBool::new(false));
-    let typing =
-        tokio::spawn(raw_terminal::forward_keys(Arc::clone(&execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c)));
-    let sizing = tokio::spawn(sync_terminal_size(Arc::clone(&execution)));
     let end = tokio::select! {
-        end = forward_io(&execution, (client, lease), false, (None, &mut relayed)) => end,
+        end = terminal::forward_terminal(&execution, (client, lease), (None, &mut relayed)) => end,
         signal = signals.next() => Ok(JobEnd::Signalled(signal, None)),
-        Ok(()) = left => Ok(JobEnd::Signalled(SIGHUP, None)),
     };
-    typing.abort();
-    sizing.abort();
-    // Wait for the task before restoring the terminal, because it also changes the terminal's mode.
-    let _ = sizing.await;
-    drop(raw);
 
     let is_reattachable = args.id.is_some();
-    if !is_reattachable && !matches!(&end, Ok(JobEnd::Exited(_))) {
+    if !is_reattachable && !matches!(&end, Ok(JobEnd::Exited(_) | JobEnd::Signalled(_, Some(_)))) {
         let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(SIGHUP)).await;
     }
     let ended = match end {
         Ok(JobEnd::Exited(ended)) => {
-            let is_killed = ended.status.signal == SIGINT && typed_ctrl_c.load(Ordering::Relaxed);
-            args.killed_by_ctrl_c.store(is_killed, Ordering::Relaxed);
             explain_exit(&ended.status);
             shell_status(&ended.status)
         }
-        Ok(JobEnd::Signalled(signal, _)) => return Ok(exit_status_for_signal(signal)),
+        Ok(JobEnd::Signalled(signal, Some(_))) => exit_status_for_signal(signal),
+        Ok(JobEnd::Signalled(signal, None)) => return Ok(exit_status_for_signal(signal)),
         Err(failure) => {
             if is_reattachable {
                 crate::output::streams::print_note(
@@ -182,22 +154,4 @@ async fn run_remote_shell(
     };
     remove_remote_output(&execution).await;
     Ok(ended)
-}
-
-/// Keeps the remote terminal's size equal to the local one.
-async fn sync_terminal_size(execution: Arc<Execution>) {
-    // After this process is stopped and resumed, the terminal's mode and size may have changed.
-    let resumed = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
-    let (Ok(mut resized), Ok(mut resumed)) = (signal(SignalKind::window_change()), signal(resumed)) else { return };
-    loop {
-        let (rows, columns) = raw_terminal::terminal_size();
-        // If this fails, the output stream will report the problem.
-        let _ = execution.resize(rows, columns).await;
-        tokio::select! {
-            _ = resized.recv() => {}
-            _ = resumed.recv() => {
-                let _ = raw_terminal::make_raw();
-            }
-        }
-    }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,10 +14,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use remuda_client::execution::Execution;
 use remuda_client::{Client, Error, Lease, LeaseKey, Outcome, Patience, reason};
-use remuda_transfer::project::{self, Progress, Sent, Source, Wanted};
-use remuda_transfer::shown;
+use remuda_transfer::project::{self, Progress, Sent, Source, Wanted, is_in_git_directory};
+use remuda_transfer::{Report, shown};
 use remuda_wire::agent::v1::file_copy::Direction;
-use remuda_wire::agent::v1::{FileCopy, ReceivedProject, SentResults};
+use remuda_wire::agent::v1::{FileCopy, ProjectOutcome, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
@@ -26,11 +27,12 @@ use super::{
     CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, new_execution_id, read_remote_output,
     send_chunks, spawn_copy_thread, wait_for_upload,
 };
+use crate::args::GitArgs;
 use crate::error::Failure;
 use crate::output::formatting::{self, format_size};
 use crate::output::streams::print_note;
 use crate::output::terminal::{self, StatusLine};
-use crate::project::{Project, resolve_fetch_path};
+use crate::project::{Listing, Project, resolve_fetch_path};
 use crate::signals::TerminationSignals;
 
 mod limits {
@@ -52,23 +54,40 @@ mod limits {
 pub(in crate::commands::run) struct JobFiles {
     project: Option<Project>,
     /// The project's files, and the time at which they were listed.
-    listed: Option<(Source, Instant)>,
+    listed: Option<(Listing, Instant)>,
+    /// The completed upload, or `None` if there was none or the agent runs an earlier release.
+    uploaded: Option<Uploaded>,
     results: Vec<PathBuf>,
     began: SystemTime,
     /// Whether the job starts without caches.
     pub(in crate::commands::run) no_cache: bool,
 }
 
+/// What is remembered of an upload for the notes after the command.
+#[derive(Debug)]
+struct Uploaded {
+    /// The project's ID and the key that signs the worker's list of files.
+    identity: (Vec<u8>, [u8; 32]),
+    outcome: ProjectOutcome,
+}
+
 impl JobFiles {
     /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
     /// leased.
-    pub(in crate::commands::run) fn new(directory: Option<&Path>, fetch: &[PathBuf]) -> Result<Self, Failure> {
+    pub(in crate::commands::run) fn new(
+        directory: Option<&Path>,
+        git: &GitArgs,
+        fetch: &[PathBuf],
+    ) -> Result<Self, Failure> {
         let began = SystemTime::now();
-        let project = directory.map(Project::find).transpose()?;
+        let mut project = directory.map(Project::find).transpose()?;
+        if git.is_wanted(directory)? {
+            project = project.map(Project::with_git);
+        }
         let within = project.as_ref().map_or("", |project| &project.work_dir);
         let results = fetch.iter().map(|typed| resolve_fetch_path(within, typed)).collect::<Result<_, _>>()?;
-        let listed = project.as_ref().map(Project::list_files).transpose()?.map(|source| (source, Instant::now()));
-        Ok(Self { project, listed, results, began, no_cache: false })
+        let listed = project.as_ref().map(Project::list_files).transpose()?.map(|listing| (listing, Instant::now()));
+        Ok(Self { project, listed, uploaded: None, results, began, no_cache: false })
     }
 
     pub(in crate::commands::run) fn project(&self) -> Option<&Project> {
@@ -91,11 +110,15 @@ impl JobFiles {
         (client, lease): (&Client, &Lease),
         signals: &mut TerminationSignals,
     ) -> Result<Option<String>, Failure> {
-        let (Some(project), Some((mut source, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
+        let (Some(project), Some((mut listing, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
         if listed.elapsed() > limits::MAX_FILE_LIST_AGE {
             self.began = SystemTime::now();
-            source = tokio::task::block_in_place(|| project.list_files())?;
+            listing = tokio::task::block_in_place(|| project.list_files())?;
         }
+        let source = listing.source;
+        let identity = (source.id.clone(), source.key);
+        // The user may be sending the real `.git` through `.remudaignore`.
+        let lacks_git = project.is_repository && !source.paths.iter().any(|path| is_in_git_directory(path));
         let began = Instant::now();
         let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
@@ -109,7 +132,58 @@ impl JobFiles {
         if is_slow && caching_is_disabled(client, lease).await {
             print_note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
-        Ok(Some(format_upload_summary(sent, took)))
+        let mut summary = format_upload_summary(&sent, took);
+        if project.sends_git {
+            summary += &format!(", with .git ({} sent)", format_size(sent.external_bytes));
+        } else if lacks_git {
+            summary += ", without .git (see --git)";
+        }
+        match &sent.outcome {
+            Some(outcome) if !outcome.removed_directories.is_empty() => {
+                summary += &format!("; deleted {} (not ignored)", format_paths(&outcome.removed_directories, "/"));
+            }
+            None if project.sends_git => print_note(format_args!(
+                "remuda: the agent of {} runs an earlier release, so `git diff-index` reports every file as changed \
+                 until the job runs `git status`",
+                formatting::short_name(lease.worker().as_str())
+            )),
+            _ => {}
+        }
+        self.uploaded = sent.outcome.map(|outcome| Uploaded { identity, outcome });
+        Ok(Some(summary))
+    }
+
+    /// Tells a user at a terminal that a failed job had files of earlier jobs, if it did.
+    pub(in crate::commands::run) fn print_cache_hint(&self, lease: &Lease) {
+        if let Some(uploaded) = self.uploaded.as_ref().filter(|uploaded| !uploaded.outcome.kept.is_empty()) {
+            let kept = format_paths(&uploaded.outcome.kept, "");
+            print_progress(lease, &format!("the job reused {kept} from an earlier job; --no-cache starts afresh"));
+        }
+    }
+
+    /// Tells a user at a terminal which project files the command has changed, unless they are fetched. Fails only if it
+    /// is interrupted.
+    async fn print_dropped_changes(
+        &self,
+        (client, lease): (&Client, &Lease),
+        signals: &mut TerminationSignals,
+    ) -> Result<(), Failure> {
+        let Some(uploaded) = self.uploaded.as_ref().filter(|_| terminal::stderr_is_terminal()) else { return Ok(()) };
+        let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
+        let identity = uploaded.identity.clone();
+        let fetched = self.results.clone();
+        let listed = copy.run(async |execution, _| {
+            exchange_project(execution, move |streams, _| project::list_modified(identity, &fetched, streams)).await
+        });
+        match listed.await {
+            Ok(Some(paths)) if !paths.is_empty() => {
+                let paths = format_paths(&paths, "");
+                print_progress(lease, &format!("{paths} changed only on the worker; --fetch copies files back"));
+            }
+            Err(Failure::Interrupted) => return Err(Failure::Interrupted),
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Downloads the files requested with `--fetch`. A file that must not overwrite its local counterpart is saved with
@@ -119,6 +193,7 @@ impl JobFiles {
         (client, lease): (&Client, &Lease),
         signals: &mut TerminationSignals,
     ) -> Result<(), Failure> {
+        self.print_dropped_changes((client, lease), signals).await?;
         if self.results.is_empty() {
             return Ok(());
         }
@@ -168,7 +243,13 @@ fn agent_too_old_error(lease: &Lease) -> Failure {
     Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
 }
 
-fn format_upload_summary(Sent { files, changed, removed, bytes }: Sent, took: Duration) -> String {
+/// Formats the first few of the paths that a worker has reported, each followed by `suffix`.
+fn format_paths(paths: &[Vec<u8>], suffix: &str) -> String {
+    let names = paths.iter().map(|path| shown(Path::new(OsStr::from_bytes(path))) + suffix);
+    formatting::join_names_with_limit(names, limits::MAX_LISTED_PATHS)
+}
+
+fn format_upload_summary(&Sent { files, changed, removed, bytes, .. }: &Sent, took: Duration) -> String {
     let removed = if removed == 0 { String::new() } else { format!(", {removed} removed") };
     if changed == files {
         format!(
@@ -233,6 +314,16 @@ async fn upload_project(
     source: Source,
     (progress, planned): (Arc<Progress>, UploadPlanCallback),
 ) -> Result<Option<Sent>, Failure> {
+    exchange_project(execution, move |streams, report| project::send(source, streams, (&progress, planned), report))
+        .await
+}
+
+/// Starts the worker's side of a project sync, and runs `exchange` as ours. Returns `None` if the agent is too old to
+/// support projects.
+async fn exchange_project<T: Send + 'static>(
+    execution: &Execution,
+    exchange: impl FnOnce((ChunkReader, ChunkWriter), &mut Report) -> std::io::Result<T> + Send + 'static,
+) -> Result<Option<T>, Failure> {
     if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
         return Ok(None);
     }
@@ -240,7 +331,7 @@ async fn upload_project(
     let (chunks, read) = mpsc::channel(1);
     let (answers, answered) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let sending = spawn_copy_thread(None, &errors, move |report| {
-        project::send(source, (ChunkReader::new(answered), ChunkWriter(chunks)), (&progress, planned), report)
+        exchange((ChunkReader::new(answered), ChunkWriter(chunks)), report)
     });
     let received = read_remote_output(execution, &errors, async move |data| {
         // If the thread stops accepting data, it has either finished or failed.

@@ -1,0 +1,123 @@
+//! Runs a command in a pseudo-terminal on the worker, for `remuda shell` and for `-t`.
+//!
+//! If the user is at a terminal, it is put in raw mode and every key is sent, including Ctrl-C. Otherwise, as in a CI
+//! job or a pipeline, input and signals are forwarded as for any other command.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use remuda_client::execution::Execution;
+use remuda_client::{Client, Lease};
+use rustix::termios::isatty;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use super::forward::{JobCommand, JobEnd, forward_io, start_and_forward};
+use super::raw_terminal::{self, RawTerminal};
+use super::relayed_signals::RelayedSignals;
+use crate::error::Failure;
+use crate::signals::{SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_group, is_in_foreground};
+
+/// Set if a Ctrl-C that the user typed in raw mode has killed the command.
+static KILLED_BY_CTRL_C: AtomicBool = AtomicBool::new(false);
+
+/// Interrupts the script that runs this command if Ctrl-C killed the remote one, since that key went only to the worker.
+/// Call this just before exiting.
+pub(super) fn pass_on_ctrl_c() {
+    if KILLED_BY_CTRL_C.load(Ordering::Relaxed) {
+        interrupt_foreground_group();
+    }
+}
+
+/// Gives a command a terminal of the local one's size, if `is_wanted`.
+pub(super) fn with_terminal_if(is_wanted: bool, execution: Execution) -> Execution {
+    if !is_wanted {
+        return execution;
+    }
+    let (rows, columns) = raw_terminal::terminal_size();
+    execution.at_terminal(rows, columns)
+}
+
+/// Adds the local `TERM` to a command's environment, unless it is set there.
+pub(super) fn with_terminal_type(mut env: HashMap<String, String>) -> HashMap<String, String> {
+    env.entry("TERM".to_owned()).or_insert_with(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned()));
+    env
+}
+
+/// Starts a command, with or without a terminal, and forwards its input, output and signals until it exits or we stop
+/// waiting.
+pub(super) async fn start_and_forward_command(
+    execution: &Arc<Execution>,
+    (client, lease): (&Client, Lease),
+    job: JobCommand,
+    signals: &mut TerminationSignals,
+) -> Result<JobEnd, Failure> {
+    if !job.terminal {
+        return start_and_forward(execution, (client, lease), job, signals).await;
+    }
+    let mut relayed = RelayedSignals::listen()?;
+    tokio::select! {
+        started = execution.start_os(job.command, with_terminal_type(job.env), false) => started?,
+        signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
+    };
+    if job.input && isatty(rustix::stdio::stdin()) && isatty(rustix::stdio::stdout()) && is_in_foreground() {
+        return forward_terminal(execution, (client, lease), (Some(signals), &mut relayed)).await;
+    }
+    if !job.input {
+        // A terminal cannot be closed, so this types Ctrl-D. If it fails, the output stream will report the problem.
+        let execution = Arc::clone(execution);
+        tokio::spawn(async move { execution.write(0, &[], true).await });
+    }
+    forward_io(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
+}
+
+/// Connects the local terminal to that of a running command until the command exits, the user disconnects or the lease
+/// ends. The local terminal is restored when the future completes or is dropped.
+///
+/// If `signals` is `None`, the caller handles termination signals.
+pub(super) async fn forward_terminal(
+    execution: &Arc<Execution>,
+    (client, lease): (&Client, Lease),
+    signals: (Option<&mut TerminationSignals>, &mut RelayedSignals),
+) -> Result<JobEnd, Failure> {
+    let (_raw, typed_ahead) =
+        RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
+    let (leave, left) = oneshot::channel();
+    let typed_ctrl_c = Arc::new(AtomicBool::new(false));
+    let forward_input = async {
+        let typing = raw_terminal::forward_keys(Arc::clone(execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c));
+        tokio::join!(typing, sync_terminal_size(Arc::clone(execution)));
+        std::future::pending().await
+    };
+    let end = tokio::select! {
+        end = forward_io(execution, (client, lease), false, signals) => end?,
+        Ok(()) = left => JobEnd::Signalled(SIGHUP, None),
+        never = forward_input => never,
+    };
+    Ok(match end {
+        JobEnd::Exited(exit) if exit.status.signal == SIGINT && typed_ctrl_c.load(Ordering::Relaxed) => {
+            KILLED_BY_CTRL_C.store(true, Ordering::Relaxed);
+            JobEnd::Signalled(SIGINT, Some(exit.status))
+        }
+        end => end,
+    })
+}
+
+/// Keeps the remote terminal's size equal to the local one.
+async fn sync_terminal_size(execution: Arc<Execution>) {
+    // After this process is stopped and resumed, the terminal's mode and size may have changed.
+    let resumed = SignalKind::from_raw(rustix::process::Signal::CONT.as_raw());
+    let (Ok(mut resized), Ok(mut resumed)) = (signal(SignalKind::window_change()), signal(resumed)) else { return };
+    loop {
+        let (rows, columns) = raw_terminal::terminal_size();
+        // If this fails, the output stream will report the problem.
+        let _ = execution.resize(rows, columns).await;
+        tokio::select! {
+            _ = resized.recv() => {}
+            _ = resumed.recv() => {
+                let _ = raw_terminal::make_raw();
+            }
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! Packs the git objects of a job's repository, so that a worker that has the previous run's packs needs few new bytes.
+//!
+//! The commits are packed in *layers*. Each layer has the objects that its commits reach and earlier layers lack, so a
+//! new commit adds one small pack. Tag objects and staged files get one pack each.
+//!
+//! # Invariants
+//!
+//! * The packs hold nothing but what the selected refs and the index reach. After an amend or a switch of branches, the
+//!   first layer with an abandoned commit is dropped, together with all later ones.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::config::Config;
+use super::index::Index;
+use super::refs::{Refs, Tag};
+use super::store::{self, Store, name_for};
+use crate::error::Failure;
+use crate::output::formatting::format_size;
+use crate::output::streams::print_note;
+use crate::output::terminal::StatusLine;
+use crate::project::git::Git;
+
+/// The git setting that replaces [`DEFAULT_SIZE_LIMIT`]. A value of 0 means no limit.
+const SIZE_LIMIT_SETTING: &str = "remuda.historyLimit";
+/// The size in bytes above which the history is cut. Few projects reach it, and more would delay every cold run.
+const DEFAULT_SIZE_LIMIT: u64 = 500 << 20;
+/// The numbers of recent commits to try, in turn, for a history that exceeds the limit.
+const CUT_COMMIT_COUNTS: [usize; 5] = [10_000, 1000, 100, 10, 0];
+/// The number of layers at which all but the first are packed again, because git searches every pack for each object.
+const MAX_LAYERS: usize = 64;
+/// The number of recent commits that are kept out of the first, large layer, so that a rebase does not invalidate it.
+const RECENT_COMMITS: u32 = 20;
+/// The file in the store that holds the [`Record`].
+const RECORD_FILE: &str = "history.json";
+
+/// The packs of the previous run.
+#[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
+struct Record {
+    /// The `shallow` file of the user's repository, and the size limit. If either changes, all packs are rebuilt.
+    conditions: (String, u64),
+    /// The commits whose parents are left out because of the size limit.
+    cut: BTreeSet<String>,
+    layers: Vec<Layer>,
+    tags: Option<CachedPack>,
+    staged: Option<CachedPack>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct Layer {
+    tips: BTreeSet<String>,
+    pack: String,
+}
+
+/// A pack that is reused for as long as it would be built from the same input. `pack` is `None` if it would be empty.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+struct CachedPack {
+    input: String,
+    pack: Option<String>,
+}
+
+/// The packs of a job's repository.
+pub(super) struct History {
+    /// Runs commands that see the history as the job will.
+    pub(super) git: Git,
+    record: Record,
+    previous: Record,
+    is_partial: bool,
+    object_id_bytes: usize,
+}
+
+impl History {
+    /// Packs the commits that `refs` reach, reusing the layers of earlier runs.
+    pub(super) fn pack(
+        git: &Git,
+        common_directory: &Path,
+        config: &Config,
+        refs: &Refs,
+        store: &Store,
+    ) -> Result<Self, Failure> {
+        let limit = read_size_limit(git, config)?;
+        let conditions = (fs::read_to_string(common_directory.join("shallow")).unwrap_or_default(), limit);
+        let previous = fs::read(store.record_path(RECORD_FILE)).ok();
+        let previous: Record = previous.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+        let record = if previous.conditions == conditions {
+            previous.clone()
+        } else {
+            Record { conditions, ..Record::default() }
+        };
+        // Git writes temporary packs into its object directory, so give it one that only borrows from the user's.
+        let objects = common_directory.join("objects");
+        store.write_work_file("objects/info/alternates", objects.as_os_str().as_bytes())?;
+        let git = git
+            .with_env("GIT_OBJECT_DIRECTORY", store.work_path("objects"))
+            .with_env("GIT_NO_REPLACE_OBJECTS", "1")
+            .with_env("GIT_GRAFT_FILE", store.work_path("no-grafts"));
+        let is_partial = config.is_partial_clone();
+        let mut history = Self { git, record, previous, is_partial, object_id_bytes: config.object_id_bytes() };
+
+        let tips = refs.tips();
+        history.drop_unusable_layers(&tips, store);
+        let uncut = history.git.clone();
+        history.apply_cut(&uncut, store)?;
+        if !tips.is_subset(&history.packed_tips()) {
+            let mut status = StatusLine::default();
+            if history.record.layers.is_empty() {
+                status.show("packing the git history");
+            }
+            history.cut_if_too_large(&uncut, &tips, store)?;
+            history.add_layers(refs, store)?;
+        }
+        if !history.record.cut.is_empty() {
+            print_note(format_args!(
+                "remuda: the git history exceeds {}, so the job gets a shallow clone; to send all of it, run `git config \
+                 {SIZE_LIMIT_SETTING} 0` in {}",
+                format_size(limit),
+                remuda_transfer::shown(uncut.directory.components().as_path()),
+            ));
+        }
+        Ok(history)
+    }
+
+    fn packed_tips(&self) -> BTreeSet<String> {
+        self.record.layers.iter().flat_map(|layer| layer.tips.iter().cloned()).collect()
+    }
+
+    /// Drops the first layer that is missing from the store or has a commit that `tips` do not reach, and all later ones.
+    fn drop_unusable_layers(&mut self, tips: &BTreeSet<String>, store: &Store) {
+        let packed = self.packed_tips();
+        // Git fails if it has pruned one of the commits. The abandoned layers are then found one by one.
+        let list_abandoned = |commits: &BTreeSet<String>| {
+            let args = ["rev-list", "--stdin", self.missing_option()];
+            self.git.lines(&args, revisions(commits, tips).as_bytes()).ok().map(HashSet::<String>::from_iter)
+        };
+        let abandoned = list_abandoned(&packed);
+        let is_usable = |layer: &&Layer| {
+            has_pack(store, &layer.pack)
+                && match &abandoned {
+                    Some(abandoned) => !layer.tips.iter().any(|tip| abandoned.contains(tip)),
+                    None => list_abandoned(&layer.tips).is_some_and(|abandoned| abandoned.is_empty()),
+                }
+        };
+        let usable = self.record.layers.iter().take_while(is_usable).count();
+        self.record.layers.truncate(if usable >= MAX_LAYERS { 1 } else { usable });
+        if self.record.layers.is_empty() {
+            self.record.cut.clear();
+        }
+    }
+
+    /// Returns the content of the job's `shallow` file.
+    fn shallow_commits(&self) -> String {
+        let commits = self.record.conditions.0.lines().chain(self.record.cut.iter().map(String::as_str));
+        commits.map(|commit| format!("{commit}\n")).collect()
+    }
+
+    /// Makes `self.git` see the history only down to the cut.
+    fn apply_cut(&mut self, uncut: &Git, store: &Store) -> Result<(), Failure> {
+        if !self.record.cut.is_empty() {
+            let file = store.write_work_file("shallow", self.shallow_commits().as_bytes())?;
+            self.git = uncut.with_env("GIT_SHALLOW_FILE", file);
+        }
+        Ok(())
+    }
+
+    /// Starts over with only the recent commits if the objects that still have to be packed exceed the size limit.
+    fn cut_if_too_large(&mut self, uncut: &Git, tips: &BTreeSet<String>, store: &Store) -> Result<(), Failure> {
+        for count in CUT_COMMIT_COUNTS {
+            if !self.exceeds_limit(tips) {
+                break;
+            }
+            let args = ["rev-list", "--stdin", "--boundary", &format!("--max-count={count}")];
+            let listed = uncut.lines(&args, revisions(tips, &BTreeSet::new()).as_bytes())?;
+            let boundary = listed.iter().filter_map(|line| line.strip_prefix('-')).map(str::to_owned);
+            let cut: BTreeSet<_> = boundary.chain(tips.iter().filter(|tip| !listed.contains(tip)).cloned()).collect();
+            if !cut.is_empty() {
+                self.record = Record { conditions: self.record.conditions.clone(), cut, ..Record::default() };
+                self.apply_cut(uncut, store)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if the objects that `tips` add to the layers exceed the size limit. Git before 2.31 cannot tell.
+    fn exceeds_limit(&self, tips: &BTreeSet<String>) -> bool {
+        let limit = self.record.conditions.1;
+        let args = ["rev-list", "--stdin", "--objects", "--disk-usage", self.missing_option()];
+        let measure = || -> Option<u64> {
+            self.git.lines(&args, revisions(tips, &self.packed_tips()).as_bytes()).ok()?.first()?.parse().ok()
+        };
+        limit > 0 && measure().is_some_and(|bytes| bytes > limit)
+    }
+
+    /// Packs the new commits. The less likely a commit is to be abandoned, the earlier its layer.
+    fn add_layers(&mut self, refs: &Refs, store: &Store) -> Result<(), Failure> {
+        let ancestor = |commit: &String, distance: u32| {
+            self.git.value(&["rev-parse", "--quiet", "--verify", &format!("{commit}~{distance}")])
+        };
+        let others = refs.other_tips();
+        let first = others.first().or(refs.head.as_ref()).filter(|_| self.record.layers.is_empty());
+        let steps = [
+            BTreeSet::from_iter(first.and_then(|commit| ancestor(commit, RECENT_COMMITS))),
+            BTreeSet::from_iter(others),
+            BTreeSet::from_iter(refs.head.as_ref().and_then(|head| ancestor(head, 1))),
+            refs.tips(),
+        ];
+        for tips in steps {
+            let packed = self.packed_tips();
+            let tips = &tips - &packed;
+            if !tips.is_empty()
+                && let Some(pack) = self.write_pack(&self.list_objects(&revisions(&tips, &packed))?, store)?
+            {
+                self.record.layers.push(Layer { tips, pack });
+            }
+        }
+        Ok(())
+    }
+
+    /// Packs the objects of annotated tags.
+    pub(super) fn pack_tags(&mut self, tags: &[Tag], store: &Store) -> Result<(), Failure> {
+        let objects = tags.iter().map(|tag| tag.object.clone()).collect();
+        let input = revisions(&objects, &BTreeSet::new());
+        let list = || self.list_objects(&revisions(&objects, &self.packed_tips()));
+        self.record.tags = self.cached_pack(self.record.tags.as_ref(), &input, list, store)?;
+        Ok(())
+    }
+
+    /// Packs the objects that the index needs and no layer has. These are the staged files, and in a partial clone
+    /// whatever git fetched for `head` after its layer was packed.
+    pub(super) fn pack_index_objects(
+        &mut self,
+        index: &Index,
+        head: Option<&str>,
+        store: &Store,
+    ) -> Result<(), Failure> {
+        let mut of_head = Vec::new();
+        if let Some(head) = head.filter(|_| self.is_partial) {
+            of_head = self.git.lines(&["rev-list", "--objects", "--no-walk", self.missing_option(), head], b"")?;
+        }
+        let mut missing: Vec<&str> =
+            index.objects.iter().chain(&of_head).filter_map(|line| line.split(' ').next()).collect();
+        for layer in &self.record.layers {
+            let path = store.path(&format!("{}.idx", layer.pack));
+            let pack_index = fs::read(&path).map_err(|error| store::failure(&path, &error))?;
+            let packed = packed_object_ids(&pack_index, self.object_id_bytes);
+            missing.retain(|object| packed.binary_search(&&decode_hex(object)[..]).is_err());
+        }
+        let input: String = missing.into_iter().map(|object| format!("{object}\n")).collect();
+        let list = || Ok(input.clone().into_bytes());
+        self.record.staged = self.cached_pack(self.record.staged.as_ref(), &input, list, store)?;
+        Ok(())
+    }
+
+    /// Returns `cached` if it was built from the same input, and otherwise packs the objects that `list` returns.
+    fn cached_pack(
+        &self,
+        cached: Option<&CachedPack>,
+        input: &str,
+        list: impl FnOnce() -> Result<Vec<u8>, Failure>,
+        store: &Store,
+    ) -> Result<Option<CachedPack>, Failure> {
+        if input.is_empty() {
+            return Ok(None);
+        }
+        let input = name_for("objects", input.as_bytes());
+        match cached {
+            Some(cached) if cached.input == input && cached.pack.iter().all(|pack| has_pack(store, pack)) => {
+                Ok(Some(cached.clone()))
+            }
+            _ => Ok(Some(CachedPack { input, pack: self.write_pack(&list()?, store)? })),
+        }
+    }
+
+    /// Returns the option that keeps git from fetching the objects that a partial clone lacks.
+    fn missing_option(&self) -> &'static str {
+        if self.is_partial { "--missing=allow-any" } else { "--missing=error" }
+    }
+
+    fn list_objects(&self, revisions: &str) -> Result<Vec<u8>, Failure> {
+        self.git.stdout(&["rev-list", "--stdin", "--objects", self.missing_option()], revisions.as_bytes())
+    }
+
+    /// Packs the listed objects into the store. Returns the pack's name, or `None` if the list is empty.
+    fn write_pack(&self, objects: &[u8], store: &Store) -> Result<Option<String>, Failure> {
+        if objects.is_empty() {
+            return Ok(None);
+        }
+        let base = store.work_path("pack");
+        let base =
+            base.to_str().ok_or_else(|| Failure::other("the path of the cache directory must be valid UTF-8"))?;
+        let args =
+            ["-c", "pack.packSizeLimit=0", "pack-objects", "--quiet", "--delta-base-offset", "--index-version=2", base];
+        let name = format!("pack-{}", self.git.lines(&args, objects)?.concat());
+        for file in pack_files(&name) {
+            store.keep(&store.work_path(&file), &file)?;
+        }
+        Ok(Some(name))
+    }
+
+    /// Adds the packs to the job's repository, and records them for the next run.
+    pub(super) fn add_files(&self, store: &mut Store) -> Result<(), Failure> {
+        let others = [&self.record.tags, &self.record.staged].into_iter().flatten().flat_map(|cached| &cached.pack);
+        for pack in self.record.layers.iter().map(|layer| &layer.pack).chain(others) {
+            pack_files(pack).iter().for_each(|file| store.add(&format!("objects/pack/{file}"), file));
+            if self.is_partial {
+                store.add_text(&format!("objects/pack/{pack}.promisor"), b"")?;
+            }
+        }
+        let shallow = self.shallow_commits();
+        if !shallow.is_empty() {
+            store.add_text("shallow", shallow.as_bytes())?;
+        }
+        if self.record != self.previous {
+            let path = store.record_path(RECORD_FILE);
+            let json = serde_json::to_vec(&self.record).map_err(std::io::Error::other);
+            json.and_then(|json| fs::write(&path, json)).map_err(|error| store::failure(&path, &error))?;
+        }
+        Ok(())
+    }
+}
+
+fn read_size_limit(git: &Git, config: &Config) -> Result<u64, Failure> {
+    let Some(text) = config.get(&SIZE_LIMIT_SETTING.to_lowercase()) else { return Ok(DEFAULT_SIZE_LIMIT) };
+    git.value(&["config", "--int", SIZE_LIMIT_SETTING]).and_then(|bytes| bytes.parse().ok()).ok_or_else(|| {
+        Failure::usage(format!(
+            "the git setting {SIZE_LIMIT_SETTING} must be a size such as 800m, or 0, but is {text:?}"
+        ))
+    })
+}
+
+/// Formats the input with which `git rev-list --stdin` lists what `included` reach and `excluded` do not.
+fn revisions(included: &BTreeSet<String>, excluded: &BTreeSet<String>) -> String {
+    included.iter().map(|id| format!("{id}\n")).chain(excluded.iter().map(|id| format!("^{id}\n"))).collect()
+}
+
+fn pack_files(pack: &str) -> [String; 2] {
+    [format!("{pack}.pack"), format!("{pack}.idx")]
+}
+
+fn has_pack(store: &Store, pack: &str) -> bool {
+    pack_files(pack).iter().all(|file| store.path(file).exists())
+}
+
+/// Returns the sorted object IDs in a pack index of version 2. They follow an 8-byte header and 256 cumulative counts,
+/// of which the last is the total.
+fn packed_object_ids(pack_index: &[u8], id_bytes: usize) -> Vec<&[u8]> {
+    let Some((count, ids)) = pack_index.get(8 + 255 * 4..).and_then(<[u8]>::split_first_chunk) else {
+        return Vec::new();
+    };
+    ids.chunks_exact(id_bytes).take(u32::from_be_bytes(*count) as usize).collect()
+}
+
+fn decode_hex(text: &str) -> Vec<u8> {
+    (0..text.len()).step_by(2).filter_map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+}
