@@ -83,6 +83,7 @@ const AGENT: Daemon = Daemon {
     invalid_values: &[
         ("endpoints", &["[]", "[\"\"]", "[\"a\"]", "[\"ftp://a:1\"]", "[\"http://a:1/x\"]", "[\"a:1\", \"a:99999\"]"]),
         ("advertise", &["\"\"", "\"a\"", "\"ftp://a:1\"", "\"http://a\"", "\"http://a:1/x\""]),
+        ("tools", &["[\"bin\"]", "[\"/opt/../root\"]"]),
         ("groups", &["[\"\"]", "[\"a b\"]", "[\"a:b\"]"]),
         (
             "env",
