@@ -65,6 +65,8 @@ export function output() {
   const sizes = [];
   /** Complete lines that were added since the last `draw`. */
   let [pending, pendingSize] = [h("span"), 0];
+  /** The stream whose very long line has been added without its end, if any. */
+  let unfinished = "";
   return {
     element,
     /** Adds a piece of output, which `draw` then shows. @param {"stdout" | "stderr"} name @param {Uint8Array} bytes */
@@ -77,6 +79,9 @@ export function output() {
       if (cut) {
         const [lines, pen] = drawn(text.slice(0, cut), own.pen);
         own.pen = pen;
+        // The other stream's lines must not continue that line.
+        if (unfinished && unfinished !== name) pending.append("\n");
+        unfinished = text[cut - 1] === "\n" ? "" : name;
         pending.append(lines);
         pendingSize += cut;
       }
