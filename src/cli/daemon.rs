@@ -11,11 +11,9 @@ use std::fs::File;
 use remuda_daemon::settings::{Sources, unquote};
 use remuda_daemon::{log, parent};
 use remuda_server::config::ServerConfig;
-use remuda_server::raft::shutdown_noise;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
 use crate::args::{AgentArgs, Command, ReplicaSettingsArgs, RunnersCommand, ServerArgs};
 use crate::error::{self, Failure};
@@ -48,8 +46,7 @@ pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
 /// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.
 pub(crate) fn init_subscriber(is_long_running: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
     log::start(is_long_running).map_err(|e| Failure::other(format!("cannot start logging: {e}")))?;
-    let writer = (|| log::Lines).with_filter(shutdown_noise::is_worth_logging);
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::Lines).with_ansi(false);
     // The subscriber could panic while reporting its own errors.
     let builder = builder.log_internal_errors(false);
     if json {
@@ -81,7 +78,6 @@ pub(crate) async fn run_server(args: ServerArgs) -> Result<(), Failure> {
         .map_err(|e| Failure::usage(e.to_string()))?;
     let shutdown = CancellationToken::new();
     shut_down_on_signal(&shutdown)?;
-    shutdown_noise::drop_after(&shutdown);
     if args.exit_with_parent {
         let shutdown = shutdown.clone();
         parent::at_end(move || {

@@ -180,7 +180,7 @@ async fn probe_leader_and_fail_over(node: &Node, link: LinkState, timing: Timing
     let mut failed_probes = 0;
     while started.elapsed() < timing.election_max * 2 {
         // Raft handles this request after all entries of the closed streams, so the log does not grow any more.
-        let state = node.raft().with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
+        let state = node.read_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
         let Ok((vote, last_log)) = state else { return };
         if vote.leader_id.term != link.term {
             return;

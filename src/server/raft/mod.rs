@@ -29,7 +29,6 @@ pub mod read;
 mod rocksdb_log_scan;
 mod role;
 pub mod settings;
-pub mod shutdown_noise;
 pub mod start;
 pub mod state;
 #[cfg(test)]

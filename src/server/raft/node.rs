@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use openraft::RaftState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
 use parking_lot::RwLock;
 use remuda_registry::{Digest, LogTime, ReplicaId, Revision, State};
 use remuda_wire::raft::v1 as peer;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -35,6 +37,7 @@ use super::purge::PurgePolicy;
 use super::quorum::Answers;
 use super::read::{ReadConfirmation, ReadIndex};
 use super::state::{Applied, Rows, Shared, SnapshotDir, checkpoint};
+use super::types::TypeConfig;
 use super::view::{Leadership, ReadError, RelaySink, Status, StopReason};
 use super::wall_clocks::{OddClocks, WallClocks};
 use crate::transport::Transport;
@@ -386,6 +389,18 @@ impl Node {
 
     pub(super) fn raft(&self) -> &Raft {
         &self.inner.raft
+    }
+
+    /// Runs `read` on Raft's state, after everything that has already been sent to Raft.
+    ///
+    /// Unlike openraft's `with_raft_state`, this logs no error if the returned future is dropped.
+    pub(super) async fn read_raft_state<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+    ) -> Result<T, Fatal<TypeConfig>> {
+        let (sender, receiver) = oneshot::channel();
+        self.raft().external_request(move |state| drop(sender.send(read(state)))).await?;
+        receiver.await.map_err(|_| Fatal::Stopped)
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {

@@ -191,7 +191,7 @@ impl Node {
     /// Loads the members whose calls this replica accepts. They are read from the log, because the state on disk may be
     /// older.
     async fn load_members_from_log(&self) -> Result<(), StartError> {
-        let effective = self.raft().with_raft_state(|state| state.membership_state.effective().membership().clone());
+        let effective = self.read_raft_state(|state| state.membership_state.effective().membership().clone());
         let effective = effective.await.map_err(|error| StartError::Raft(error.to_string()))?;
         self.parties().learn(self.cluster_id(), effective);
         Ok(())

@@ -181,8 +181,7 @@ impl Node {
             *last = LastCheck { term, ..LastCheck::default() };
         }
         // Read the membership from Raft's state, because the metrics may not reflect a recent change yet.
-        let effective =
-            self.raft().with_raft_state(|state| StoredMembership::clone(state.membership_state.effective()));
+        let effective = self.read_raft_state(|state| StoredMembership::clone(state.membership_state.effective()));
         let membership = effective.await.ok()?;
         let metrics = self.raft().metrics().borrow_watched().clone();
         let me = self.replica_id().0;
