@@ -118,7 +118,7 @@ pub struct RunnerProgram {
 pub struct Limitation {
     /// The feature's name, such as `services`.
     pub name: &'static str,
-    /// What happens to jobs that use the feature.
+    /// A description of the effect on jobs that use the feature.
     pub detail: String,
     /// How to get the feature.
     pub remedy: &'static str,

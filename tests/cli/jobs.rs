@@ -157,7 +157,7 @@ fn job_can_be_entered_and_stopped_by_name() -> Result<()> {
             "a job of another user, in a cluster that does not know who calls",
             "job=$(remuda run -d -- sleep 600); export XDG_STATE_HOME=$PWD/other
             remuda logs $job 2>&1 | head -n 1; remuda exec $job -- true 2>&1 | head -n 1; remuda stop $job > /dev/null",
-            "error: without accounts only whoever started a job can look into it{}\nerror: without accounts only whoever started a job can look into it{}\n",
+            "error: without accounts, only the client that started a job can access it{}\nerror: without accounts, only the client that started a job can access it{}\n",
         ),
     ])
 }

@@ -1,4 +1,4 @@
-//! Tests that whoever runs or reads a job is told when the kernel kills one of its processes for lack of memory.
+//! Tests that every command that shows a job's result reports when the kernel has killed a process for lack of memory.
 
 use anyhow::Result;
 

@@ -57,7 +57,7 @@ def test_only_the_printed_link_shows_job_output(browser, dev, tmp_path):
         tab.go(f"#{fragment}").shows("This link does not work")
         tab.go(f"#/sign-in?token={(tmp_path / 'token').read_text().strip()}").shows("Sign out accounts/dev")
         tab.click("main a", "build-1")
-        tab.shows("without accounts only whoever started a job can look into it")
+        tab.shows("without accounts, only the client that started a job can access it")
         assert "42 tests passed" not in tab.text()
     finally:
         tab.close()

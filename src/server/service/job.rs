@@ -226,7 +226,7 @@ async fn visit(
     let account = match caller.account() {
         Some(caller) if replica.access.is_required() || is_owner(replica, caller).await => caller.account.clone(),
         Some(_) | None => {
-            let message = "without accounts only whoever started a job can look into it";
+            let message = "without accounts, only the client that started a job can access it";
             return Err(Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, message));
         }
     };

@@ -67,7 +67,7 @@ pub struct Sent {
     pub bytes: u64,
     /// The number of further bytes that were sent for external files.
     pub external_bytes: u64,
-    /// What the worker did with the files of earlier jobs, or `None` if its agent runs an earlier release.
+    /// The worker's report on the files that earlier jobs left, or `None` if its agent runs an earlier release.
     pub outcome: Option<ProjectOutcome>,
 }
 

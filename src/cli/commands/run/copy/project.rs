@@ -63,7 +63,7 @@ pub(in crate::commands::run) struct JobFiles {
     pub(in crate::commands::run) no_cache: bool,
 }
 
-/// What is remembered of an upload for the notes after the command.
+/// The details of an upload that are needed to print notes after the command has ended.
 #[derive(Debug)]
 struct Uploaded {
     /// The project's ID and the key that signs the worker's list of files.
