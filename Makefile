@@ -210,6 +210,12 @@ bench-projects: deps
 	cargo build --release --bin remuda --bin remuda-supervisor
 	cluster/bench/projects "$(TARGET)/release"
 
+## Compare copies through a replica's relay with direct ones
+bench-relay:
+	.ci/deps integration
+	cargo build --release --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/release/remuda" tests/relay/test bench
+
 ## Compare directory deletion with rm -rf, in memory and in the directory DISK=
 bench-delete:
 	.ci/deps test
@@ -254,5 +260,5 @@ speed: bench-delete
 .PHONY: demo test test-integration check help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-deployments \
   test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-mutants bench bench-returns bench-growth bench-jobs \
-  bench-projects bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
+  bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
   package-test container-test deployments mutants guided hours bugs survivors figures growth jobs projects speed

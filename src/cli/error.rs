@@ -263,7 +263,7 @@ const CORRUPT_DATA_ADVICE: &str = "\
 pub(crate) const CLIENT_ERROR_REASONS: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",
-        "No replica could be reached.",
+        "No replica could be reached, or the agent whose address the error names.",
         "Check that the cluster is running and that --endpoints or REMUDA_ENDPOINTS names its client endpoints. `remuda dev` \
          starts one on this machine.",
     ),
@@ -295,6 +295,12 @@ fn hint_for_error(error: &Error) -> Option<&'static str> {
     if error.is(reasons::STALE_LEASE.name) && crate::output::terminal::stderr_is_terminal() {
         return Some(
             "the lease has ended, and the worker was cleaned. Acquire a new one, and use --ttl to keep it longer",
+        );
+    }
+    if error.fact("agent_address").is_some() && exit_status_for_call(error) == EXIT_UNREACHABLE {
+        return Some(
+            "check that the agent is running, and that this machine or the replicas can reach the address in its \
+             `listen` or `advertise` setting",
         );
     }
     let own = CLIENT_ERROR_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);

@@ -4,6 +4,7 @@
 //! request sequence and their leases. When the last clone is dropped, renewal stops and the leases expire.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use remuda_wire::v1::{GetTimeRequest, GetTimeResponse};
@@ -39,6 +40,8 @@ pub struct Client {
     streams: Option<Arc<LeaseCallStreams>>,
     /// A human-readable name for the lease holder, sent with each acquire.
     pub(crate) holder: Arc<str>,
+    /// The function that tells the user why a call is taking long.
+    pub(crate) warn: fn(&str),
 }
 
 pub(crate) struct ClientInner {
@@ -46,6 +49,8 @@ pub(crate) struct ClientInner {
     pub(crate) clock: LogClock,
     pub(crate) requests: Arc<RequestIdAllocator>,
     pub(crate) leases: LeaseTable,
+    /// Whether the last connection to an agent went through a replica, which makes it likely that the next one must.
+    pub(crate) needs_relay: AtomicBool,
     /// A token that is cancelled when the last clone of the client is dropped, which stops the background renewal of
     /// leases.
     pub(crate) closed: CancellationToken,
@@ -96,13 +101,21 @@ impl Client {
             clock: LogClock::default(),
             requests: RequestIdAllocator::new(),
             leases: LeaseTable::default(),
+            needs_relay: AtomicBool::new(false),
             closed: CancellationToken::new(),
         };
         Self::from_inner(Arc::new(inner))
     }
 
     pub(crate) fn from_inner(inner: Arc<ClientInner>) -> Self {
-        Self { inner, streams: None, holder: Arc::default() }
+        Self { inner, streams: None, holder: Arc::default(), warn: |message| tracing::warn!("{message}") }
+    }
+
+    /// Returns a clone of this client that calls `warn` when it has been trying to reach a worker's agent for a few
+    /// seconds. The message names the agent's address and the cause. By default, it is logged with `tracing`.
+    #[must_use]
+    pub fn warning_with(&self, warn: fn(&str)) -> Self {
+        Self { warn, ..self.clone() }
     }
 
     /// Returns a clone of this client that records `holder` as the holder of each lease that it acquires. The name is

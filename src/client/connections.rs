@@ -12,7 +12,8 @@
 //! ```
 //!
 //! # Invariants
-//! * The number of connections is bounded, regardless of the number of calls.
+//! * The number of connections is bounded, regardless of the number of calls. The exception is a relayed connection to an
+//!   agent, which has a connection of its own in place of a direct one.
 
 use std::sync::Arc;
 
@@ -89,6 +90,13 @@ impl ReplicaConnections {
     /// Returns how many TCP connections to this replica have closed or failed.
     pub(crate) fn closed_connection_count(&self) -> u64 {
         self.route.closed_connections()
+    }
+
+    /// Opens a connection that no other call uses, with frames of up to `max_frame_size` bytes.
+    pub(crate) fn dedicated(&self, max_frame_size: u32) -> Channel {
+        let mut route = self.route.clone();
+        route.endpoint = route.endpoint.max_frame_size(max_frame_size);
+        route.connect()
     }
 
     /// Returns the least loaded connection for `purpose`, opening one if needed. Must be called within a Tokio runtime.

@@ -14,11 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rand::seq::IteratorRandom as _;
 use remuda_transport::Dialer;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use tonic::transport::Channel;
 
-use crate::confidentiality::transport_is_private;
+use crate::confidentiality::{is_loopback, transport_is_private};
 use crate::connections::{InFlightGuard, Purpose, ReplicaConnections};
 use crate::error::Error;
 use crate::identity::{ClusterCheckLock, ClusterIdentity, SenderInfo};
@@ -287,6 +288,27 @@ impl Endpoints {
         self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.start_call(purpose))
     }
 
+    /// Opens a connection to the endpoint with this URL that no other call uses. Returns `None` if it is not in the set.
+    pub(crate) fn dedicated_connection(&self, url: &str) -> Option<Channel> {
+        let set = self.set.lock();
+        set.members.iter().find(|m| m.url == url).map(|member| member.connections.dedicated(limits::MAX_FRAME_SIZE))
+    }
+
+    /// Returns the URL of a random endpoint of the client's cluster that has not failed recently, if there is one.
+    pub(crate) fn any_healthy(&self) -> Option<String> {
+        let set = self.set.lock();
+        let now = Instant::now();
+        let healthy = set.members.iter().filter(|m| set.identity.is_accepted(&m.url) && set.is_preferred(m, now));
+        healthy.choose(&mut rand::rng()).map(|member| member.url.clone())
+    }
+
+    /// Returns `true` if `url` was discovered from a response, has never responded itself, and is on another machine.
+    /// Behind a load balancer or NAT, connecting to it would only time out.
+    pub(crate) fn may_be_private(&self, url: &str) -> bool {
+        let is_local = url.split_once("://").is_some_and(|(_, address)| is_loopback(address));
+        !is_local && !self.set.lock().identity.is_accepted(url)
+    }
+
     /// Records that the endpoint at `url` responded, which clears any earlier failure.
     pub fn succeeded(&self, url: &str) {
         if let Some(member) = self.set.lock().members.iter_mut().find(|m| m.url == url) {
@@ -404,6 +426,11 @@ pub fn names_none(text: &str) -> bool {
 /// # Errors
 /// Returns `INVALID_FIELD` if `url` is not a valid URL.
 pub fn channel(url: &str) -> Result<Channel, Error> {
+    Ok(agent_route(url)?.connect())
+}
+
+/// Returns the settings for a direct connection to the agent at `url`.
+pub(crate) fn agent_route(url: &str) -> Result<EndpointConnector, Error> {
     let route = match ExecutionEndpoint::parse(url) {
         Some(ExecutionEndpoint { address, certificate: Some(certificate) }) => {
             EndpointConnector::new(&normalize_url(&address, true), Some(&Dialer::to_certificate(certificate)))
@@ -412,7 +439,7 @@ pub fn channel(url: &str) -> Result<Channel, Error> {
     };
     let mut route = route?;
     route.endpoint = route.endpoint.max_frame_size(limits::MAX_FRAME_SIZE);
-    Ok(route.connect())
+    Ok(route)
 }
 
 /// How long the client skips a failed endpoint while others are available.

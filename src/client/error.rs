@@ -31,7 +31,7 @@ pub mod reason {
     }
 
     reasons! {
-        /// No replica could be reached.
+        /// No replica could be reached, or the agent whose address is in the metadata `agent_address`.
         UNREACHABLE
         /// The TLS handshake failed, because one side does not use TLS or rejects the other's certificate. The error
         /// message has the details.
@@ -131,6 +131,10 @@ impl Error {
 
     /// Converts a gRPC status to an error, extracting its reason, outcome and details.
     pub fn from_status(status: &Status) -> Self {
+        // A connection to an agent can fail with an error of this type.
+        if let Some(error) = find_cause::<Self>(status) {
+            return error.clone();
+        }
         if let Some(why) = remuda_transport::misfit(status) {
             return Self::own(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
         }
@@ -234,6 +238,22 @@ impl Error {
         self
     }
 
+    /// Adds a key and value to the error's metadata.
+    #[must_use]
+    pub(crate) fn with_fact(mut self, key: &str, value: &str) -> Self {
+        self.0.metadata.insert(key.to_owned(), value.to_owned());
+        self
+    }
+
+    /// Replaces the reason, code and message, and keeps the other details.
+    #[must_use]
+    pub(crate) fn with_reason(mut self, reason: &str, code: Code, message: String) -> Self {
+        reason.clone_into(&mut self.0.reason);
+        self.0.code = code;
+        self.0.message = message;
+        self
+    }
+
     /// Appends an explanation to the message.
     #[must_use]
     pub(crate) fn with_note(mut self, note: &str) -> Self {
@@ -252,18 +272,12 @@ impl Error {
 
 /// Returns `true` if the connection could not be established, which means that nothing was sent.
 fn connect_failed(status: &Status) -> bool {
-    caused_by::<tonic::ConnectError>(status)
+    find_cause::<tonic::ConnectError>(status).is_some()
 }
 
-fn caused_by<E: std::error::Error + 'static>(status: &Status) -> bool {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if error.is::<E>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
+fn find_cause<E: std::error::Error + 'static>(status: &Status) -> Option<&E> {
+    let mut causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
+    causes.find_map(|error| error.downcast_ref())
 }
 
 /// A marker for gRPC errors that this library created before the call was sent, so that the call cannot have taken
@@ -280,7 +294,7 @@ pub(crate) struct UnsentMarker;
 fn never_sent(status: &Status) -> bool {
     matches!(status.code(), Code::Unimplemented | Code::Unauthenticated)
         || connect_failed(status)
-        || caused_by::<UnsentMarker>(status)
+        || find_cause::<UnsentMarker>(status).is_some()
 }
 
 /// Returns the message of `status` followed by its chain of causes. tonic leaves the cause of a transport failure out

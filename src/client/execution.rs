@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use remuda_wire::agent::v1::execution_service_client::ExecutionServiceClient;
@@ -22,11 +22,10 @@ use remuda_wire::v1::GetLeaseRequest;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use crate::agent::{AgentOutage, name_agent};
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::clock::deadline_after;
 use crate::confidentiality::is_loopback;
-use crate::endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseKey;
 use crate::retry::{Patience, is_transient};
@@ -62,6 +61,8 @@ const UNREAD_INPUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Dur
 
 /// The default for how long commands and output streams keep retrying while the worker's agent is unreachable, for
 /// example because it is restarting. The job keeps running in the meantime.
+///
+/// If the agent has never responded although the cluster is in contact with it, calls fail after about ten seconds.
 pub const OUT_OF_REACH: Duration = Duration::from_secs(60);
 
 /// A piece of a command's output, or its exit status. Returned by [`Attachment::next`].
@@ -101,12 +102,14 @@ pub struct Execution {
 struct AgentConnection {
     endpoint: String,
     channel: Option<Channel>,
+    /// Whether the agent has ever responded to this handle.
+    has_responded: bool,
 }
 
 impl AgentConnection {
-    fn new(endpoint: String) -> Result<Self, Error> {
-        let channel = if endpoint.is_empty() { None } else { Some(endpoints::channel(&endpoint)?) };
-        Ok(Self { endpoint, channel })
+    fn new(client: &Client, key: &LeaseKey, endpoint: String) -> Result<Self, Error> {
+        let channel = if endpoint.is_empty() { None } else { Some(client.agent_channel(key, &endpoint)?) };
+        Ok(Self { endpoint, channel, has_responded: false })
     }
 }
 
@@ -121,7 +124,7 @@ impl Client {
             client: self.clone(),
             key: key.clone(),
             id: None,
-            connection: Mutex::new(AgentConnection::new(key.execution_endpoint.clone())?),
+            connection: Mutex::new(AgentConnection::new(self, key, key.execution_endpoint.clone())?),
             unreachable_timeout: OUT_OF_REACH,
             merge_output: false,
             terminal: None,
@@ -423,6 +426,11 @@ impl Execution {
     /// not support command ids reports a missing lease, because the lease is nested in a field that it does not know.
     fn error_from_status(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
+        if error.is("OUTPUT_NOT_KEPT") {
+            // A relaying replica checks the proof by listing the job's commands, which fails like this after its end.
+            let message = format!("the lease with epoch {} is not the worker's current lease", self.key.epoch);
+            return error.with_reason("STALE_LEASE", Code::FailedPrecondition, message);
+        }
         if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
             let message = format!(
                 "the agent of {} runs an earlier release, which does not support visiting a job without its lease",
@@ -464,7 +472,7 @@ impl Execution {
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        let until = deadline_after(self.unreachable_timeout);
+        let mut outage = AgentOutage::begin(self.unreachable_timeout);
         let mut backoff = RECONNECT_BACKOFF;
         loop {
             let mut sent = Request::new(request());
@@ -472,15 +480,18 @@ impl Execution {
             let error = match self.agent_client() {
                 Err(error) => error,
                 Ok(agent) => match tokio::time::timeout(limits::AGENT_CALL_TIMEOUT, send(agent, sent)).await {
-                    Ok(Ok(response)) => return Ok(response.into_inner()),
+                    Ok(Ok(response)) => {
+                        self.connection.lock().has_responded = true;
+                        return Ok(response.into_inner());
+                    }
                     Ok(Err(status)) => self.error_from_status(&status),
-                    Err(_) => agent_timeout_error(&self.connection.lock().endpoint),
+                    Err(_) => agent_timeout_error(),
                 },
             };
-            if !is_transient(&error) || Instant::now() >= until {
+            if !is_transient(&error) {
                 return Err(Box::pin(self.explain_wrong_agent(error)).await);
             }
-            self.back_off_and_refresh_endpoint(&mut backoff, &error).await;
+            Box::pin(self.prepare_retry(&mut outage, &mut backoff, error)).await?;
         }
     }
 
@@ -503,20 +514,30 @@ impl Execution {
         }
     }
 
-    /// Sleeps for the next backoff delay, and then asks the registry whether the agent has moved to another endpoint.
-    async fn back_off_and_refresh_endpoint(&self, backoff: &mut Backoff, error: &Error) {
+    /// Handles a transient error: sleeps for the next backoff delay, and then asks the registry whether the agent has
+    /// moved to another endpoint. Returns the final error instead if retrying is pointless.
+    async fn prepare_retry(&self, outage: &mut AgentOutage, backoff: &mut Backoff, error: Error) -> Result<(), Error> {
+        let (error, has_responded) = {
+            let connection = self.connection.lock();
+            (name_agent(error, &self.key, &connection.endpoint), connection.has_responded)
+        };
+        outage.record_failure(&self.client, &error, has_responded)?;
         tracing::debug!(worker = %self.key.worker, %error, "the agent is not reachable; trying again");
         tokio::time::sleep(backoff.pause()).await;
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
-        let answered = self.client.ask_with(Patience::within(limits::LEASE_LOOKUP_TIMEOUT), request).await;
-        let found = answered.ok().and_then(|answered| answered.answer.lease);
-        let Some(lease) = found.filter(|l| l.epoch == self.key.epoch) else { return };
+        let lease = match self.client.ask_with(Patience::within(limits::LEASE_LOOKUP_TIMEOUT), request).await {
+            Ok(answered) => answered.answer.lease.filter(|lease| lease.epoch == self.key.epoch),
+            Err(error) if error.is("LEASE_NOT_FOUND") => None,
+            Err(_) => return Ok(()),
+        };
+        outage.observe(lease.as_ref());
         let mut connection = self.connection.lock();
-        if lease.execution_endpoint != connection.endpoint
-            && let Ok(found) = AgentConnection::new(lease.execution_endpoint)
+        if let Some(lease) = lease.filter(|lease| lease.execution_endpoint != connection.endpoint)
+            && let Ok(found) = AgentConnection::new(&self.client, &self.key, lease.execution_endpoint)
         {
-            *connection = found;
+            *connection = AgentConnection { has_responded, ..found };
         }
+        Ok(())
     }
 }
 
@@ -535,7 +556,6 @@ fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
     TerminalSize { rows: rows.into(), columns: columns.into() }
 }
 
-fn agent_timeout_error(endpoint: &str) -> Error {
-    let message = format!("the agent at {endpoint} did not answer within {:?}", limits::AGENT_CALL_TIMEOUT);
-    Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
+fn agent_timeout_error() -> Error {
+    Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, "the call timed out")
 }

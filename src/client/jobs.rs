@@ -13,6 +13,7 @@ use remuda_wire::v1;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use crate::agent::{AGENT_ADDRESS, name_agent};
 use crate::client::Client;
 use crate::endpoints;
 use crate::error::{Error, Outcome, reason};
@@ -41,6 +42,15 @@ impl Client {
         self.ask(v1::DescribeJobRequest { worker, epoch: key.epoch, secret, job_id, job_labels: labels })
             .await
             .map(drop)
+    }
+
+    /// Returns a reader for the commands and output of the job that `key` identifies. If the job's agent cannot be
+    /// reached directly, the reader connects through a replica. This method does not contact the agent.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Logs::new`].
+    pub fn logs(&self, key: &LeaseKey) -> Result<Logs, Error> {
+        Logs::with_channel(key, |endpoint| self.agent_channel(key, endpoint))
     }
 
     /// Requests access to a job for this client's account, without holding the job's lease. The access is read-only
@@ -82,15 +92,20 @@ pub struct Logs {
 }
 
 impl Logs {
-    /// Creates a reader for the job that `key` identifies. This does not contact the agent.
+    /// Creates a reader for the job that `key` identifies. This does not contact the agent. The reader only
+    /// connects directly, so prefer [`Client::logs`].
     ///
     /// # Errors
     /// Returns `UNREACHABLE` if the key names no agent, which happens while the agent is disconnected from the cluster.
     pub fn new(key: &LeaseKey) -> Result<Self, Error> {
+        Self::with_channel(key, endpoints::channel)
+    }
+
+    fn with_channel(key: &LeaseKey, channel: impl FnOnce(&str) -> Result<Channel, Error>) -> Result<Self, Error> {
         if key.execution_endpoint.is_empty() {
-            return Err(agent_unreachable_error(key));
+            return Err(unreachable_error(&format!("the agent of {} is not connected to the cluster", key.worker)));
         }
-        Ok(Self { key: key.clone(), agent: OutputServiceClient::new(endpoints::channel(&key.execution_endpoint)?) })
+        Ok(Self { key: key.clone(), agent: OutputServiceClient::new(channel(&key.execution_endpoint)?) })
     }
 
     /// Lists the job's commands.
@@ -151,7 +166,8 @@ impl Logs {
     }
 
     async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        match tokio::time::timeout(AGENT_CALL_TIMEOUT, call).await.map_err(|_| agent_unreachable_error(&self.key))? {
+        let response = tokio::time::timeout(AGENT_CALL_TIMEOUT, call).await;
+        match response.map_err(|_| self.as_unreachable(unreachable_error("the call timed out")))? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
                 let message = format!(
@@ -162,13 +178,22 @@ impl Logs {
             }
             Err(status) => {
                 let error = Error::from_status(&status);
-                Err(if crate::retry::is_transient(&error) { agent_unreachable_error(&self.key) } else { error })
+                Err(if crate::retry::is_transient(&error) { self.as_unreachable(error) } else { error })
             }
         }
     }
+
+    /// Reports any transient error as `UNREACHABLE`, and names the agent's address.
+    fn as_unreachable(&self, error: Error) -> Error {
+        let error = name_agent(error, &self.key, &self.key.execution_endpoint);
+        let unreachable = unreachable_error(error.message());
+        error
+            .fact(AGENT_ADDRESS)
+            .into_iter()
+            .fold(unreachable, |error, address| error.with_fact(AGENT_ADDRESS, address))
+    }
 }
 
-fn agent_unreachable_error(key: &LeaseKey) -> Error {
-    let message = format!("the agent of {} does not answer", key.worker);
+fn unreachable_error(message: &str) -> Error {
     Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }

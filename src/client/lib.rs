@@ -37,6 +37,7 @@
 struct ManualDoctests;
 
 mod acquire;
+mod agent;
 mod backoff;
 mod builder;
 mod client;

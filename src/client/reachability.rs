@@ -21,6 +21,7 @@ use remuda_wire::v1::{self, JobOutcome};
 use tonic::Code;
 
 use crate::acquire::Acquire;
+use crate::agent::AgentOutage;
 use crate::client::Client;
 use crate::clock::deadline_after;
 use crate::confidentiality::is_loopback;
@@ -44,10 +45,6 @@ mod limits {
     /// How long after a grant the client starts renewing the lease in the background. It must be well below the
     /// shortest lease, which lasts one second.
     pub(super) const BACKGROUND_RENEWAL_START_DELAY: Duration = Duration::from_millis(200);
-    /// The time within which the cluster notices that an agent has stopped responding.
-    pub(super) const AGENT_FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
-    /// The interval at which to ask the cluster whether it still considers the agent unresponsive.
-    pub(super) const AGENT_STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
 
 impl Client {
@@ -61,8 +58,8 @@ impl Client {
     /// on it.
     ///
     /// # Errors
-    /// Returns the same errors as [`Client::acquire`]. Also fails if the agent stays unreachable for a minute and the
-    /// worker cannot be replaced.
+    /// Returns the same errors as [`Client::acquire`]. Also fails if the worker cannot be replaced and its agent stays
+    /// unreachable for a minute, or for ten seconds while the cluster is in contact with it.
     pub async fn acquire_in_reach(
         &self,
         acquire: &Acquire,
@@ -83,7 +80,7 @@ impl Client {
                         Err(error) if is_unreachable(&error) => {
                             given_up(unused.lease.worker());
                             unused.return_worker().await;
-                            if none_free {
+                            if none_free || AgentOutage::is_network_failure(&error) {
                                 return Err(error);
                             }
                             break other.await.map_err(|_| error)?;
@@ -203,7 +200,6 @@ impl Client {
                 Ok(_) | Err(_) => AgentReachability::Reachable,
             },
             other = self.acquire_reachable_replacement(acquire, until) => other,
-            () = self.until_cluster_reports_agent_alive(lease.worker()) => AgentReachability::Unreachable,
         }
     }
 
@@ -225,15 +221,6 @@ impl Client {
         }
         unused.return_worker().await;
         AgentReachability::Unreachable
-    }
-
-    /// Completes when the cluster still considers the worker's agent alive after it has had time to notice a failure.
-    /// The network between this client and the agent is then at fault.
-    async fn until_cluster_reports_agent_alive(&self, worker: &WorkerId) {
-        tokio::time::sleep(limits::AGENT_FAILURE_DETECTION_DELAY).await;
-        while self.lease(worker).await.is_ok_and(|lease| lease.agent_silent) {
-            tokio::time::sleep(limits::AGENT_STATUS_POLL_INTERVAL).await;
-        }
     }
 }
 

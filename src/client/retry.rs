@@ -40,6 +40,9 @@ mod limits {
     pub(super) const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The default timeout for one attempt. A replica that takes longer is assumed to be stopped or partitioned.
     pub(super) const DEFAULT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
+    /// How long a call waits for the first response from a newly discovered leader address before it uses a known
+    /// endpoint instead.
+    pub(super) const NEW_LEADER_ADDRESS_TIMEOUT: Duration = Duration::from_millis(100);
     /// The extra time allowed for a call that the replica holds open, such as a waiting acquire, on top of the
     /// requested wait. It covers a round trip and one leader election.
     pub(super) const LONG_POLL_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -180,17 +183,25 @@ where
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
     let mut retry = RetryState::new(purpose, timeouts);
+    let mut is_first_choice = true;
     loop {
         let Some((chosen, _in_use)) = retry.choose(endpoints) else {
             retry.wait_for_next_round().await?;
             continue;
         };
-        let checked = identity::verify_cluster(endpoints, &chosen, retry.attempt_timeout()?).await;
+        // Going to the leader only saves a hop, so do not wait long for its address while other endpoints may work.
+        let is_shortcut = std::mem::take(&mut is_first_choice) && endpoints.may_be_private(&chosen.url);
+        let limit = if is_shortcut { limits::NEW_LEADER_ADDRESS_TIMEOUT } else { Duration::MAX };
+        let checked = identity::verify_cluster(endpoints, &chosen, retry.attempt_timeout()?.min(limit)).await;
         let Chosen { url, channel } = chosen;
         match checked {
             Ok(true) => {}
             Ok(false) => {
                 retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Absent);
+                continue;
+            }
+            Err(_) if is_shortcut => {
+                endpoints.failed(&url);
                 continue;
             }
             Err(error) => {

@@ -13,14 +13,15 @@ use crate::error::Error;
 mod limits {
     use std::time::Duration;
 
-    /// The timeout for connecting. On a local network this takes milliseconds, so a slower host is assumed to be down.
-    pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
     /// The interval between keep-alive pings while calls are open. It is short because a waiting acquire loses its
     /// place in the queue unless it moves from a dead replica to another one within 10 seconds.
     pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a peer has to respond to a ping before it is considered dead.
     pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 }
+
+/// The timeout for connecting. On a local network this takes milliseconds, so a slower host is assumed to be down.
+pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// The prefix of an endpoint that refers to a replica's Unix socket.
 pub(crate) const UNIX_SOCKET_PREFIX: &str = "unix:";
@@ -83,7 +84,7 @@ impl EndpointConnector {
         }
         let closed = Arc::clone(&self.closed);
         let guard = move || ConnectionCloseGuard(Arc::clone(&closed));
-        remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), limits::CONNECT_TIMEOUT, guard)
+        remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), CONNECT_TIMEOUT, guard)
     }
 
     /// Returns how many TCP connections to this endpoint have closed or failed.

@@ -26,6 +26,7 @@ use remuda_wire::v1::event_service_server::EventServiceServer;
 use remuda_wire::v1::job_service_server::JobServiceServer;
 use remuda_wire::v1::lease_service_server::LeaseServiceServer;
 use remuda_wire::v1::pool_service_server::PoolServiceServer;
+use remuda_wire::v1::relay_service_server::RelayServiceServer;
 use remuda_wire::v1::worker_service_server::WorkerServiceServer;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -44,6 +45,7 @@ use crate::service::job::JobService;
 use crate::service::lease::LeaseService;
 use crate::service::middleware::{CallMiddleware, Party};
 use crate::service::pool::PoolService;
+use crate::service::relay::RelayService;
 use crate::service::worker::WorkerService;
 use crate::util::{descriptors, ticks};
 
@@ -81,7 +83,7 @@ mod limits {
 pub const SOCKET: &str = "admin.sock";
 
 /// The service names reported through the gRPC health protocol. The empty name stands for the whole server.
-const HEALTH_SERVICE_NAMES: [&str; 10] = [
+const HEALTH_SERVICE_NAMES: [&str; 11] = [
     "",
     "remuda-readiness",
     "remuda.v1.PoolService",
@@ -92,6 +94,7 @@ const HEALTH_SERVICE_NAMES: [&str; 10] = [
     "remuda.v1.ClusterService",
     "remuda.v1.AccessService",
     "remuda.v1.JobService",
+    "remuda.v1.RelayService",
 ];
 
 /// Keeps the gRPC health status in sync with the replica's readiness until the replica closes.
@@ -134,7 +137,8 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
         .add_service(AgentServiceServer::new(AgentService::new(replica.clone())))
         .add_service(ClusterServiceServer::new(ClusterService::new(replica.clone())))
         .add_service(AccessServiceServer::new(AccessService::new(replica.clone())))
-        .add_service(JobServiceServer::new(JobService::new(replica.clone())));
+        .add_service(JobServiceServer::new(JobService::new(replica.clone())))
+        .add_service(RelayServiceServer::new(RelayService::new(replica.clone())));
     if replica.settings.reflection {
         let builder = || {
             tonic_reflection::server::Builder::configure()

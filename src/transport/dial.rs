@@ -25,11 +25,12 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, Inval
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, TlsStream};
+use tokio_rustls::{TlsConnector, TlsStream, client};
 use tonic::transport::{Channel, Endpoint};
 use tower::{ServiceExt as _, service_fn};
 
 use crate::coalesced::CoalescedWrites;
+use crate::custom::ByteStream;
 use crate::files::{ReloadingFiles, trusted_cas};
 use crate::joint_tasks::JointTasks;
 use crate::listen::{Connection, TrustedCas};
@@ -140,6 +141,26 @@ impl Dialer {
         self.tls.current().await;
     }
 
+    /// Opens a TLS connection to the host and port of `uri`, for use with [`connect_with`](crate::connect_with).
+    ///
+    /// # Errors
+    /// Fails if the server cannot be reached or its certificate is rejected.
+    pub async fn open(&self, uri: &Uri, connect_timeout: Duration) -> Result<Box<dyn ByteStream>, DialError> {
+        Ok(Box::new(self.dial(uri.clone(), connect_timeout).await?))
+    }
+
+    /// Performs the TLS handshake with the server at `uri` over a connection that is already open.
+    ///
+    /// # Errors
+    /// Fails if the server does not respond or its certificate is rejected.
+    pub async fn handshake_over(
+        &self,
+        uri: &Uri,
+        stream: impl ByteStream + 'static,
+    ) -> Result<Box<dyn ByteStream>, DialError> {
+        Ok(Box::new(self.tls.current().await.secure(uri, stream).await?))
+    }
+
     /// Connects to the host and port of `uri`.
     ///
     /// # Errors
@@ -196,6 +217,10 @@ pub fn connect_with_guard<G: Send + Unpin + 'static>(
 
 impl ClientTls {
     async fn handshake(&self, uri: &Uri, stream: TcpStream) -> Result<Connection, DialError> {
+        Ok(Connection::secure(TlsStream::Client(self.secure(uri, stream).await?), self.trust.as_ref()))
+    }
+
+    async fn secure<S: ByteStream>(&self, uri: &Uri, stream: S) -> Result<client::TlsStream<S>, DialError> {
         let name = match &self.name {
             Some(name) => name.clone(),
             None => server_name_from_uri(uri)?,
@@ -210,16 +235,12 @@ impl ClientTls {
             }
             Ok(stream)
         };
-        let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-            Ok(stream) => stream?,
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(stream) => Ok(stream?),
             Err(_) => {
-                return Err(DialError {
-                    kind: DialErrorKind::Unreachable,
-                    message: "the TLS handshake timed out".to_owned(),
-                });
+                Err(DialError { kind: DialErrorKind::Unreachable, message: "the TLS handshake timed out".to_owned() })
             }
-        };
-        Ok(Connection::secure(TlsStream::Client(stream), self.trust.as_ref()))
+        }
     }
 
     /// Builds a configuration that trusts servers signed by one of the CAs in `ca`.

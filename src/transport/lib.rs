@@ -6,6 +6,7 @@
 //!   pem_file.rs       parses certificates and keys: pem.rs splits the file, format_hints.rs diagnoses other formats
 //!   calls.rs         many calls over one stream: the client side, with the server side in calls/server.rs
 //!   coalesced.rs     wraps a connection to make fewer and larger writes
+//!   custom.rs        makes channels from connections that the caller opens
 //!   joint_tasks.rs   runs a connection and its calls as one task
 //!   make.rs          creates and describes certificates, with the feature `make`
 //! ```
@@ -24,6 +25,7 @@
 
 pub mod calls;
 mod coalesced;
+mod custom;
 mod dial;
 mod error_messages;
 mod files;
@@ -44,6 +46,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
 
 pub use coalesced::CoalescedWrites;
+pub use custom::{ByteStream, connect_with};
 pub use dial::{DialError, Dialer, connect, connect_with_guard, misfit};
 pub use joint_tasks::{JointTasks, own_task};
 pub use listen::{CANCELLED_CALLS, Connection, Door, Protocol, incoming};

@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "remuda/v1/access.proto",
         "remuda/v1/job.proto",
         "remuda/v1/log.proto",
+        "remuda/v1/relay.proto",
         "remuda/agent/v1/execution.proto",
         "remuda/agent/v1/output.proto",
         "remuda/agent/v1/copy.proto",
@@ -30,7 +31,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     let descriptors = protox::compile(public, [root])?;
     std::fs::write(out.join("remuda.bin"), descriptors.encode_to_vec())?;
-    let config = || tonic_prost_build::configure().bytes(".remuda.raft.v1").emit_rerun_if_changed(false);
+    let config = || {
+        let shared_buffers = [".remuda.raft.v1", ".remuda.v1.RelayToAgentRequest", ".remuda.v1.RelayToAgentResponse"];
+        let config = tonic_prost_build::configure().emit_rerun_if_changed(false);
+        shared_buffers.into_iter().fold(config, tonic_prost_build::Builder::bytes)
+    };
     config().compile_fds(descriptors)?;
     let peers = protox::compile(peers, [root])?;
     std::fs::write(out.join("peers.bin"), peers.encode_to_vec())?;

@@ -193,8 +193,14 @@ reasons! {
         "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has expired."
         "Check the `keep_output_seconds` and `job_output_bytes` settings of the host's agent."
     HOST_UNREACHABLE FailedPrecondition Absent 0
-        "The host that has the job's output is not responding, or this replica cannot reach it."
-        "Try `remuda logs`, which connects to the host directly, or wait until the host is back."
+        "The job's host is not responding, or this replica cannot reach it."
+        "Wait until the host is back, or let the replicas reach the `listen` port of its agent. `remuda logs` also tries the host directly."
+    NOT_RELAYED FailedPrecondition Absent 0
+        "Replicas do not relay connections to this agent, because it uses plain text, has a loopback or link-local address, or advertises an address that leads to another service."
+        "In the agent's settings, set `ca`, and set `listen` or `advertise` to an address that the replicas can reach."
+    TOO_MANY_RELAYS Unavailable Absent 200
+        "The replica already relays 32 connections for this job, or 512 in total."
+        "Retry, or ask another replica. If it persists, let clients reach the agents directly."
     ACCOUNTS_NOT_REQUIRED FailedPrecondition Absent 0
         "This cluster does not authenticate callers, so a job can be accessed only with its own lease."
         "Run the command as the user and on the machine that started the job, or configure the cluster to require accounts."

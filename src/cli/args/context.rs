@@ -7,7 +7,7 @@ use std::time::Duration;
 use remuda_client::endpoints::names_none;
 use remuda_client::{AccessToken, Client, ClientBuilder, Patience, reason};
 use remuda_daemon::address::missing_brackets;
-use remuda_daemon::files;
+use remuda_daemon::{escape, files};
 use remuda_wire::v1::GetTimeRequest;
 
 use super::{Cli, DEFAULT_ENDPOINTS};
@@ -41,7 +41,8 @@ impl Context {
     /// replica responds.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         static RESPONSIVENESS_CHECK_STARTED: Once = Once::new();
-        let client = self.client_without_warning()?;
+        let warn = |message: &str| streams::print_note(format_args!("remuda: {}", escape::line(message)));
+        let client = self.client_without_warning()?.warning_with(warn);
         if terminal::stderr_is_terminal() {
             RESPONSIVENESS_CHECK_STARTED
                 .call_once(|| drop(tokio::spawn(warn_if_unresponsive(client.clone(), self.endpoints.join(",")))));

@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use remuda_client::Client;
-use remuda_client::jobs::Logs;
 use remuda_runners::ci_origin;
 use remuda_wire::MAKE_WAY_ACTOR;
 use remuda_wire::agent::v1::{JobCommand, OutOfMemory};
@@ -199,7 +198,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
-    let commands = tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, list_commands_if_holder(job))
+    let commands = tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, list_commands_if_holder(client, job))
         .await
         .ok()
         .flatten()
@@ -235,8 +234,8 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
 
 /// Lists a job's commands if this user holds its lease, and returns `None` otherwise. Access without the lease is
 /// audited, so it is not requested just for this listing.
-async fn list_commands_if_holder(job: &Job) -> Option<Vec<JobCommand>> {
-    Some(Logs::new(&keys::find_stored_lease(job)?).ok()?.commands().await.ok()?.commands)
+async fn list_commands_if_holder(client: &Client, job: &Job) -> Option<Vec<JobCommand>> {
+    Some(client.logs(&keys::find_stored_lease(job)?).ok()?.commands().await.ok()?.commands)
 }
 
 async fn describe_return(client: &Client, job: &Job) -> String {

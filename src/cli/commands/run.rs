@@ -27,7 +27,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use remuda_client::jobs::Logs;
 use remuda_client::{Client, Lease, WorkerId, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
@@ -132,7 +131,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let end = terms.run_with_expiry_warning(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
-        return report_detached(&lease, report).await;
+        return report_detached(&client, &lease, report).await;
     };
     let fetched = match &end {
         Ok(JobEnd::Exited(exit)) => {
@@ -248,9 +247,9 @@ async fn upload_and_run(
 }
 
 /// Prints the name of a detached job. Returns status 0 unless its command could not be started.
-async fn report_detached(lease: &Lease, report: &mut StatusReport) -> Result<u8, Failure> {
+async fn report_detached(client: &Client, lease: &Lease, report: &mut StatusReport) -> Result<u8, Failure> {
     crate::output::streams::print_line(lease.job().as_str())?;
-    let commands = Logs::new(lease.key())?.commands().await.unwrap_or_default().commands;
+    let commands = client.logs(lease.key())?.commands().await.unwrap_or_default().commands;
     let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
     let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
     explain_exit(&exit);

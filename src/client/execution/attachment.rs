@@ -1,12 +1,11 @@
 //! Reads a command's output, and resumes at the same offsets when the stream breaks.
 
-use std::time::Instant;
-
 use remuda_wire::agent::v1::attach_execution_response::Part;
 use remuda_wire::agent::v1::{AttachExecutionRequest, AttachExecutionResponse};
 use tonic::{Request, Streaming};
 
 use super::{Execution, Output, RECONNECT_BACKOFF, agent_timeout_error, limits};
+use crate::agent::AgentOutage;
 use crate::backoff::Backoff;
 use crate::error::Error;
 use crate::retry::is_transient;
@@ -22,9 +21,9 @@ pub struct Attachment<'a> {
     /// [`Output::Dropped`].
     pending: Option<Output>,
     backoff: Backoff,
-    /// The time at which the agent became unreachable. An open stream counts as reachable, even if the command prints
-    /// nothing.
-    unreachable_since: Option<Instant>,
+    /// The failed attempts since the agent became unreachable. An open stream counts as reachable, even if the command
+    /// prints nothing.
+    outage: Option<AgentOutage>,
     ended: bool,
 }
 
@@ -38,7 +37,7 @@ impl<'a> Attachment<'a> {
             stderr: 0,
             pending: None,
             backoff: RECONNECT_BACKOFF,
-            unreachable_since: None,
+            outage: None,
             ended: false,
         }
     }
@@ -72,12 +71,17 @@ impl<'a> Attachment<'a> {
                 Ok(None) => self.reopen().await,
                 Err(error) => {
                     self.stream = None;
-                    let unreachable_since = *self.unreachable_since.get_or_insert_with(Instant::now);
-                    if !is_transient(&error) || unreachable_since.elapsed() > self.execution.unreachable_timeout {
-                        self.unreachable_since = None;
+                    let timeout = self.execution.unreachable_timeout;
+                    let outage = self.outage.get_or_insert_with(|| AgentOutage::begin(timeout));
+                    let retry = if is_transient(&error) {
+                        Box::pin(self.execution.prepare_retry(outage, &mut self.backoff, error)).await
+                    } else {
+                        Err(error)
+                    };
+                    if let Err(error) = retry {
+                        self.outage = None;
                         return Some(Err(error));
                     }
-                    self.execution.back_off_and_refresh_endpoint(&mut self.backoff, &error).await;
                 }
             }
         }
@@ -93,9 +97,10 @@ impl<'a> Attachment<'a> {
         let stream = match opened {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return Err(self.execution.error_from_status(&status)),
-            Err(_) => return Err(agent_timeout_error(&self.execution.connection.lock().endpoint)),
+            Err(_) => return Err(agent_timeout_error()),
         };
-        self.unreachable_since = None;
+        self.outage = None;
+        self.execution.connection.lock().has_responded = true;
         let stream = self.stream.insert(stream);
         stream.message().await.map_err(|status| Error::from_status(&status))
     }

@@ -95,7 +95,7 @@ pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
         | "LeaseService/CancelAcquire"
         | "LeaseService/GetRequestOutcome"
         | "LeaseService/StreamCalls" => Rule::Role(Client),
-        "JobService/GetJobOutput" => Rule::Role(Client),
+        "JobService/GetJobOutput" | "RelayService/RelayToAgent" => Rule::Role(Client),
         "JobService/StopJob" | "JobService/VisitJob" => Rule::Team,
         "PoolService/ResumeProbe"
         | "PoolService/UnfenceJobKey"

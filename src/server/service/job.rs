@@ -2,13 +2,13 @@
 //! account temporary access to a job.
 //!
 //! A job's team never changes, so ownership can be checked before a command is proposed. Requests for a job's commands
-//! and output are relayed to its agent by `job/relay.rs`.
+//! and output are forwarded to its agent by `job/output.rs`.
 //!
 //! # Invariants
 //! * Visits require accounts. Otherwise anyone who can reach a replica, including a job, could enter every job.
 //!   The only exception is the token in `access.owner_token_file`, which such a caller cannot create.
 
-mod relay;
+mod output;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -82,7 +82,7 @@ impl v1::job_service_server::JobService for JobService {
         get_job_output,
         v1::GetJobOutputRequest,
         v1::GetJobOutputResponse,
-        |service, request, deadline| relay::read_job_from_agent(&service.replica, request, deadline)
+        |service, request, deadline| output::read_job_from_agent(&service.replica, request, deadline)
     );
 }
 
@@ -108,7 +108,11 @@ async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -
 
 /// Returns a job and the revision at which its lease was granted. Running jobs are searched before ended ones, so that
 /// a job that ends during the call is not missed.
-async fn find_job(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<(v1::Job, Revision), Failure> {
+pub(super) async fn find_job(
+    replica: &Replica,
+    worker: &WorkerId,
+    epoch: Token,
+) -> Result<(v1::Job, Revision), Failure> {
     let node = &replica.node;
     let running = node.read(|state| {
         let job = running_out(state, (worker, epoch), node.log_time(state))?;

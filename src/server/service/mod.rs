@@ -19,6 +19,7 @@ mod needs;
 pub mod pool;
 pub mod probes;
 mod queue;
+pub mod relay;
 pub mod returns;
 mod stream;
 mod upgrade;

@@ -44,7 +44,16 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
         .invalid_as("output.lease.epoch", &["epoch"], [0.into()])
         .invalid_as("output.lease.secret", &["secret"], secrets())
         .refused("VISIT_ENDED", &[("list", true.into())]);
+    let tunnel = method("remuda.v1.RelayService/RelayToAgent", json!({"lease": proof}))
+        .invalid_alone("lease", &["lease"], [Value::Null])
+        .invalid_as("lease.worker", &["worker"], invalid_worker_names())
+        .invalid_as("lease.epoch", &["epoch"], [0.into()])
+        .invalid_as("lease.secret", &["secret"], secrets())
+        .refused("JOB_NOT_FOUND", &[("lease.epoch", (held.epoch + 1).into())])
+        .refused("NOT_RELAYED", &[("data", bytes(b"hello"))])
+        .any("lease.granted_revision", "is passed on to the agent");
     Ok(vec![
+        tunnel,
         job_method("GetJob").refused("JOB_NOT_FOUND", &[("epoch", (held.epoch + 1).into())]).read(),
         method("remuda.v1.JobService/ListEndedJobs", json!({}))
             .bad("parent", ["pools/".into(), "ci".into(), long_string(1_000)])

@@ -23,6 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
 /// following a running job.
 const HOST_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time within which the cluster notices that an agent has stopped responding. If it has noticed nothing by then,
+/// and the agent has never responded to this command, the network is at fault.
+const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
 
 /// A reader of one job's commands and output, holding the key that grants access to them.
 pub(super) struct JobReader {
@@ -32,6 +35,7 @@ pub(super) struct JobReader {
     /// Whether to keep waiting for as long as the job runs.
     follows: bool,
     is_lost: bool,
+    has_responded: bool,
 }
 
 impl JobReader {
@@ -54,7 +58,7 @@ impl JobReader {
                 Err(failure) => return Err(failure),
             },
         };
-        Ok(Self { client, key, logs: None, follows, is_lost: false })
+        Ok(Self { client, key, logs: None, follows, is_lost: false, has_responded: false })
     }
 
     /// Fetches the job's current record, or returns `None` if the cluster cannot provide it.
@@ -95,28 +99,37 @@ impl JobReader {
         let mut since = None;
         let mut is_renewed = false;
         loop {
-            let logs = self.logs.take().map_or_else(|| Logs::new(&self.key), Ok);
+            let logs = self.logs.take().map_or_else(|| self.client.logs(&self.key), Ok);
             let answer = match logs {
                 Ok(logs) => call(self.logs.insert(logs)).await,
                 Err(error) => Err(error),
             };
-            match answer {
+            let cause = match answer {
                 Err(error) if error.is(reasons::VISIT_ENDED.name) && !is_renewed => {
                     self.key = self.client.visit(&self.key.worker, self.key.epoch, false, &user_at_host()).await?;
                     (self.logs, is_renewed) = (None, true);
                     continue;
                 }
-                Err(error) if error.is(reason::UNREACHABLE) => self.logs = None,
-                answer => return Ok(answer?),
-            }
+                Err(error) if error.is(reason::UNREACHABLE) => error,
+                answer => {
+                    self.has_responded = true;
+                    return Ok(answer?);
+                }
+            };
+            self.logs = None;
             let job = self.job().await;
             let since = *since.get_or_insert_with(Instant::now);
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
             let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
-            if since.elapsed() > HOST_UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some()) {
+            let is_connected = job.as_ref().is_some_and(|job| !job.execution_endpoint.is_empty());
+            let has_no_route = is_connected && !self.has_responded && since.elapsed() > FAILURE_DETECTION_DELAY;
+            if since.elapsed() > HOST_UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some() || has_no_route) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
                 let how = ended.map(|job| format!("; {}", jobs::describe_job_ending(job))).unwrap_or_default();
+                if !self.is_lost && cause.fact("agent_address").is_some() {
+                    return Err(cause.into());
+                }
                 let message = format!("{host} has the output but does not answer{how}");
                 return Err(Error::own(
                     reason::UNREACHABLE,
@@ -126,7 +139,8 @@ impl JobReader {
                 )
                 .into());
             }
-            line.show(&format!("{host} has not answered for {}s", since.elapsed().as_secs()));
+            let address = cause.fact("agent_address").map(|address| format!(" at {address}")).unwrap_or_default();
+            line.show(&format!("{host} has not answered{address} for {}s", since.elapsed().as_secs()));
             if let Some(job) = job {
                 self.key.execution_endpoint = job.execution_endpoint;
             }

@@ -21,7 +21,7 @@ from remuda._endpoints import Endpoints
 from remuda._requests import WINDOW, LogClock, Requests, Ticket, boot_time
 from remuda._rpc import send
 from remuda._tls import Trust
-from remuda._token import Metadata, Token
+from remuda._token import Metadata, Token, is_private
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Outcome, Unavailable
 from remuda.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
@@ -30,6 +30,8 @@ from remuda.v1.lease_pb2 import AcquireWorkerRequest, CancelAcquireRequest, Rene
 
 # The timeout in seconds of checking an endpoint's cluster id. A replica responds without consulting its leader.
 CHECK_TIMEOUT = 2.5
+# The same for a newly learned leader address, while a known endpoint can be used instead.
+NEW_LEADER_TIMEOUT = 0.1
 # Refusals that a replica gives before it looks for the first answer, or because that is forgotten: they do not say what came
 # of earlier attempts.
 BLIND = (
@@ -235,7 +237,9 @@ class _Attempts(Generic[A]):
     async def _send(self, endpoint: str, seconds: float) -> A:
         way = self._cluster.channels.get(endpoint, self._purpose)
         began = time.monotonic()
-        await self._cluster.check(way, seconds)
+        # Going to the leader only saves a hop, so do not wait long for an address that may be private to the cluster.
+        is_new = not (self._cluster.endpoints.identity.is_accepted(endpoint) or is_private(endpoint))
+        await self._cluster.check(way, min(seconds, NEW_LEADER_TIMEOUT) if is_new and self._last is None else seconds)
         seconds = max(seconds - (time.monotonic() - began), 0.0)
         self._count += 1
         if self._ticket is not None:

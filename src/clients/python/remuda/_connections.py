@@ -14,7 +14,7 @@ import os
 import re
 import select
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import BuiltinFunctionType
@@ -48,6 +48,15 @@ OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
 )
+# The options that differ for a connection through a replica, which gRPC opens to a loopback port.
+RELAYED_OPTIONS: Final = {
+    # This is also the timeout of the TLS handshake.
+    "grpc.min_reconnect_backoff_ms": 3_000,
+    "grpc.initial_reconnect_backoff_ms": 100,
+    "grpc.max_reconnect_backoff_ms": 100,
+    # An unused connection should not count against the replica's limit for long.
+    "grpc.client_idle_timeout_ms": 10_000,
+}
 
 # An endpoint of an agent that shows the certificate with this SHA-256, whose name only gRPC wants to know.
 AGENT: Final = re.compile(r"https://([^/?#]+)#sha256:([0-9a-f]{64})")
@@ -153,6 +162,18 @@ class Channels:
         # A connection goes on with the certificates that were trusted at its beginning.
         self._open: dict[tuple[str, Purpose, bytes | None], list[Connection]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._routes: dict[str, object] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def routes(self) -> dict[str, object]:
+        """The state that `remuda._agent` keeps for each agent's endpoint in the current event loop."""
+        self._check_usable()
+        return self._routes
+
+    def keep_running(self, task: "asyncio.Task[None]") -> None:
+        """Let a task run until the client is closed."""
+        self._tasks.append(task)
 
     def get(self, endpoint: str, purpose: Purpose = "others") -> Way:
         """Give the connection to a replica for the next call of this kind."""
@@ -167,23 +188,31 @@ class Channels:
             self._agents[endpoint] = await certificate(pinned[1], pinned[2])
         return self._way(pinned[1], "waits", self._agents[endpoint], is_agent=True)
 
+    def dedicated(self, endpoint: str) -> Way:
+        """Return a new connection to a replica, which the caller must close."""
+        roots = self.get(endpoint).roots
+        return Way(_open_connection(endpoint, roots, OPTIONS), endpoint, roots)
+
+    def relayed(self, peer: str, local_address: str, roots: bytes) -> Way:
+        """Return a new connection to the agent at `peer`, which a replica relays from `local_address`."""
+        self._check_usable()
+        options = (*(dict(OPTIONS) | RELAYED_OPTIONS).items(), AGENT_NAME)
+        connection = _open_connection(local_address, roots, options)
+        self._open[local_address, "waits", roots] = [connection]
+        return Way(connection, peer, roots, is_agent=True)
+
     def _way(self, peer: str, purpose: Purpose, roots: bytes | None, *, is_agent: bool = False) -> Way:
-        key = (peer, purpose, roots)
+        self._check_usable()
+        connections = self._open.setdefault((peer, purpose, roots), [])
+        if len(connections) < CONNECTIONS and all(each.calls >= CALLS for each in connections):
+            connections.append(_open_connection(peer, roots, (*OPTIONS, AGENT_NAME) if is_agent else OPTIONS))
+        return Way(min(connections, key=lambda each: each.calls), peer, roots, is_agent)
+
+    def _check_usable(self) -> None:
         check_process()
         if self.is_closed:
             raise closed("absent")
         self._follow_loop()
-        connections = self._open.setdefault(key, [])
-        if len(connections) < CONNECTIONS and all(each.calls >= CALLS for each in connections):
-            options = (*OPTIONS, AGENT_NAME) if is_agent else OPTIONS
-            with _GRPC.begun():
-                channel = (
-                    grpc.aio.secure_channel(peer, grpc.ssl_channel_credentials(roots), options=options)
-                    if roots
-                    else grpc.aio.insecure_channel(peer, options=options)
-                )
-            connections.append(Connection(channel))
-        return Way(min(connections, key=lambda each: each.calls), peer, roots, is_agent)
 
     def _follow_loop(self) -> None:
         """Begin anew in another event loop, as each test has one: connections end with theirs."""
@@ -193,6 +222,8 @@ class Channels:
         if self._loop and self._loop.is_running():
             raise RuntimeError("this client is in use in another event loop: create one client per loop")
         self._open.clear()
+        self._routes.clear()
+        self._tasks.clear()
         self._loop = loop
 
     async def close(self) -> None:
@@ -201,6 +232,17 @@ class Channels:
         while self._open:
             for each in self._open.popitem()[1]:
                 await each.channel.close()
+        tasks = [task for task in self._tasks if task.get_loop() is asyncio.get_running_loop()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _open_connection(peer: str, roots: bytes | None, options: Sequence[tuple[str, object]]) -> Connection:
+    with _GRPC.begun():
+        if roots:
+            return Connection(grpc.aio.secure_channel(peer, grpc.ssl_channel_credentials(roots), options=options))
+        return Connection(grpc.aio.insecure_channel(peer, options=options))
 
 
 def closed(outcome: Outcome) -> Error:

@@ -56,7 +56,7 @@ class Endpoints:
     def choose(self, tried: Container[str]) -> str | None:
         """Choose the leader, else one that has not failed of late, else any; none when all were tried."""
         untried = [endpoint for endpoint in self._in_turn if endpoint not in tried]
-        well = [endpoint for endpoint in untried if self._is_preferred(endpoint)]
+        well = [endpoint for endpoint in untried if self.is_preferred(endpoint)]
         if self._leader in well:
             return self._leader
         untried.sort(key=lambda endpoint: (self.identity.is_foreign(endpoint), not self.identity.is_accepted(endpoint)))
@@ -66,7 +66,8 @@ class Endpoints:
             self._in_turn.append(chosen)
         return chosen
 
-    def _is_preferred(self, endpoint: str) -> bool:
+    def is_preferred(self, endpoint: str) -> bool:
+        """Return whether an endpoint has not failed recently and is not known to belong to another cluster."""
         since = time.monotonic() - (PASSED_OVER if self.identity.is_accepted(endpoint) else NEVER_REACHED)
         return self._failed.get(endpoint, since) <= since and not self.identity.is_foreign(endpoint)
 

@@ -6,7 +6,6 @@ restarted, whose new endpoint the cluster knows. Input has offsets as well, so b
 
 import asyncio
 import random
-import time
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -14,14 +13,15 @@ from typing import Any, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from remuda import _rpc
+from remuda import _agent, _rpc
 from remuda._cluster import Cluster, Patience
 from remuda._connections import Way, agent_address
 from remuda._lease import Lease, log
+from remuda._outage import Outage
 from remuda._output import Output, Source
 from remuda._token import is_private
 from remuda.agent.v1 import execution_pb2
-from remuda.errors import UNREACHABLE, Error, Unavailable
+from remuda.errors import UNREACHABLE, Error, LeaseLost, Unavailable
 from remuda.v1 import lease_pb2
 
 M = TypeVar("M", bound=Message)
@@ -57,6 +57,7 @@ class Execution:
         self._lease = lease
         self._outputs = outputs
         self._started = asyncio.Event()
+        self._has_responded = False
         self._given = 0
         self._is_given_known = True
         self._subject: dict[str, Any] = {"lease": lease.proof}
@@ -182,12 +183,12 @@ class Execution:
 
     async def read(self) -> execution_pb2.ExitStatus:
         """Take the output until the command has ended, and give its end."""
-        out_of_reach, pause = None, PAUSE_MIN
+        outage, pause = None, PAUSE_MIN
         while True:
             stream = None
             try:
                 stream = await self._attach()
-                out_of_reach, pause = None, PAUSE_MIN
+                outage, pause, self._has_responded = None, PAUSE_MIN, True
                 while part := await stream.read():
                     if part.HasField("exit"):
                         _warn_of_oom_kills(self._lease.worker, part.exit)
@@ -198,14 +199,14 @@ class Execution:
                     if part.HasField("stderr"):
                         await self._outputs[1].take(part.stderr)
             except Error as failed:
-                out_of_reach = out_of_reach or time.monotonic()
-                if not failed.is_passing or time.monotonic() - out_of_reach > OUT_OF_REACH:
+                outage = outage or Outage(OUT_OF_REACH)
+                if not self._should_retry(outage, failed):
                     raise self._refusal(failed) from None
             finally:
                 if stream:
                     stream.close()
             # A stream that ended without an exit belongs to an agent that is stopping.
-            pause = await self._find(pause)
+            pause = await self._find(pause, outage)
 
     async def _attach(self) -> "_rpc.Stream[execution_pb2.AttachExecutionResponse]":
         stdout, stderr = (output.seen for output in self._outputs)
@@ -249,15 +250,18 @@ class Execution:
 
     async def _call(self, request: Message, answer: type[M]) -> M:
         """Repeat a call until the agent answers. Every call may be repeated."""
-        until, pause = time.monotonic() + OUT_OF_REACH, PAUSE_MIN
+        outage, pause = Outage(OUT_OF_REACH), PAUSE_MIN
         while True:
             try:
-                return await _rpc.send(await self._agent(), request, answer, CALL)
+                response = await _rpc.send(await self._agent(), request, answer, CALL)
             except Error as failed:
-                if not failed.is_passing or time.monotonic() > until:
+                if not self._should_retry(outage, failed):
                     refusal = self._refusal(failed)
                     break
-            pause = await self._find(pause)
+            else:
+                self._has_responded = True
+                return response
+            pause = await self._find(pause, outage)
         # This is outside the handler, and `refusal` is deleted, so that no reference cycle keeps the caller's worker renewed.
         try:
             if refusal.reason in ("STALE_LEASE", "WORKER_NOT_FOUND"):
@@ -269,8 +273,18 @@ class Execution:
         finally:
             del refusal
 
+    def _should_retry(self, outage: Outage, failed: Error) -> bool:
+        if failed.is_passing:
+            _agent.describe_failure(failed, self._lease.worker, self._lease.execution_endpoint)
+        return outage.should_retry(failed, has_responded=self._has_responded)
+
     def _refusal(self, failed: Error) -> Error:
-        """Say what an agent means that knows no ids: it misses the lease, which is in a field that it does not know."""
+        """Translate the errors whose reason would mislead the caller."""
+        if failed.reason == "OUTPUT_NOT_KEPT":
+            # A relaying replica checks the proof by listing the job's commands, which fails like this after its end.
+            message = f"the lease with epoch {self._lease.epoch} is not the worker's current lease"
+            return LeaseLost("STALE_LEASE", message, grpc.StatusCode.FAILED_PRECONDITION, facts=failed.facts)
+        # An agent that knows no ids misses the lease, because it is nested in a field that the agent does not know.
         wrong = failed.message.split("; ") if failed.reason == "INVALID_FIELD" else []
         if "execution" in self._subject and any(each.startswith("lease: ") for each in wrong):
             words = (
@@ -284,16 +298,23 @@ class Execution:
         if not endpoint:
             words = f"the agent of {self._lease.worker} is not connected to the cluster"
             raise Unavailable(UNREACHABLE, words, grpc.StatusCode.UNAVAILABLE)
-        return await self._lease.cluster.channels.agent(endpoint)
+        return await _agent.connect(self._lease.cluster, self._lease.proof, endpoint)
 
-    async def _find(self, pause: float) -> float:
+    async def _find(self, pause: float, outage: Outage | None) -> float:
         """Wait a little, and ask the cluster where the agent is. Gives the next pause."""
         await asyncio.sleep(pause * random.uniform(0.5, 1))
         request = lease_pb2.GetLeaseRequest(worker=self._lease.worker)
-        with suppress(Error):
+        try:
             found = (await self._lease.cluster.ask(request, lease_pb2.GetLeaseResponse, ASK)).answer.lease
-            if found.epoch == self._lease.epoch:
+        except Error as failed:
+            if outage and failed.reason == "LEASE_NOT_FOUND":
+                outage.observe(None)
+        else:
+            is_current = found.epoch == self._lease.epoch
+            if is_current:
                 self._lease.execution_endpoint = found.execution_endpoint
+            if outage:
+                outage.observe(found if is_current else None)
         return min(pause * 2, PAUSE_MAX)
 
 

@@ -25,9 +25,6 @@ from remuda.v1.worker_pb2 import Lease as Granted
 
 # Seconds. An agent that has not answered by then is not waited for alone.
 ANSWER = 2.0
-# By then the cluster has noticed that an agent is silent; and between two questions whether it has.
-NOTICED = 10.0
-AGAIN = 1.0
 # For the return of a worker that is not used; after it, its lease runs out.
 RETURN = 5.0
 
@@ -45,8 +42,7 @@ async def exchange_silent(
             continue
         asking = asyncio.create_task(_answers(lease))
         seeking = asyncio.create_task(_another(cluster, request, until))
-        hearing = asyncio.create_task(_is_heard(lease))
-        tasks: set[asyncio.Task[Any]] = {asking, seeking, hearing}
+        tasks: set[asyncio.Task[Any]] = {asking, seeking}
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -114,12 +110,3 @@ async def _another(
             # The way to it may be at fault.
             await return_unused(other[0])
     return other if answers else None
-
-
-async def _is_heard(lease: Lease) -> None:
-    """End once the cluster had time to notice that the agent is silent, and does not say so."""
-    await asyncio.sleep(NOTICED)
-    request = lease_pb2.GetLeaseRequest(worker=lease.worker)
-    with suppress(Error):
-        while (await lease.cluster.ask(request, lease_pb2.GetLeaseResponse)).answer.lease.agent_silent:  # noqa: ASYNC110
-            await asyncio.sleep(AGAIN)

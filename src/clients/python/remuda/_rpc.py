@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from grpc import ChannelConnectivity
 
 from remuda._connections import Way, closed
-from remuda._tls import misfit
+from remuda._tls import ASK, misfit
 from remuda._token import Metadata
 from remuda.agent.v1 import execution_pb2
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, error, from_rpc
@@ -29,7 +29,7 @@ PATHS: Final = {
 async def send(way: Way, request: Message, answer: type[M], seconds: float, metadata: Metadata = ()) -> M:
     """Send a request once."""
     with way.connection.used():
-        await _connect(way, seconds)
+        await connect(way, seconds)
         method = way.channel.unary_unary(PATHS[request.DESCRIPTOR.full_name], _encode, answer.FromString)
         try:
             return await method(request, timeout=seconds, metadata=metadata)
@@ -55,7 +55,7 @@ class Stream(Generic[M]):
     ) -> "Stream[M]":
         """Send the request, and wait until it is being served."""
         with way.connection.used():
-            await _connect(way, seconds)
+            await connect(way, seconds)
             method = way.channel.unary_stream(PATHS[request.DESCRIPTOR.full_name], _encode, answer.FromString)
             call = method(request, metadata=metadata)
             way.connection.follow(call)
@@ -93,7 +93,7 @@ class Stream(Generic[M]):
             self._loop.call_soon_threadsafe(self._call.cancel)
 
 
-async def _connect(way: Way, seconds: float) -> None:
+async def connect(way: Way, seconds: float) -> None:
     """Wait for the connection, so that a call that was never sent is known from one that may have arrived."""
     if way.channel.get_state(try_to_connect=True) is ChannelConnectivity.READY:
         return
@@ -102,7 +102,10 @@ async def _connect(way: Way, seconds: float) -> None:
             return
     if way.channel.get_state() is ChannelConnectivity.SHUTDOWN:
         raise closed("absent")
-    why = await misfit(way.peer, way.roots, has_name=not way.is_agent)
+    why = None
+    # After a very short timeout, the diagnosis would take longer than the caller was willing to wait.
+    if seconds >= ASK or way.channel.get_state() is ChannelConnectivity.TRANSIENT_FAILURE:
+        why = await misfit(way.peer, way.roots, has_name=not way.is_agent)
     reason, words = (TLS_FAILED, why) if why else (UNREACHABLE, "no connection")
     raise error(reason, f"{way.peer}: {words}", grpc.StatusCode.UNAVAILABLE)
 

@@ -1,0 +1,155 @@
+//! Connects to the agent of a job, either directly or through a replica.
+//!
+//! ```text
+//!   client ═══════════ TLS ═══════════> agent     tried first
+//!   client ═══ replica relays TLS ════> agent     tried as well after 200 ms, or as soon as the first fails
+//! ```
+//!
+//! A connection counts only when the agent has presented the certificate that the lease names, because a private address
+//! can lead to an unrelated host from the client's network. Calls to agents carry offsets and are safe to repeat, so
+//! callers recover from a broken relay as they do from any broken connection.
+
+mod outage;
+mod tunnel;
+
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use remuda_transport::{ByteStream, DialError, Dialer};
+use remuda_wire::agent::v1::LeaseProof;
+use remuda_wire::execution_endpoint::ExecutionEndpoint;
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+
+pub(crate) use self::outage::AgentOutage;
+use crate::client::Client;
+use crate::confidentiality::is_loopback;
+use crate::endpoints::agent_route;
+use crate::error::{Error, Outcome, reason};
+use crate::execution::lease_proof;
+use crate::lease::LeaseKey;
+
+/// How long a direct connection may take before the relay is tried as well. It is enough for the TCP and TLS handshakes
+/// within a region.
+const RELAY_DELAY: Duration = Duration::from_millis(200);
+
+/// The key in an error's metadata that holds the address of an agent that could not be reached.
+pub(crate) const AGENT_ADDRESS: &str = "agent_address";
+
+type Connected = Result<Box<dyn ByteStream>, Error>;
+
+impl Client {
+    /// Returns a channel to the agent at `endpoint`, which connects on first use. `key` authorizes the relay.
+    ///
+    /// # Errors
+    /// Returns `INVALID_FIELD` if `endpoint` is not a valid URL.
+    pub(crate) fn agent_channel(&self, key: &LeaseKey, endpoint: &str) -> Result<Channel, Error> {
+        let route = agent_route(endpoint)?;
+        let Some(ExecutionEndpoint { address, certificate: Some(certificate) }) = ExecutionEndpoint::parse(endpoint)
+        else {
+            return Ok(route.connect());
+        };
+        if is_loopback(&address) {
+            return Ok(route.connect());
+        }
+        let connector = AgentConnector {
+            client: self.clone(),
+            proof: lease_proof(key),
+            address,
+            endpoint: route.endpoint.clone(),
+            dialer: Dialer::to_certificate(certificate),
+        };
+        Ok(remuda_transport::connect_with(&route.endpoint, move || connector.clone().connect()))
+    }
+}
+
+/// Opens connections to one agent.
+#[derive(Clone)]
+struct AgentConnector {
+    client: Client,
+    proof: LeaseProof,
+    address: String,
+    endpoint: Endpoint,
+    dialer: Dialer,
+}
+
+impl AgentConnector {
+    /// Returns whichever connection is established first.
+    async fn connect(self) -> Connected {
+        let needs_relay = &self.client.inner.needs_relay;
+        let delay = if needs_relay.load(Ordering::Relaxed) { Duration::ZERO } else { RELAY_DELAY };
+        let mut direct = pin!(self.dialer.open(self.endpoint.uri(), crate::route::CONNECT_TIMEOUT));
+        let mut relayed = pin!(self.connect_through_replica());
+        let mut relay_timer = pin!(tokio::time::sleep(delay));
+        let mut is_relay_due = false;
+        let mut direct_error = None;
+        let mut relay_error = None;
+        loop {
+            if let (Some(direct), Some(relayed)) = (&direct_error, &relay_error) {
+                return Err(self.unreachable_error(direct, relayed));
+            }
+            tokio::select! {
+                biased;
+                result = &mut direct, if direct_error.is_none() => match result {
+                    Ok(connection) => {
+                        needs_relay.store(false, Ordering::Relaxed);
+                        return Ok(connection);
+                    }
+                    Err(error) => {
+                        direct_error = Some(error);
+                        is_relay_due = true;
+                    }
+                },
+                () = &mut relay_timer, if !is_relay_due => is_relay_due = true,
+                result = &mut relayed, if is_relay_due && relay_error.is_none() => match result {
+                    Ok(connection) => {
+                        needs_relay.store(true, Ordering::Relaxed);
+                        return Ok(connection);
+                    }
+                    Err(error) => relay_error = Some(error),
+                },
+            }
+        }
+    }
+
+    async fn connect_through_replica(&self) -> Connected {
+        let tunnel = Box::pin(tunnel::open(&self.client, &self.proof)).await?;
+        let secured = self.dialer.handshake_over(self.endpoint.uri(), tunnel).await;
+        secured.map_err(|error| Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, error.to_string()))
+    }
+
+    /// Combines the errors of both attempts. The result is transient even if the replica refused to relay, because the
+    /// direct connection may have failed only because the agent is restarting.
+    fn unreachable_error(&self, direct: &DialError, relayed: &Error) -> Error {
+        if relayed.fact("from_agent").is_some() {
+            return relayed.clone();
+        }
+        let relay_failure = if relayed.is("UNKNOWN_METHOD") {
+            "the replicas run an earlier release, which cannot relay"
+        } else {
+            relayed.message()
+        };
+        let reason = if remuda_transport::misfit(direct).is_some() { reason::TLS_FAILED } else { reason::UNREACHABLE };
+        let message = format!(
+            "cannot connect to the agent of {} at {}, either directly ({direct}) or through a replica ({relay_failure})",
+            self.proof.worker, self.address
+        );
+        Error::own(reason, Code::Unavailable, Outcome::Absent, message).with_fact(AGENT_ADDRESS, &self.address)
+    }
+}
+
+/// Adds the agent's address to an error from the network, and explains why no replica relayed the connection.
+pub(crate) fn name_agent(error: Error, key: &LeaseKey, endpoint: &str) -> Error {
+    let Some(ExecutionEndpoint { address, certificate }) = ExecutionEndpoint::parse(endpoint) else { return error };
+    if error.said_by_cluster() || error.fact(AGENT_ADDRESS).is_some() {
+        return error;
+    }
+    let note = match (is_loopback(&address), certificate) {
+        (true, _) => "; a loopback address works only on the agent's own host",
+        (false, None) => "; replicas relay connections only to agents that use TLS",
+        (false, Some(_)) => "",
+    };
+    let message = format!("the agent of {} at {address} does not answer: {}{note}", key.worker, error.message());
+    Error::own(error.reason(), error.code(), error.outcome(), message).with_fact(AGENT_ADDRESS, &address)
+}

@@ -1,0 +1,67 @@
+//! Decides how long to keep retrying an agent that does not respond.
+//!
+//! An agent that has responded before, or that the cluster has lost contact with too, may be restarting, and is worth
+//! waiting for. If the cluster is in contact with an agent that has never responded, the network between the client and
+//! the agent is at fault, and waiting does not help.
+
+use std::time::{Duration, Instant};
+
+use remuda_wire::v1;
+
+use super::AGENT_ADDRESS;
+use crate::client::Client;
+use crate::error::{Error, Outcome};
+
+/// How long an agent may fail to respond before the user is told. A quick restart takes less time.
+const WARNING_DELAY: Duration = Duration::from_secs(3);
+/// The time within which the cluster notices that an agent has stopped responding.
+const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
+/// The key in an error's metadata that marks an agent as reachable for the cluster but not for this client.
+const AGENT_CONNECTED: &str = "agent_connected";
+
+/// The state of one series of failed attempts to reach an agent.
+#[derive(Debug)]
+pub(crate) struct AgentOutage {
+    began: Instant,
+    timeout: Duration,
+    has_warned: bool,
+    /// Whether the cluster has reported no problem with the agent, after it had time to notice one.
+    is_agent_fine: bool,
+}
+
+impl AgentOutage {
+    /// Starts a series of attempts that may last for `timeout`.
+    pub(crate) fn begin(timeout: Duration) -> Self {
+        Self { began: Instant::now(), timeout, has_warned: false, is_agent_fine: false }
+    }
+
+    /// Returns `true` if `error` says that the agent is running, but cannot be reached from this client.
+    pub(crate) fn is_network_failure(error: &Error) -> bool {
+        error.fact(AGENT_CONNECTED).is_some()
+    }
+
+    /// Records the cluster's view of the job's lease. `None` means that the lease has ended.
+    pub(crate) fn observe(&mut self, lease: Option<&v1::Lease>) {
+        let is_silent = lease.is_some_and(|lease| lease.agent_silent || lease.execution_endpoint.is_empty());
+        self.is_agent_fine = !is_silent && self.began.elapsed() >= FAILURE_DETECTION_DELAY;
+    }
+
+    /// Records a transient failure. Returns the final error if the caller should stop retrying.
+    pub(crate) fn record_failure(&mut self, client: &Client, error: &Error, has_responded: bool) -> Result<(), Error> {
+        if self.began.elapsed() >= self.timeout {
+            return Err(error.clone());
+        }
+        let failed_to_connect = !error.said_by_cluster() && error.outcome() == Outcome::Absent;
+        if has_responded || !failed_to_connect {
+            return Ok(());
+        }
+        if self.is_agent_fine && error.fact(AGENT_ADDRESS).is_some() {
+            return Err(error.clone().with_fact(AGENT_CONNECTED, "true"));
+        }
+        if !self.has_warned && self.began.elapsed() >= WARNING_DELAY {
+            self.has_warned = true;
+            (client.warn)(&format!("{}; still trying", error.message()));
+        }
+        Ok(())
+    }
+}

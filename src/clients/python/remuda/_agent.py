@@ -1,0 +1,185 @@
+"""Connects to the agent of a lease, either directly or through a replica.
+
+gRPC can only connect to sockets, so a relayed connection goes through a loopback port that this module serves. TLS runs
+from gRPC to the agent, and neither that port nor the replica can read it.
+"""
+
+import asyncio
+import socket
+from contextlib import suppress
+from typing import Final
+
+from grpc import ChannelConnectivity, StatusCode
+
+from remuda import _rpc
+from remuda._cluster import Cluster
+from remuda._connections import AGENT, Way, agent_address
+from remuda._tls import certificate
+from remuda._token import is_private
+from remuda._tunnel import MAX_CHUNK_BYTES, Tunnel
+from remuda.agent.v1.execution_pb2 import LeaseProof
+from remuda.errors import TLS_FAILED, UNREACHABLE, Error, Unavailable
+
+# The seconds that a direct connection may take before the relay is tried as well.
+RELAY_DELAY: Final = 0.2
+# The timeout in seconds for gRPC to establish a connection.
+CONNECT_TIMEOUT: Final = 3.0
+
+
+async def connect(cluster: Cluster, proof: LeaseProof, endpoint: str) -> Way:
+    """Return a connection to the agent at `endpoint`. If a replica has to relay it, `proof` authorizes that."""
+    channels = cluster.channels
+    pinned = AGENT.fullmatch(endpoint)
+    if not pinned or is_private(pinned[1]):
+        return await channels.agent(endpoint)
+    route = channels.routes.get(endpoint)
+    if not isinstance(route, _Route):
+        route = channels.routes[endpoint] = _Route(endpoint, digest=pinned[2])
+    return await route.connect(cluster, proof)
+
+
+def describe_failure(failed: Error, worker: str, endpoint: str) -> None:
+    """Add the agent's address to an error from the network, and explain why no replica relayed the connection."""
+    if failed.from_cluster or not endpoint or isinstance(failed, _NoRoute):
+        return
+    address = agent_address(endpoint)
+    note = ""
+    if is_private(address):
+        note = "; a loopback address works only on the agent's own host"
+    elif not AGENT.fullmatch(endpoint):
+        note = "; replicas relay connections only to agents that use TLS"
+    cause = failed.message.removeprefix(f"{address}: ")
+    failed.message = f"the agent of {worker} at {address} does not answer: {cause}{note}"
+
+
+class _NoRoute(Unavailable):
+    """An agent could be reached neither directly nor through a replica."""
+
+
+class _Route:
+    """The direct and the relayed connection to one agent, which the leases on its host share."""
+
+    def __init__(self, endpoint: str, digest: str) -> None:
+        self._endpoint = endpoint
+        self._digest = digest
+        self._lock = asyncio.Lock()
+        self._current: Way | None = None
+        self._relayed: Way | None = None
+        self._port: _LocalPort | None = None
+
+    async def connect(self, cluster: Cluster, proof: LeaseProof) -> Way:
+        """Return the connection that is in use, or else whichever kind is established first."""
+        async with self._lock:
+            if self._current is None or self._current.channel.get_state() is not ChannelConnectivity.READY:
+                self._current = await self._race(cluster, proof)
+            return self._current
+
+    async def _race(self, cluster: Cluster, proof: LeaseProof) -> Way:
+        attempts = [asyncio.create_task(self._connect_directly(cluster))]
+        try:
+            needed_relay = self._current is not None and self._current is self._relayed
+            await asyncio.wait(attempts, timeout=0 if needed_relay else RELAY_DELAY)
+            if attempts[0].done() and isinstance(way := attempts[0].result(), Way):
+                return way
+            attempts.append(asyncio.create_task(self._connect_through_replica(cluster, proof)))
+            for finished in asyncio.as_completed(attempts):
+                if isinstance(way := await finished, Way):
+                    return way
+            direct, relayed = (failed for task in attempts if isinstance(failed := task.result(), Error))
+            raise self._combine_errors(proof, direct, relayed)
+        finally:
+            for task in attempts:
+                task.cancel()
+            await asyncio.wait(attempts)
+
+    async def _connect_directly(self, cluster: Cluster) -> Way | Error:
+        try:
+            way = await cluster.channels.agent(self._endpoint)
+            await _rpc.connect(way, CONNECT_TIMEOUT)
+        except Error as failed:
+            return failed.with_traceback(None)
+        return way
+
+    async def _connect_through_replica(self, cluster: Cluster, proof: LeaseProof) -> Way | Error:
+        try:
+            if self._port is None:
+                self._port = _LocalPort()
+                cluster.channels.keep_running(asyncio.create_task(self._port.serve()))
+            if self._relayed is None:
+                await self._port.offer(await Tunnel.open(cluster, proof))
+                roots = await certificate(self._port.address, self._digest)
+                self._relayed = cluster.channels.relayed(agent_address(self._endpoint), self._port.address, roots)
+            channel = self._relayed.channel
+            if channel.get_state() is not ChannelConnectivity.READY:
+                await self._port.offer(await Tunnel.open(cluster, proof))
+                await asyncio.wait_for(channel.channel_ready(), CONNECT_TIMEOUT)
+        except asyncio.TimeoutError:
+            return Unavailable(UNREACHABLE, "the TLS handshake timed out", StatusCode.UNAVAILABLE)
+        except Error as failed:
+            return failed.with_traceback(None)
+        return self._relayed
+
+    def _combine_errors(self, proof: LeaseProof, direct: Error, relayed: Error) -> Error:
+        """Return a transient error even if the replica refused to relay, because the agent may only be restarting."""
+        for final in (direct, relayed):
+            if "from_agent" in final.facts or final.reason == "CLIENT_CLOSED":
+                return type(final)(final.reason, final.message, final.code, final.outcome, facts=final.facts)
+        address = agent_address(self._endpoint)
+        relay_failure = relayed.message
+        if relayed.reason == "UNKNOWN_METHOD":
+            relay_failure = "the replicas run an earlier release, which cannot relay"
+        message = (
+            f"cannot connect to the agent of {proof.worker} at {address}, either directly "
+            f"({direct.message.removeprefix(f'{address}: ')}) or through a replica ({relay_failure})"
+        )
+        return _NoRoute(TLS_FAILED if direct.reason == TLS_FAILED else UNREACHABLE, message, StatusCode.UNAVAILABLE)
+
+
+class _LocalPort:
+    """A loopback port that joins its next connection to a tunnel that was opened beforehand.
+
+    Any other connection is closed at once, so gRPC's own attempts to reconnect never reach a replica.
+    """
+
+    def __init__(self) -> None:
+        self._socket = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._socket.getsockname()[1]}"
+        self._offered: Tunnel | None = None
+        self._connections: set[asyncio.Task[None]] = set()
+
+    async def offer(self, tunnel: Tunnel) -> None:
+        """Use `tunnel` for the next connection."""
+        unused, self._offered = self._offered, tunnel
+        if unused:
+            await unused.close()
+
+    async def serve(self) -> None:
+        """Accept connections until the task is cancelled, and then close everything."""
+        server = await asyncio.start_server(self._accept, sock=self._socket, limit=MAX_CHUNK_BYTES)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            server.close()
+            for task in self._connections:
+                task.cancel()
+            await asyncio.gather(*self._connections, return_exceptions=True)
+            if self._offered:
+                await self._offered.close()
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        tunnel, self._offered = self._offered, None
+        if tunnel is None:
+            writer.transport.abort()
+            return
+        with suppress(OSError):
+            writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        task = asyncio.create_task(self._relay(tunnel, reader, writer))
+        self._connections.add(task)
+        task.add_done_callback(self._connections.discard)
+
+    async def _relay(self, tunnel: Tunnel, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            await tunnel.join(reader, writer)
+        finally:
+            writer.transport.abort()
+            await tunnel.close()

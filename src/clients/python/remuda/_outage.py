@@ -1,0 +1,47 @@
+"""Decides how long to keep retrying an agent that does not respond.
+
+An agent that has responded before, or that the cluster has lost contact with too, may be restarting. If the cluster is in
+contact with an agent that has never responded, the network is at fault, and waiting does not help.
+"""
+
+import time
+from typing import Final
+
+from remuda._lease import log
+from remuda.errors import Error
+from remuda.v1 import worker_pb2
+
+# The seconds after which a warning is logged. A quick restart takes less time.
+WARNING_DELAY: Final = 3.0
+# The seconds within which the cluster notices that an agent has stopped responding.
+FAILURE_DETECTION_DELAY: Final = 10.0
+
+
+class Outage:
+    """One series of failed attempts to reach an agent."""
+
+    def __init__(self, timeout: float) -> None:
+        """Start a series that may last for `timeout` seconds."""
+        self._began = time.monotonic()
+        self._timeout = timeout
+        self._has_warned = False
+        self._is_agent_fine = False
+
+    def observe(self, lease: worker_pb2.Lease | None) -> None:
+        """Record the cluster's view of the job's lease. `None` means that the lease has ended."""
+        is_silent = lease is not None and (lease.agent_silent or not lease.execution_endpoint)
+        self._is_agent_fine = not is_silent and time.monotonic() - self._began >= FAILURE_DETECTION_DELAY
+
+    def should_retry(self, failed: Error, *, has_responded: bool) -> bool:
+        """Record a failure, and return whether another attempt is worthwhile."""
+        elapsed = time.monotonic() - self._began
+        if not failed.is_passing or elapsed > self._timeout:
+            return False
+        if has_responded or failed.from_cluster or failed.outcome != "absent":
+            return True
+        if self._is_agent_fine:
+            return False
+        if not self._has_warned and elapsed >= WARNING_DELAY:
+            self._has_warned = True
+            log.warning("%s; still trying", failed.message)
+        return True

@@ -1,0 +1,112 @@
+"""One connection to an agent that a replica relays, as a stream of bytes."""
+
+import asyncio
+import random
+import time
+from contextlib import suppress
+from typing import Final
+
+import grpc
+
+from remuda import _rpc
+from remuda._cluster import Cluster
+from remuda._connections import Way
+from remuda.agent.v1.execution_pb2 import LeaseProof
+from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Unavailable, from_rpc
+from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
+
+# The timeouts in seconds for opening a tunnel, in total and at one replica.
+OPEN_TIMEOUT: Final = 6.0
+ATTEMPT_TIMEOUT: Final = 3.5
+# The maximum number of bytes in one request.
+MAX_CHUNK_BYTES: Final = 128 << 10
+
+
+class Tunnel:
+    """An open `RelayToAgent` call. It has a connection of its own, so that it cannot delay other calls."""
+
+    def __init__(self, way: Way, cluster: Cluster) -> None:
+        """Start the call without sending anything."""
+        self._channel = way.channel
+        method = way.channel.stream_stream(
+            "/remuda.v1.RelayService/RelayToAgent",
+            RelayToAgentRequest.SerializeToString,
+            RelayToAgentResponse.FromString,
+        )
+        self._call = method(metadata=cluster.token.metadata)
+
+    @classmethod
+    async def open(cls, cluster: Cluster, proof: LeaseProof) -> "Tunnel":
+        """Ask the replicas in random order to relay a connection to the agent of the job that `proof` names."""
+        deadline = time.monotonic() + OPEN_TIMEOUT
+        endpoints = cluster.endpoints.all
+        random.shuffle(endpoints)
+        endpoints.sort(key=cluster.endpoints.is_preferred, reverse=True)
+        failure: Error = Unavailable(DEADLINE_PASSED, "no replica responded in time", grpc.StatusCode.DEADLINE_EXCEEDED)
+        for endpoint in endpoints:
+            timeout = min(deadline - time.monotonic(), ATTEMPT_TIMEOUT)
+            token = cluster.token.metadata
+            try:
+                return await asyncio.wait_for(cls._open_at(cluster, endpoint, proof), timeout)
+            except asyncio.TimeoutError:
+                cluster.endpoints.failed(endpoint)
+            except Error as failed:
+                is_token_new = failed.code is grpc.StatusCode.UNAUTHENTICATED and cluster.token.replaced(token)
+                if not (failed.is_passing or is_token_new or failed.reason == "UNKNOWN_METHOD"):
+                    raise
+                if not failed.from_cluster:
+                    cluster.endpoints.failed(endpoint)
+                failure = failed
+        try:
+            raise failure
+        finally:
+            # The traceback refers to this frame, and a reference cycle would keep the caller's lease renewed.
+            del failure
+
+    @classmethod
+    async def _open_at(cls, cluster: Cluster, endpoint: str, proof: LeaseProof) -> "Tunnel":
+        await cluster.check(cluster.channels.get(endpoint), ATTEMPT_TIMEOUT)
+        way = cluster.channels.dedicated(endpoint)
+        try:
+            await _rpc.connect(way, ATTEMPT_TIMEOUT)
+            tunnel = cls(way, cluster)
+            await tunnel._send_proof(proof, endpoint)
+        except BaseException:
+            await way.channel.close()
+            raise
+        return tunnel
+
+    async def _send_proof(self, proof: LeaseProof, endpoint: str) -> None:
+        # If the replica has already refused the call, reading from it gives the reason.
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            await self._call.write(RelayToAgentRequest(lease=proof))
+        try:
+            first = await self._call.read()
+        except grpc.aio.AioRpcError as failed:
+            raise from_rpc(failed, endpoint) from None
+        if not isinstance(first, RelayToAgentResponse):
+            raise Unavailable(UNREACHABLE, f"{endpoint} ended the stream", grpc.StatusCode.UNAVAILABLE)
+
+    async def join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Copy bytes between a local connection and the agent until either side closes or fails."""
+        directions = {asyncio.create_task(self._send(reader)), asyncio.create_task(self._receive(writer))}
+        try:
+            await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in directions:
+                task.cancel()
+
+    async def _send(self, reader: asyncio.StreamReader) -> None:
+        with suppress(OSError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            while data := await reader.read(MAX_CHUNK_BYTES):
+                await self._call.write(RelayToAgentRequest(data=data))
+
+    async def _receive(self, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError, grpc.aio.AioRpcError):
+            while isinstance(response := await self._call.read(), RelayToAgentResponse):
+                writer.write(response.data)
+                await writer.drain()
+
+    async def close(self) -> None:
+        """End the call, which closes the replica's connection to the agent."""
+        await self._channel.close()

@@ -1,0 +1,166 @@
+//! Implements the gRPC `RelayService`, which connects a client to the agent of a job through this replica.
+//!
+//! # Invariants
+//! * The target is the address that the job's agent has advertised, never one that the caller supplies.
+//! * No byte is relayed before the target has responded as an agent and accepted the caller's proof. An agent therefore
+//!   cannot turn the replica into a proxy for another service by advertising that service's address.
+//! * The relayed bytes are TLS records, which the replica cannot decrypt.
+//! * Each direction buffers a bounded amount of data, so a slow reader slows down the writer.
+
+mod agent;
+mod quota;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use remuda_registry::WorkerId;
+use remuda_registry::warm::TEAM_LABEL;
+use remuda_wire::agent::v1::LeaseProof;
+use remuda_wire::convert::Violations;
+use remuda_wire::convert::job::lease_in;
+use remuda_wire::v1::{self, RelayToAgentRequest, RelayToAgentResponse};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use self::quota::RelayQuota;
+use super::job::find_job;
+use super::middleware::{Deadline, transport_failure};
+use crate::access::{self, About, Caller};
+use crate::failure::Failure;
+use crate::replica::Replica;
+use crate::util::method::method;
+
+/// The maximum number of bytes in one response. Larger messages save no more CPU time.
+const MAX_CHUNK_BYTES: usize = 128 << 10;
+/// The number of responses that may wait to be sent, which lets reading overlap with sending.
+const QUEUED_RESPONSES: usize = 2;
+/// The interval at which the caller's account is checked again, so that removing it closes its connections.
+const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+type Requests = Streaming<RelayToAgentRequest>;
+type Responses = ReceiverStream<Result<RelayToAgentResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<RelayToAgentResponse, Status>>;
+
+/// The gRPC service that relays connections to agents.
+pub struct RelayService {
+    replica: Arc<Replica>,
+    quota: Arc<RelayQuota>,
+}
+
+impl v1::relay_service_server::RelayService for RelayService {
+    type RelayToAgentStream = Responses;
+
+    method!(RelayService, relay_to_agent, Requests, Responses, |service, request| {
+        let deadline = Deadline::of(&request, Duration::ZERO);
+        service.replica.respond(service.open(request.into_inner(), deadline).await)
+    });
+}
+
+impl RelayService {
+    /// Creates the service for `replica`.
+    pub fn new(replica: Arc<Replica>) -> Self {
+        Self { replica, quota: Arc::default() }
+    }
+
+    /// Authorizes the caller, connects to the agent and starts the task that relays the bytes.
+    async fn open(&self, mut requests: Requests, deadline: Instant) -> Result<Responses, Failure> {
+        let replica = Arc::clone(&self.replica);
+        let first = read_first_request(&mut requests, deadline).await?;
+        let mut found = Violations::default();
+        found.require(first.lease.is_some(), "lease", "must be set in the first message");
+        let proof = found.finish(first.lease)?;
+        let (worker, job) = authorize(&replica, &proof, deadline).await?;
+        let permit = self.quota.take(job.epoch)?;
+        let mut socket = agent::connect(&job, proof).await?;
+
+        let (sender, receiver) = mpsc::channel(QUEUED_RESPONSES);
+        let revision = replica.node.applied().borrow().revision;
+        let opened = RelayToAgentResponse { header: Some(replica.header(revision, false)), data: Bytes::new() };
+        sender.try_send(Ok(opened)).expect("a new channel has room");
+        let caller = access::caller();
+        tokio::spawn(async move {
+            let failure = tokio::select! {
+                () = relay(first.data, requests, &mut socket, &sender) => None,
+                () = sender.closed() => None,
+                failure = until_access_ends(&replica, &caller, &worker) => Some(failure),
+                () = replica.closing.cancelled() => Some(Failure::stopping()),
+            };
+            drop((socket, permit));
+            if let Some(failure) = failure {
+                // If this fails, the client has gone away and does not need the reason.
+                let _ = sender.send(Err(replica.status(failure))).await;
+            }
+        });
+        Ok(ReceiverStream::new(receiver))
+    }
+}
+
+/// Reads the message that names the job. A stream that ends without one is treated like an empty message.
+async fn read_first_request(requests: &mut Requests, deadline: Instant) -> Result<RelayToAgentRequest, Failure> {
+    match tokio::time::timeout_at(deadline.into(), requests.message()).await {
+        Ok(Ok(first)) => Ok(first.unwrap_or_default()),
+        Ok(Err(status)) => Err(transport_failure(&status).unwrap_or_else(|| Failure::deadline(false))),
+        Err(_) => Err(Failure::deadline(false)),
+    }
+}
+
+/// Finds the job that `proof` names, and checks that it belongs to the caller's pools and team. The agent checks the
+/// proof's secret.
+async fn authorize(replica: &Replica, proof: &LeaseProof, deadline: Instant) -> Result<(WorkerId, v1::Job), Failure> {
+    let mut found = Violations::default();
+    let lease = lease_in(&mut found, &proof.worker, proof.epoch);
+    found.secret("secret", &proof.secret);
+    let (worker, epoch) = found.finish(lease)?;
+    replica.prepare_read(About::Worker(&worker), None, deadline).await?;
+    let (job, _) = find_job(replica, &worker, epoch).await?;
+    // A job that was started without an account has no team, so its secret alone decides.
+    if let Some(team) = job.job_labels.get(TEAM_LABEL) {
+        access::check_team(&replica.node, &worker.pool, Some(team))?;
+    }
+    Ok((worker, job))
+}
+
+/// Copies bytes in both directions until either side closes the connection or fails.
+async fn relay(first: Bytes, requests: Requests, socket: &mut TcpStream, responses: &ResponseSender) {
+    let (from_agent, to_agent) = socket.split();
+    tokio::select! {
+        () = copy_to_agent(first, requests, to_agent) => {}
+        () = copy_to_client(from_agent, responses) => {}
+    }
+}
+
+async fn copy_to_agent(mut data: Bytes, mut requests: Requests, mut agent: WriteHalf<'_>) {
+    while agent.write_all(&data).await.is_ok()
+        && let Ok(Some(request)) = requests.message().await
+    {
+        data = request.data;
+    }
+}
+
+async fn copy_to_client(mut agent: ReadHalf<'_>, responses: &ResponseSender) {
+    let mut buffer = BytesMut::new();
+    while let Ok(slot) = responses.reserve().await {
+        if buffer.capacity() < MAX_CHUNK_BYTES / 2 {
+            buffer = BytesMut::with_capacity(MAX_CHUNK_BYTES);
+        }
+        if !matches!(agent.read_buf(&mut buffer).await, Ok(1..)) {
+            return;
+        }
+        slot.send(Ok(RelayToAgentResponse { header: None, data: buffer.split().freeze() }));
+    }
+}
+
+/// Completes when the caller's account has been removed, has expired or no longer covers the worker's pool.
+async fn until_access_ends(replica: &Replica, caller: &Caller, worker: &WorkerId) -> Failure {
+    loop {
+        tokio::time::sleep(ACCESS_RECHECK_INTERVAL).await;
+        if let Err(failure) = caller.ask(&replica.node, About::Worker(worker)) {
+            return failure;
+        }
+    }
+}

@@ -1,0 +1,227 @@
+"""A cluster on a private network, which the test process can reach only through HAProxy.
+
+    laptop (this process)            the cluster's namespace
+    192.0.2.2 ─────── veth ─────── 192.0.2.1   HAProxy: port 7400 passes TCP through, and 7443 terminates TLS
+                                   10.1.0.1-3  replicas
+                                   10.1.0.11   agents
+
+The laptop's packets to 10.0.0.0/8 are dropped without an error, as a firewall would drop them.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+import time
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import remuda
+
+BALANCER = "192.0.2.1"
+LAPTOP = "192.0.2.2"
+PASSTHROUGH = f"{BALANCER}:7400"
+TERMINATING = f"{BALANCER}:7443"
+REPLICAS = {number: f"10.1.0.{number}" for number in (1, 2, 3)}
+HOST = "10.1.0.11"
+AGENT = f"{HOST}:7500"
+TIMEOUT = 90
+
+
+def until(what, condition, interval=0.05):
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
+        time.sleep(interval)
+    return result
+
+
+@contextmanager
+def private_cluster(*, raft="[raft]\nelection_min_ms = 1000\nelection_max_ms = 1400"):
+    assert os.environ.get("REMUDA_TEST_IN_NAMESPACE"), "run tests/relay/test, because this changes the network"
+    with ExitStack() as cleanup:
+        # Jobs may run as other users, who cannot enter pytest's own directories.
+        directory = Path(tempfile.mkdtemp(prefix="remuda-relay-"))
+        directory.chmod(0o755)
+        cleanup.callback(shutil.rmtree, directory)
+        cluster = PrivateCluster(directory)
+        cleanup.callback(cluster.close)
+        cluster.start(raft)
+        yield cluster
+
+
+class PrivateCluster:
+    def __init__(self, directory):
+        self.directory = directory
+        self.executable = str(Path(os.environ["REMUDA_TEST_EXECUTABLE"]).resolve())
+        self.ca = directory / "certs/ca.pem"
+        self.processes = []
+        self.replicas = {}
+        self.inside = []
+        self.agents = 0
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("REMUDA_", "XDG_"))}
+        self.server_environment = inherited | {"HOME": str(directory), "NO_COLOR": "1"}
+        self.environment = self.server_environment | {
+            "REMUDA_ENDPOINTS": PASSTHROUGH,
+            "REMUDA_CACERT": str(self.ca),
+            "REMUDA_TOKEN_FILE": str(self.token("alice")),
+        }
+
+    def token(self, account):
+        return self.directory / f"{account}.token"
+
+    def start(self, raft):
+        self.create_network()
+        self.run("cert", "ca")
+        for address in (*REPLICAS.values(), BALANCER):
+            self.run("cert", "replica", *dict.fromkeys([address, BALANCER]))
+        members = [f"{number}={address}:7401,7400" for number, address in REPLICAS.items()]
+        for number, address in REPLICAS.items():
+            (self.directory / f"replica-{number}.toml").write_text(
+                f"""
+                data_dir = "{self.directory}/replica-{number}"
+                cluster = {json.dumps(members)}
+                listen = {{ client = "{address}:7400", peer = "{address}:7401", admin = "127.0.0.1:741{number}" }}
+                tls = {{ cert = "certs/{address}.pem", key = "certs/{address}.key", ca = "certs/ca.pem" }}
+                {raft}""".replace('"certs/', f'"{self.directory}/certs/')
+            )
+            self.start_replica(number)
+        self.start_haproxy()
+        socket = ["--endpoints", f"unix:{self.directory}/replica-1/admin.sock"]
+        until("a leader", lambda: self.try_run(*socket, "pool", "list").returncode == 0)
+        for account, role in (("admin", "admin"), ("alice", "client"), ("bob", "client"), ("hosts", "join")):
+            self.run(*socket, "account", "create", account, "--role", role, "--out", self.token(account))
+        self.until_healthy()
+        self.add_agent("ci", workers=4)
+
+    def create_network(self):
+        holder = self.spawn("namespace", "unshare", "--net", "sleep", "infinity")
+        own = Path("/proc/self/ns/net").readlink()
+        until("the namespace", lambda: Path(f"/proc/{holder.pid}/ns/net").readlink() != own)
+        self.inside = ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
+        laptop = f"""link set lo up
+            link add uplink type veth peer name uplink netns {holder.pid}
+            address add {LAPTOP}/24 dev uplink
+            link set uplink up
+            neighbour add 192.0.2.99 lladdr 02:00:00:00:00:99 dev uplink
+            route add 10.0.0.0/8 via 192.0.2.99\n"""
+        site = f"link set lo up\naddress add {BALANCER}/24 dev uplink\nlink set uplink up\n"
+        site += "".join(f"address add {address}/32 dev lo\n" for address in (*REPLICAS.values(), HOST))
+        site += "neighbour add 192.0.2.99 lladdr 02:00:00:00:00:99 dev uplink\nroute add 10.2.0.0/16 via 192.0.2.99\n"
+        subprocess.run(["ip", "-batch", "-"], input=laptop, text=True, check=True)
+        subprocess.run([*self.inside, "ip", "-batch", "-"], input=site, text=True, check=True)
+
+    def start_haproxy(self):
+        certs = self.directory / "certs"
+        (certs / "balancer.pem").write_text(
+            "".join((certs / f"{BALANCER}.{kind}").read_text() for kind in ("pem", "key"))
+        )
+        servers = [f"server r{number} {address}:7400" for number, address in REPLICAS.items()]
+        lines = [
+            *("global", "maxconn 200"),
+            *("defaults", "timeout connect 2s", "timeout client 30s", "timeout server 30s", "retries 2"),
+            "option redispatch 1",
+            *("listen passthrough", "mode tcp", f"bind {PASSTHROUGH}", *servers),
+            *("listen terminating", "mode http", f"bind {TERMINATING} ssl crt {certs}/balancer.pem alpn h2"),
+            *(f"{server} ssl ca-file {self.ca} alpn h2" for server in servers),
+        ]
+        (self.directory / "haproxy.cfg").write_text("\n".join(lines) + "\n")
+        self.spawn("haproxy", *self.inside, "haproxy", "-db", "-f", "haproxy.cfg")
+
+    def start_replica(self, number):
+        name = f"replica-{number}"
+        self.replicas[number] = self.spawn(name, *self.inside, self.executable, "server", "--config", f"{name}.toml")
+
+    def add_agent(self, pool, settings="", workers=1):
+        """Starts an agent for a new pool, and waits until one of its workers is available."""
+        self.admin("pool", "create", pool)
+        tables = "".join(f'[[workers]]\npool = "{pool}"\nname = "w-{number}"\n' for number in range(workers))
+        (self.directory / f"{pool}.toml").write_text(f"""
+            endpoints = {json.dumps([f"{address}:7400" for address in REPLICAS.values()])}
+            state_dir = "{self.directory}/{pool}"
+            ca = "{self.ca}"
+            join_file = "{self.token("hosts")}"
+            listen = "{HOST}:{7500 + self.agents}"
+            containment = "namespaces"
+            {settings}
+            {tables}""")
+        self.agents += 1
+        agent = self.spawn(pool, *self.inside, self.executable, "agent", "--config", f"{pool}.toml")
+        until(f"a worker in {pool}", lambda: "Available" in self.admin("worker", "list", "--pool", pool))
+        return agent
+
+    def spawn(self, name, *command):
+        with (self.directory / f"{name}.log").open("a") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self.processes.append(subprocess.Popen(command, cwd=self.directory, env=self.server_environment, **streams))
+        return self.processes[-1]
+
+    def close(self):
+        # Agents stop before the replicas, because they say goodbye to them.
+        for process in sorted(self.processes, key=lambda process: "agent" not in process.args):
+            if "server" in process.args:
+                process.kill()
+            process.terminate()
+            try:
+                process.wait(TIMEOUT)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+
+    def command(self, *arguments, **options):
+        """Starts `remuda` on the laptop."""
+        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        options = {"cwd": self.directory, "env": self.environment} | streams | options
+        self.processes.append(subprocess.Popen([self.executable, *map(str, arguments)], **options))
+        return self.processes[-1]
+
+    def try_run(self, *arguments, **options):
+        process = self.command(*arguments, **options)
+        output, errors = process.communicate(timeout=TIMEOUT)
+        self.processes.remove(process)
+        return subprocess.CompletedProcess(arguments, process.returncode, output, errors)
+
+    def run(self, *arguments, **options):
+        result = self.try_run(*arguments, **options)
+        assert result.returncode == 0, result
+        return result.stdout
+
+    def admin(self, *arguments):
+        return self.run("--token-file", self.token("admin"), *arguments)
+
+    def connect(self, endpoint=PASSTHROUGH, account="alice"):
+        return remuda.connect(endpoint, ca=self.ca, token_file=self.token(account))
+
+    def until_healthy(self):
+        def are_all_serving():
+            result = self.try_run("cluster", "status", "-o", "json")
+            roles = result.returncode == 0 and sorted(each["role"] for each in json.loads(result.stdout)["replicas"])
+            return roles == ["FOLLOWER", "FOLLOWER", "LEADER"]
+
+        until("three replicas", are_all_serving)
+
+    def relaying_replicas(self):
+        """Returns the numbers of the replicas that have a connection to the agent of the pool `ci`."""
+        listing = [*self.inside, "ss", "--tcp", "--numeric", "--processes", "state", "established", "dst", AGENT]
+        pids = set(map(int, re.findall(r"pid=(\d+)", subprocess.check_output(listing, text=True))))
+        return [number for number, process in self.replicas.items() if process.pid in pids]
+
+    def kill_relaying_replica(self):
+        number = until("a relayed connection", self.relaying_replicas)[0]
+        self.replicas[number].kill()
+        self.replicas[number].wait()
+
+    def restart_killed_replicas(self):
+        for number, process in self.replicas.items():
+            if process.poll() is not None:
+                self.start_replica(number)
+        self.until_healthy()
+
+
+def transferred_bytes():
+    """Returns the number of bytes that the laptop has sent and received."""
+    line = next(line for line in Path("/proc/self/net/dev").read_text().splitlines() if "uplink:" in line)
+    counters = line.partition(":")[2].split()
+    return int(counters[0]) + int(counters[8])
