@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use remuda_daemon::address::with_bracket_hint;
 use remuda_daemon::settings::{Form, Unset};
 use remuda_wire::selector::{is_key, is_value};
+pub use remuda_wire::variables::is_reserved_variable;
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -390,16 +391,6 @@ fn find_env_error(env: &BTreeMap<String, String>) -> Option<String> {
         }
         _ => None,
     })
-}
-
-/// Environment variables that configure the `remuda` CLI. They are not reserved, because jobs may use the CLI
-/// themselves.
-const CLI_ENV_VARIABLES: [&str; 5] =
-    ["REMUDA_ENDPOINTS", "REMUDA_CACERT", "REMUDA_OUTPUT", "REMUDA_LOG", "REMUDA_LOG_FORMAT"];
-
-/// Returns `true` if only the agent may set this environment variable for a job.
-pub fn is_reserved_variable(name: &str) -> bool {
-    name == "TMPDIR" || (name.starts_with("REMUDA_") && !CLI_ENV_VARIABLES.contains(&name))
 }
 
 /// Returns `true` if the character is allowed in a group name.

@@ -11,6 +11,7 @@
 #[doc(hidden)]
 pub mod convert;
 pub mod execution_endpoint;
+pub mod health_checks;
 pub mod json;
 pub mod mask;
 pub mod name;
@@ -18,6 +19,7 @@ pub mod reasons;
 pub mod selector;
 pub mod state_reasons;
 pub mod token;
+pub mod variables;
 
 /// The public API, `remuda.v1`.
 #[allow(missing_docs, clippy::all, unreachable_pub)]

@@ -12,6 +12,8 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 use std::{fs, io};
 
+use remuda_wire::variables::{annotation_variable, label_variable};
+
 use crate::config::{AgentConfig, WorkerConfig};
 
 mod limits {
@@ -120,12 +122,8 @@ pub(super) const MIN_PROCESS_LIMIT: u64 = limits::DEFAULT_PROCESS_LIMIT;
 /// Converts a worker's labels and annotations to environment variables. For example, `gpu-type` becomes
 /// `REMUDA_LABEL_GPU_TYPE`.
 fn metadata_variables(worker: &WorkerConfig) -> BTreeMap<String, String> {
-    let variable = |kind: &str, (key, value): (&String, &String)| {
-        let normalize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-        (format!("REMUDA_{kind}_{}", key.chars().map(normalize).collect::<String>()), value.clone())
-    };
-    let labels = worker.labels.iter().map(|pair| variable("LABEL", pair));
-    labels.chain(worker.annotations.iter().map(|pair| variable("ANNOTATION", pair))).collect()
+    let labels = worker.labels.iter().map(|(key, value)| (label_variable(key), value.clone()));
+    labels.chain(worker.annotations.iter().map(|(key, value)| (annotation_variable(key), value.clone()))).collect()
 }
 
 fn worker_short_name(worker: &str) -> &str {

@@ -1,13 +1,12 @@
 //! The `remuda explain` command, which describes a reason code and what to do about it. It works without a cluster.
 //!
 //! Each reason is defined next to the code that reports it: API errors in `remuda_wire::reasons`, worker state reasons
-//! in `remuda_wire::state_reasons`, cluster health checks in `remuda_server::health`, and the CLI's own reasons here
+//! in `remuda_wire::state_reasons`, cluster health checks in `remuda_wire::health_checks`, and the CLI's own reasons here
 //! and in `error.rs`.
 
 use std::collections::BTreeMap;
 
-use remuda_server::health::cluster::KINDS;
-use remuda_wire::{reasons, state_reasons};
+use remuda_wire::{health_checks, reasons, state_reasons};
 
 use crate::args::ExplainArgs;
 use crate::error::{
@@ -71,7 +70,8 @@ fn all_reasons() -> impl Iterator<Item = ReasonEntry> {
     let replica_reasons =
         [REPLICA_DUPLICATED, REPLICA_REMOVED, REPLICA_LOST].into_iter().chain(RESTORE_REFUSAL_REASONS);
     let replica_reasons = replica_reasons.map(entry("reported by a replica"));
-    let checks = KINDS.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("cluster health check"));
+    let checks =
+        health_checks::ALL.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("cluster health check"));
     let clients = JOB_ERROR_REASONS.into_iter().chain(PYTHON_CLIENT_REASONS).map(entry("reported by the client"));
     own.chain(replica_reasons).chain(clients).chain(checks).chain(reasons)
 }

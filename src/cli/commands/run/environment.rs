@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::env::VarError;
 
-use remuda_agent::config::is_reserved_variable;
+use remuda_wire::variables::is_reserved_variable;
 
 use crate::error::Failure;
 use crate::output::streams;
