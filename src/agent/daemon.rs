@@ -417,6 +417,7 @@ fn serve_grpc_services(
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(remuda_wire::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .with_service_name("remuda.agent.v1.ExecutionService")
             .with_service_name("grpc.health.v1.Health")

@@ -157,6 +157,18 @@ impl Failure {
         }
     }
 
+    /// Returns the first line of the printed failure. It only names invalid fields, because the following lines say
+    /// what is wrong with each.
+    fn headline(&self) -> String {
+        match self {
+            Self::Call(error) | Self::Return(WorkerReturnError::Refused(error)) if !error.violations().is_empty() => {
+                let fields: Vec<_> = error.violations().iter().map(|violation| violation.field.as_str()).collect();
+                format!("invalid fields: {}", fields.join(", "))
+            }
+            _ => self.message(),
+        }
+    }
+
     /// Prints the failure on stderr and returns its exit status.
     pub(crate) fn report(&self) -> ExitCode {
         self.print();
@@ -168,7 +180,7 @@ impl Failure {
         if matches!(self, Self::StdoutClosed) {
             return;
         }
-        print_note(format_args!("error: {}", self.message()));
+        print_note(format_args!("error: {}", self.headline()));
         match self {
             Self::Call(error) | Self::Return(WorkerReturnError::Stale(error) | WorkerReturnError::Refused(error)) => {
                 print_details(error);

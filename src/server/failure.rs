@@ -151,19 +151,17 @@ impl Failure {
             details.set_resource_info(kind, resource, "", &message);
         }
         details.add_help_link(reason.remedy, format!("remuda:explain/{}", reason.name));
-        Status::with_error_details(reason.code, message, details)
+        reasons::with_trailers(Status::with_error_details(reason.code, message, details), reason.name, self.unknown)
     }
 }
 
 impl From<Violations> for Failure {
     fn from(found: Violations) -> Self {
         let fields = found.0.iter().map(|violation| violation.field.as_str());
-        let mut failure = Self::new(
-            reasons::INVALID_FIELD,
-            format!("invalid fields: {}", truncate::join_field_names(fields.clone())),
-        );
         let violation = |v: &remuda_wire::convert::FieldViolation| FieldViolation::new(&v.field, &v.description);
-        failure.violations = found.0.iter().map(violation).collect();
+        let violations: Vec<_> = found.0.iter().map(violation).collect();
+        let mut failure = Self::new(reasons::INVALID_FIELD, truncate::describe_violations(&violations));
+        failure.violations = violations;
         failure.with("fields", fields.take(truncate::MAX_LISTED_FIELDS).collect::<Vec<_>>().join(","))
     }
 }

@@ -143,6 +143,8 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
         let builder = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+                // Tools look up the types of an error's details through reflection too.
+                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
         routes = routes.add_service(builder().build_v1()?).add_service(builder().build_v1alpha()?);

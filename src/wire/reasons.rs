@@ -8,10 +8,26 @@
 //! * Every [`RefusalCode`] has an entry (see [`of_refusal`]).
 
 use remuda_registry::RefusalCode;
-use tonic::Code;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
 
 /// The domain of `google.rpc.ErrorInfo` in every error.
 pub const DOMAIN: &str = "remuda";
+/// The trailer that holds an error's reason as plain text.
+pub const REASON_TRAILER: &str = "remuda-reason";
+/// The trailer that holds an error's outcome as plain text: `absent` or `unknown`.
+pub const OUTCOME_TRAILER: &str = "remuda-outcome";
+
+/// Adds an error's reason and outcome to `status` as plain trailers, for clients and proxy logs that cannot decode
+/// `google.rpc.ErrorInfo`.
+pub fn with_trailers(mut status: Status, reason: &str, is_outcome_unknown: bool) -> Status {
+    let outcome = if is_outcome_unknown { "unknown" } else { "absent" };
+    status.metadata_mut().insert(OUTCOME_TRAILER, MetadataValue::from_static(outcome));
+    if let Ok(reason) = reason.parse() {
+        status.metadata_mut().insert(REASON_TRAILER, reason);
+    }
+    status
+}
 
 /// Whether a failed call may still have taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -33,6 +33,8 @@ fn every_error_carries_the_standard_metadata() {
         assert_eq!(details.retry_info().is_some(), reason.retry_after_ms > 0);
         assert_eq!(details.precondition_failure().is_some(), reason.code == Code::FailedPrecondition);
         assert!(details.help().is_some());
+        assert_eq!(status.metadata().get(reasons::REASON_TRAILER).unwrap(), reason.name);
+        assert_eq!(status.metadata().get(reasons::OUTCOME_TRAILER).unwrap(), info.metadata["outcome"].as_str());
     }
 }
 
@@ -46,6 +48,7 @@ fn all_violations_are_listed() {
     let details = status.get_error_details();
     let fields: Vec<_> = details.bad_request().unwrap().field_violations.iter().map(|v| v.field.clone()).collect();
     assert_eq!(fields, ["a", "b.c"]);
+    assert_eq!(status.message(), "invalid fields: a: too small; b.c: too big");
 }
 
 #[test]
@@ -111,11 +114,9 @@ fn every_error_fits_into_headers() {
         assert_eq!(violations[0].description, "must be QUEUED or STARTED");
         let more = format!("and {} more", count - listed);
         let last = &violations.last().unwrap().description;
-        assert_eq!(
-            (last.contains(&more), status.message().contains(&more)),
-            (count > listed, count > listed),
-            "{status}"
-        );
+        assert_eq!(last.contains(&more), count > listed, "{status}");
+        let described = status.message().matches("must be QUEUED or STARTED").count();
+        assert!(described > 5 && status.message().ends_with(&format!("; and {} more", count - described)), "{status}");
     }
     let mut found = Violations::default();
     (0..20).for_each(|_| found.add(word("f"), word(" ")));

@@ -15,6 +15,8 @@ pub(super) const MAX_METADATA_VALUE_BYTES: usize = 500;
 const MAX_TOTAL_VIOLATION_BYTES: usize = 2_000;
 /// The maximum size of one violation's field name or description.
 const MAX_VIOLATION_TEXT_BYTES: usize = 250;
+/// The part of a message that is reserved for the number of omitted violations.
+const OMITTED_COUNT_BYTES: usize = 40;
 /// The marker appended to truncated text.
 const TRUNCATION_MARKER: &str = " ..";
 
@@ -33,11 +35,20 @@ pub(super) fn truncate_text(text: &str, bytes: usize) -> String {
     end.map_or_else(|| text.to_owned(), |(end, _)| format!("{}{TRUNCATION_MARKER}", &text[..end]))
 }
 
-/// Joins the first few field names into a list for an error message, and appends the number of omitted ones.
-pub(super) fn join_field_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let more = names.len().saturating_sub(MAX_LISTED_FIELDS);
-    let listed = names.take(MAX_LISTED_FIELDS).collect::<Vec<_>>().join(", ");
-    if more == 0 { listed } else { format!("{listed} and {more} more") }
+/// Builds an error message that says what is wrong with each invalid field, as far as they fit, followed by the number
+/// of omitted ones.
+pub(super) fn describe_violations(all: &[FieldViolation]) -> String {
+    let mut message = String::from("invalid fields: ");
+    for (index, violation) in all.iter().enumerate() {
+        let separator = if index == 0 { "" } else { "; " };
+        let longer = format!("{message}{separator}{}: {}", violation.field, violation.description);
+        let fitting = truncate_text(&longer, MAX_MESSAGE_BYTES - OMITTED_COUNT_BYTES);
+        if fitting != longer && index > 0 {
+            return format!("{message}; and {} more", all.len() - index);
+        }
+        message = fitting;
+    }
+    message
 }
 
 /// Keeps as many of a request's validation errors as fit into the headers, and appends the number of omitted ones to

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 
+use remuda_wire::reasons::with_trailers;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -15,7 +16,8 @@ pub(super) fn refusal_error(code: Code, reason: &str, message: &str, error_metad
     let mut metadata: HashMap<String, String> =
         error_metadata.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();
     metadata.insert("outcome".into(), "absent".into());
-    Status::with_error_details(code, message, ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata))
+    let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
+    with_trailers(Status::with_error_details(code, message, details), reason, false)
 }
 
 /// Returns the error for an invalid request, listing all invalid fields.
@@ -27,7 +29,11 @@ pub(super) fn invalid_request_error(violations: &[(&str, String)]) -> Status {
         details.add_bad_request_violation(*field, description);
     }
     let message: Vec<_> = violations.iter().map(|(field, description)| format!("{field}: {description}")).collect();
-    Status::with_error_details(Code::InvalidArgument, message.join("; "), details)
+    with_trailers(
+        Status::with_error_details(Code::InvalidArgument, message.join("; "), details),
+        "INVALID_FIELD",
+        false,
+    )
 }
 
 /// Logs an I/O error on the host and returns it as an internal error. The call may have had an effect.
@@ -35,7 +41,8 @@ pub(super) fn internal_error(error: &io::Error) -> Status {
     tracing::error!(%error, "an execution request failed because of an error on this host");
     let unknown = HashMap::from([("outcome".into(), "unknown".into())]);
     let details = ErrorDetails::with_error_info("INTERNAL", ERROR_DOMAIN, unknown);
-    Status::with_error_details(Code::Internal, format!("the agent's host reported an error: {error}"), details)
+    let message = format!("the agent's host reported an error: {error}");
+    with_trailers(Status::with_error_details(Code::Internal, message, details), "INTERNAL", true)
 }
 
 /// Returns the error for a call that arrives while the agent is stopping. The job keeps running, and the next agent
