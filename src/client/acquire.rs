@@ -261,7 +261,8 @@ impl Client {
         cancel.ticket = None;
         let leases = std::mem::take(&mut cancel.leases);
         let Some(ended) = leases.iter().find_map(|lease| lease.standing().ended) else {
-            return Ok(leases.into_iter().zip(granted).collect());
+            let described = |(lease, granted): (Lease, v1::Lease)| (lease.with_metadata_from(&granted), granted);
+            return Ok(leases.into_iter().zip(granted).map(described).collect());
         };
         // One lease has already ended, and the acquire is all-or-nothing, so return the others. If this future is
         // dropped in the meantime, they expire instead.

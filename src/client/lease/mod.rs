@@ -11,7 +11,7 @@
 
 mod renewal;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,6 +168,14 @@ pub struct Ended {
 pub struct Lease {
     held: Arc<HeldLease>,
     status_receiver: watch::Receiver<Standing>,
+    metadata: Arc<WorkerMetadata>,
+}
+
+/// The labels and annotations that a worker had when it was leased.
+#[derive(Default)]
+struct WorkerMetadata {
+    labels: HashMap<String, String>,
+    annotations: HashMap<String, String>,
 }
 
 impl Lease {
@@ -175,7 +183,14 @@ impl Lease {
     /// [`Client::visit`](crate::Client::visit). The lease is not renewed, and its status never changes.
     pub fn visited(key: LeaseKey) -> Self {
         let held = HeldLease::new(key);
-        Self { status_receiver: held.standing.subscribe(), held }
+        Self { status_receiver: held.standing.subscribe(), held, metadata: Arc::default() }
+    }
+
+    /// Records the worker's labels and annotations from the cluster's description of the grant.
+    pub(crate) fn with_metadata_from(mut self, granted: &v1::Lease) -> Self {
+        let labels = granted.worker_labels.clone();
+        self.metadata = Arc::new(WorkerMetadata { labels, annotations: granted.worker_annotations.clone() });
+        self
     }
 
     /// Returns the lease's key, which another process can use to act on the lease.
@@ -196,6 +211,20 @@ impl Lease {
     /// Returns the lease's fencing token. Pass it to external systems so that they can reject writes from older leases.
     pub fn epoch(&self) -> u64 {
         self.held.key.epoch
+    }
+
+    /// Returns the labels that the worker had when it was leased.
+    ///
+    /// They arrive with the grant, so they are empty for a handle that was made from a [`LeaseKey`], and with replicas
+    /// of release 0.1.0. In those cases, send a [`v1::GetWorkerRequest`].
+    pub fn labels(&self) -> &HashMap<String, String> {
+        &self.metadata.labels
+    }
+
+    /// Returns the annotations that the worker had when it was leased, such as the address of a database. They are
+    /// empty in the same cases as [`Lease::labels`].
+    pub fn annotations(&self) -> &HashMap<String, String> {
+        &self.metadata.annotations
     }
 
     /// Returns the last known status of the lease.
@@ -318,7 +347,8 @@ impl LeaseTable {
     /// Adds a newly granted lease. If the table has an older lease of the same worker, marks that one as ended.
     pub(crate) fn add(&self, key: LeaseKey) -> Lease {
         let held = HeldLease::new(key);
-        let lease = Lease { status_receiver: held.standing.subscribe(), held: Arc::clone(&held) };
+        let lease =
+            Lease { status_receiver: held.standing.subscribe(), held: Arc::clone(&held), metadata: Arc::default() };
         let older = self.table.lock().insert(held.key.worker.clone(), held);
         if let Some(older) = older {
             older.mark_ended("STALE_LEASE", "this client has since acquired a newer lease of the worker");
