@@ -139,27 +139,34 @@ impl Endpoints {
     /// Each endpoint is written as `host:port`, `http://host:port`, or `unix:PATH` for a replica's local socket. One
     /// string may contain several endpoints separated by commas or whitespace, as is common in environment variables.
     ///
+    /// If any endpoint is written as `https://host` or `https://host:port`, all connections use TLS and trust the
+    /// system's CAs. The port defaults to 443.
+    ///
     /// # Errors
-    /// Returns `INVALID_FIELD` if there are no endpoints, more than 32, or one that is not a valid URL.
+    /// Returns `INVALID_FIELD` if there are no endpoints, more than 32, or one that is not a valid URL. Also fails if
+    /// the system's CAs are needed and there are none.
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
         Self::with_dialer(endpoints, None)
     }
 
-    /// Creates a set like [`Endpoints::new`]. Connections use TLS if `dialer` is given.
+    /// Creates a set like [`Endpoints::new`]. If `dialer` is given, all connections use it for TLS.
     pub(crate) fn with_dialer<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         dialer: Option<Dialer>,
     ) -> Result<Self, Error> {
+        let lists: Vec<S> = endpoints.into_iter().collect();
+        let endpoints: Vec<&str> = lists.iter().flat_map(|list| split_endpoints(list.as_ref())).collect();
+        let dialer = match dialer {
+            None if endpoints.iter().any(|endpoint| endpoint.starts_with("https://")) => {
+                Some(Dialer::trusting_system().map_err(|error| Error::invalid(error.to_string()))?)
+            }
+            dialer => dialer,
+        };
         let mut members = Vec::new();
-        for endpoints in endpoints {
-            // A socket path may contain any character, so do not split it.
-            let is_socket = endpoints.as_ref().trim_start().starts_with(UNIX_SOCKET_PREFIX);
-            let endpoints = endpoints.as_ref().split(|c: char| is_separator(c) && !is_socket);
-            for endpoint in endpoints.filter(|endpoint| !endpoint.is_empty()) {
-                let url = normalize_url(endpoint, dialer.is_some());
-                if members.iter().all(|m: &ReplicaEndpoint| m.url != url) {
-                    members.push(ReplicaEndpoint::new(url, dialer.as_ref())?);
-                }
+        for endpoint in endpoints {
+            let url = normalize_url(endpoint, dialer.is_some());
+            if members.iter().all(|m: &ReplicaEndpoint| m.url != url) {
+                members.push(ReplicaEndpoint::new(url, dialer.as_ref())?);
             }
         }
         if members.is_empty() || members.len() > limits::MAX_ENDPOINTS {
@@ -406,6 +413,12 @@ impl Endpoints {
     }
 }
 
+/// Splits a list of endpoints. A socket path may contain any character, so it is never split.
+fn split_endpoints(list: &str) -> impl Iterator<Item = &str> {
+    let is_socket = list.trim_start().starts_with(UNIX_SOCKET_PREFIX);
+    list.split(move |c: char| is_separator(c) && !is_socket).filter(|endpoint| !endpoint.is_empty())
+}
+
 /// Returns `true` if `c` separates two endpoints. Quotes count too, because `docker run --env-file` keeps them in a
 /// variable's value.
 fn is_separator(c: char) -> bool {
@@ -579,7 +592,9 @@ mod tests {
 
     #[test]
     fn rejects_invalid_endpoints() {
-        for bad in ["", ",", " ", "ftp://x:1", "https://x:1", "http://", "a:1 http://", "::1:7400"] {
+        for bad in
+            ["", ",", " ", "ftp://x:1", "https://", "https://x:", "https://x:y", "http://", "a:1 http://", "::1:7400"]
+        {
             assert!(Endpoints::new([bad]).is_err(), "{bad:?}");
         }
         assert!(Endpoints::new(Vec::<&str>::new()).is_err());

@@ -26,6 +26,9 @@ pub(crate) const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::fro
 /// The prefix of an endpoint that refers to a replica's Unix socket.
 pub(crate) const UNIX_SOCKET_PREFIX: &str = "unix:";
 
+/// The port of an endpoint that is written as `https://host`.
+const HTTPS_PORT: u16 = 443;
+
 /// The settings for connecting to one endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct EndpointConnector {
@@ -59,7 +62,7 @@ impl EndpointConnector {
                 return Err(bad(&"an https endpoint requires the cluster's CA certificate, and none was given"));
             }
             Some("http" | "https") if uri.host().is_some_and(|host| !host.is_empty()) => {}
-            _ => return Err(bad(&"it must be host:port or http://host:port")),
+            _ => return Err(bad(&"it must be host:port, http://host:port or https://host[:port]")),
         }
         if dialer.is_some() {
             let address = uri.authority().filter(|address| address.port().is_some());
@@ -105,6 +108,32 @@ pub(crate) fn normalize_url(endpoint: &str, secure: bool) -> String {
         None if secure => format!("https://{endpoint}"),
         None => format!("http://{endpoint}"),
         Some(("http", address)) if secure => format!("https://{address}"),
+        Some(("https", host)) if is_host_without_port(host) => format!("{endpoint}:{HTTPS_PORT}"),
         Some(_) => endpoint.to_owned(),
+    }
+}
+
+/// Returns `true` if `address` is only a host name or an IP address.
+fn is_host_without_port(address: &str) -> bool {
+    address.ends_with(']') || !(address.is_empty() || address.contains([':', '/', '?', '#']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_https_endpoints_have_a_default_port() {
+        for (written, expected) in [
+            ("https://ci.example", "https://ci.example:443"),
+            ("https://ci.example/", "https://ci.example:443"),
+            ("https://[::1]", "https://[::1]:443"),
+            ("https://[::1]:8443", "https://[::1]:8443"),
+            ("https://ci.example:8443/", "https://ci.example:8443"),
+            ("ci.example", "https://ci.example"),
+            ("http://ci.example", "https://ci.example"),
+        ] {
+            assert_eq!(normalize_url(written, true), expected);
+        }
     }
 }

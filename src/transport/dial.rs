@@ -21,7 +21,9 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, InvalidMessage, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, InvalidMessage, RootCertStore, SignatureScheme,
+};
 use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
@@ -78,6 +80,26 @@ impl Dialer {
     /// Fails if the text contains no usable CA.
     pub fn trusting_text(name: &Path, ca: &str) -> Result<Self, TlsError> {
         Ok(Self { tls: ReloadingFiles::fixed(ClientTls::trusting(&PemFile::from_text(name, ca))?), or_plain: false })
+    }
+
+    /// Creates a dialer that trusts the operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either
+    /// variable is set. The CAs are never reloaded.
+    ///
+    /// # Errors
+    /// Fails if there is no usable CA.
+    pub fn trusting_system() -> Result<Self, TlsError> {
+        let found = rustls_native_certs::load_native_certs();
+        let mut roots = RootCertStore::empty();
+        // System stores often contain a few certificates that cannot be read or parsed, which must not disable the rest.
+        roots.add_parsable_certificates(found.certs);
+        if roots.is_empty() {
+            let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+            return Err(TlsError(format!(
+                "this system has no trusted CAs{cause}: install the package ca-certificates, check SSL_CERT_FILE and \
+                 SSL_CERT_DIR, or pass the cluster's CA"
+            )));
+        }
+        Ok(Self { tls: ReloadingFiles::fixed(ClientTls::with_roots(roots)), or_plain: false })
     }
 
     /// Creates a dialer for mutual TLS with other replicas. If `allow_plaintext` is `true`, it falls back to plaintext
@@ -245,10 +267,14 @@ impl ClientTls {
 
     /// Builds a configuration that trusts servers signed by one of the CAs in `ca`.
     fn trusting(ca: &PemFile) -> Result<Self, TlsError> {
+        trusted_cas(ca).map(Self::with_roots)
+    }
+
+    fn with_roots(roots: RootCertStore) -> Self {
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13, &TLS12]);
         let builder = builder.expect("the provider knows these versions");
-        let config = finish_config(builder.with_root_certificates(trusted_cas(ca)?).with_no_client_auth());
-        Ok(Self { config, client_chain: Vec::new(), name: None, trust: None })
+        let config = finish_config(builder.with_root_certificates(roots).with_no_client_auth());
+        Self { config, client_chain: Vec::new(), name: None, trust: None }
     }
 }
 

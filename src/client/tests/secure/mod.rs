@@ -68,8 +68,11 @@ async fn tls_mismatch_fails_immediately() {
     assert_tls_fails(client(&plain, &ca), "it speaks plain text, not TLS").await;
     assert_tls_fails(client(&secure, &other_ca), "not signed by a CA that is trusted here").await;
     assert_tls_fails(Client::new([secure.url()]).unwrap(), "this port takes TLS only").await;
-    let without = Client::new([format!("https://{}", secure.address)]).unwrap_err();
-    assert!(without.message().contains("requires the cluster's CA"), "{without}");
+    // Without a CA, the client trusts only the system's CAs. A minimal system has none.
+    match Client::new([format!("https://{}", secure.address)]) {
+        Ok(client) => assert_tls_fails(client, "not signed by a CA that is trusted here").await,
+        Err(error) => assert!(error.message().contains("this system has no trusted CAs"), "{error}"),
+    }
     assert!(Client::builder(["a:1"]).ca_file("/nowhere/ca.pem").build().is_err());
 
     // One replica with working TLS is enough.
