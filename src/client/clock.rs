@@ -14,6 +14,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
+/// The clock that keeps running while the machine is suspended.
+#[cfg(target_os = "linux")]
+const BOOT_CLOCK: ClockId = ClockId::Boottime;
+/// The clock that keeps running while the machine is suspended. On macOS, `CLOCK_MONOTONIC` does.
+#[cfg(not(target_os = "linux"))]
+const BOOT_CLOCK: ClockId = ClockId::Monotonic;
+
 /// Limits for the clocks.
 mod limits {
     use std::time::Duration;
@@ -74,7 +81,7 @@ pub struct BootInstant(Duration);
 impl BootInstant {
     /// Returns the current instant.
     pub fn now() -> Self {
-        let now = clock_gettime(ClockId::Boottime);
+        let now = clock_gettime(BOOT_CLOCK);
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
         let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);
         Self(Duration::new(seconds, nanos))

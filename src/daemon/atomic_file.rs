@@ -12,8 +12,6 @@ use std::path::Path;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use crate::in_place;
-
 /// A file whose content is replaced atomically, by way of a temporary file.
 #[derive(Debug, Clone, Copy)]
 pub struct AtomicFile<'a> {
@@ -83,7 +81,8 @@ impl AtomicFile<'_> {
     fn overwrite_temporary(&self, content: &[u8]) -> io::Result<()> {
         let file = self.open_temporary()?;
         // If copy-on-write cannot be disabled, the write allocates new space, which usually succeeds.
-        let _ = in_place::write_in_place(&file);
+        #[cfg(target_os = "linux")]
+        let _ = crate::in_place::write_in_place(&file);
         match self.write_content(file, content) {
             Err(error) if is_full(&error) => {
                 // On other copy-on-write file systems, truncating the file frees the space of its old content.

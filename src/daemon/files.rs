@@ -61,6 +61,10 @@ pub fn locate(path: &Path) -> Result<PathBuf, String> {
 pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = path.to_owned();
     for _ in 0..MAX_SYMLINK_DEPTH {
+        // On macOS, open file descriptors are not links into /proc.
+        if path.parent() == Some(Path::new("/dev/fd")) {
+            return Ok(None);
+        }
         let Some(link) = fs::symlink_metadata(&path).ok().filter(fs::Metadata::is_symlink) else {
             return Ok(Some(path));
         };

@@ -12,6 +12,7 @@ pub mod escape;
 pub mod failpoint;
 pub mod files;
 pub mod hidden;
+#[cfg(target_os = "linux")]
 pub mod in_place;
 pub mod labels;
 pub mod locked_file;

@@ -99,14 +99,14 @@ fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
 fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> io::Result<()> {
     let path = expand_home(paths.first().map_or(OsStr::new("."), OsString::as_os_str));
     let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
-    enlarge_pipe(rustix::stdio::stdin());
+    crate::enlarge_pipe(rustix::stdio::stdin(), limits::PIPE_BUFFER_BYTES);
     let target = Target { path, into_folder, confined: true };
     receive(&target, BufReader::with_capacity(limits::MAX_DATA_CHUNK_BYTES, input), report)
 }
 
 fn receive_project(report: &mut Report) -> io::Result<()> {
     let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
-    enlarge_pipe(rustix::stdio::stdin());
+    crate::enlarge_pipe(rustix::stdio::stdin(), limits::PIPE_BUFFER_BYTES);
     project::receive(&project_location(), input, raw_stdout()?, report)
 }
 
@@ -119,7 +119,7 @@ fn project_location() -> project::ProjectLocation {
 /// Returns standard output as a file, bypassing line buffering.
 fn raw_stdout() -> io::Result<std::fs::File> {
     let stdout = rustix::stdio::stdout();
-    enlarge_pipe(stdout);
+    crate::enlarge_pipe(stdout, limits::PIPE_BUFFER_BYTES);
     Ok(stdout.try_clone_to_owned()?.into())
 }
 
@@ -133,11 +133,6 @@ fn expand_home(path: &OsStr) -> PathBuf {
         (Some(rest), Some(home)) => Path::new(&home).join(OsStr::from_bytes(rest)),
         _ => path.into(),
     }
-}
-
-/// Tries to enlarge a pipe's buffer. If that is not permitted, the copy is only slower.
-fn enlarge_pipe(pipe: std::os::fd::BorrowedFd<'_>) {
-    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BUFFER_BYTES);
 }
 
 /// A reader of standard input that fails when a termination signal arrives, so that the partial copy is removed before

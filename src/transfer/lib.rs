@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use remuda_daemon::escape;
 
 mod helper;
+mod os;
 mod parts;
 mod pattern;
 mod place;
@@ -39,6 +40,7 @@ mod tests;
 
 pub use helper::Task;
 pub use helper::{RESULTS_LIMIT_VARIABLE, decode_argument, encode_argument, run};
+pub use os::enlarge_pipe;
 pub use place::copy_content;
 pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};

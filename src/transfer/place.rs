@@ -264,7 +264,7 @@ fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result
                 std::os::unix::fs::symlink(fs::read_link(from)?, to).map_err(|_| error)?;
                 set_times(to, new_metadata);
             } else {
-                rustix::fs::mkfifoat(CWD, to, Mode::RWXU).map_err(|_| error)?;
+                crate::os::create_fifo(to, Mode::RWXU).map_err(|_| error)?;
                 copy_metadata(to, new_metadata);
             }
             Ok(None)

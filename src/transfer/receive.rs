@@ -191,7 +191,7 @@ impl IncomingCopy<'_> {
             FileKind::File => OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(Some),
             FileKind::Folder => fs::DirBuilder::new().mode(0o700).create(path).map(|()| None),
             FileKind::Link => std::os::unix::fs::symlink(path_from_bytes(file.target.clone()), path).map(|()| None),
-            FileKind::Pipe => Ok(rustix::fs::mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR).map(|()| None)?),
+            FileKind::Pipe => crate::os::create_fifo(path, Mode::RUSR | Mode::WUSR).map(|()| None),
             FileKind::Same => {
                 let first = self.hard_link_source(&path_from_bytes(file.target.clone()))?;
                 // Fall back to copying, since not all file systems support hard links.

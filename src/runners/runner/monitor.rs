@@ -99,8 +99,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 match self.source.dismiss(&known).await {
                     Ok(DismissalResult::Removed) => return RunnerEnd::Dismissed,
                     Ok(DismissalResult::Signal(signal)) => {
-                        is_signalled =
-                            matches!(timeout(5 * RETRY_DELAY, execution.signal(signal.as_raw())).await, Ok(Ok(())));
+                        let signal = remuda_client::worker_signal_number(signal.as_raw());
+                        is_signalled = matches!(timeout(5 * RETRY_DELAY, execution.signal(signal)).await, Ok(Ok(())));
                     }
                     Ok(DismissalResult::Busy) => self.record_refused_removal(runner),
                     Err(error) => self.log_server_error(&error),

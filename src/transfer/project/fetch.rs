@@ -103,7 +103,7 @@ fn receive_result(
     let path = as_path(&file.path);
     let mut hasher = blake3::Hasher::new();
     let with_context = |error: io::Error| with_path(path, &error);
-    let is_whole = if FileType::from_raw_mode(file.mode) == FileType::Symlink {
+    let is_whole = if crate::os::file_type(file.mode) == FileType::Symlink {
         let Some(target) = from.read_link_target()? else { return Ok(None) };
         if !stays_inside_project(path, as_path(&target)) {
             let target = shown(as_path(&target));

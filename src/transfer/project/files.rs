@@ -16,7 +16,11 @@ use rustix::fs::{FileType, OFlags};
 use super::index::{ContentHash, finalize_content_hash};
 use super::stream::SyncStreamWriter;
 use super::{PATH_MAX, protocol_error};
+use crate::os::file_type;
 use crate::{is_below, limits, stage, with_path};
+
+/// The bits of a mode that hold the file type, `S_IFMT`.
+const FILE_TYPE_MASK: u32 = 0o170_000;
 
 /// Converts a path from its protocol form, which is raw bytes.
 pub(super) fn as_path(bytes: &[u8]) -> &Path {
@@ -35,7 +39,7 @@ pub fn is_in_git_directory(path: &[u8]) -> bool {
 
 /// Validates the path and type of a file entry that was received during a project sync, and returns its type.
 pub(super) fn validated_file_type(file: &ProjectFile) -> io::Result<FileType> {
-    let kind = FileType::from_raw_mode(file.mode);
+    let kind = file_type(file.mode);
     let is_known = matches!(kind, FileType::RegularFile | FileType::Symlink | FileType::Directory);
     let is_path = is_below(&file.path) && file.path.len() <= PATH_MAX && file.hash.len() <= size_of::<ContentHash>();
     if is_known && is_path { Ok(kind) } else { Err(protocol_error("a file has an invalid path or type")) }
@@ -44,9 +48,9 @@ pub(super) fn validated_file_type(file: &ProjectFile) -> io::Result<FileType> {
 /// Returns a file's type and, for a regular file, its permissions. Returns `None` for anything but a regular file,
 /// symlink or directory.
 pub(super) fn portable_file_mode(metadata: &Metadata) -> Option<u32> {
-    match FileType::from_raw_mode(metadata.mode()) {
-        FileType::RegularFile => Some(FileType::RegularFile.as_raw_mode() | metadata.mode() & 0o777),
-        kind @ (FileType::Symlink | FileType::Directory) => Some(kind.as_raw_mode()),
+    match file_type(metadata.mode()) {
+        FileType::RegularFile => Some(metadata.mode() & (FILE_TYPE_MASK | 0o777)),
+        FileType::Symlink | FileType::Directory => Some(metadata.mode() & FILE_TYPE_MASK),
         _ => None,
     }
 }

@@ -125,6 +125,7 @@ pub(super) async fn forward_io(
                 tokio::spawn(async move { execution.signal(signal).await });
             }
             signal = relayed.next() => {
+                let signal = remuda_client::worker_signal_number(signal);
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }

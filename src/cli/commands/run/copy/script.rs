@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::DirBuilder;
-use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -14,6 +13,7 @@ use std::process::Stdio;
 
 use futures_util::{TryStreamExt as _, future, stream};
 use remuda_client::execution::{Execution, Output};
+use remuda_transfer::enlarge_pipe;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdout, Command};
 
@@ -76,7 +76,7 @@ async fn send_archive(execution: &Execution, from: &str) -> Result<(), Failure> 
     sender.args(["-c", COPY_SCRIPT, "sh", "send", from]).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut sender = sender.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
     let Some(archive) = sender.stdout.take() else { return Err(Failure::other("cannot read the output of sh")) };
-    enlarge_pipe(&archive);
+    enlarge_pipe(&archive, limits::PIPE_BUFFER_BYTES);
     let chunks = stream::try_unfold((archive, 0), |(mut archive, offset)| async move {
         let chunk = read_chunk(&mut archive).await?;
         let after = offset + chunk.len() as u64;
@@ -97,11 +97,6 @@ async fn read_chunk(archive: &mut ChildStdout) -> Result<Vec<u8>, Failure> {
     let read = archive.take(limits::CHUNK_BYTES as u64).read_to_end(&mut chunk).await;
     read.map_err(|error| Failure::other(format!("cannot read the source of the copy: {error}")))?;
     Ok(chunk)
-}
-
-/// Enlarges a pipe's buffer. If that is not permitted, the copy is merely slower.
-fn enlarge_pipe(pipe: impl AsFd) {
-    let _ = rustix::pipe::fcntl_setpipe_size(pipe, limits::PIPE_BUFFER_BYTES);
 }
 
 /// Copies a file or directory from the worker.
@@ -193,7 +188,7 @@ impl StagedDownload {
             .kill_on_drop(true);
         let tar = tar.spawn().map_err(|error| Failure::other(format!("cannot run sh: {error}")))?;
         if let Some(input) = &tar.stdin {
-            enlarge_pipe(input);
+            enlarge_pipe(input, limits::PIPE_BUFFER_BYTES);
         }
         self.tar = Some(tar);
         self.unpack(&archive).await
