@@ -15,6 +15,7 @@ mod daemon;
 mod docs;
 mod error;
 mod names;
+mod os;
 mod output;
 mod panic_hook;
 mod pool_spec;

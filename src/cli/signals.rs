@@ -19,6 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::commands::run::EXIT_REMUDA_FAILED;
 use crate::error::{EXIT_INTERRUPTED, Failure};
+use crate::os::{is_in_foreground, is_signal_ignored};
 
 /// How long an interrupted command has to send a final request. This is enough for one call to a responsive cluster.
 pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
@@ -63,13 +64,6 @@ pub(crate) fn interrupt_foreground_group() {
     }
 }
 
-/// Returns `true` if this process is in the terminal's foreground group, so that keys such as Ctrl-C reach it and its
-/// children.
-pub(crate) fn is_in_foreground() -> bool {
-    let own = procfs::process::Process::myself().and_then(|process| process.stat());
-    own.is_ok_and(|own| own.tty_nr != 0 && own.tpgid == own.pgrp)
-}
-
 /// A stream of termination signals. Their default actions stay disabled for the life of the process.
 pub(crate) struct TerminationSignals {
     interrupt: Signal,
@@ -88,11 +82,10 @@ impl TerminationSignals {
         STARTED_IN_FOREGROUND.get_or_init(is_in_foreground);
         let interrupt = listen(SignalKind::interrupt())?;
         signal_hook::flag::register(SIGINT, Arc::clone(&INTERRUPT_RECEIVED)).map_err(cannot_listen)?;
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         Ok(Self {
             interrupt,
             terminate: listen(SignalKind::terminate())?,
-            hang_up: if is_signal_ignored(&status, SIGHUP) { None } else { Some(listen(SignalKind::hangup())?) },
+            hang_up: if is_signal_ignored(SIGHUP) { None } else { Some(listen(SignalKind::hangup())?) },
             first: None,
         })
     }
@@ -133,24 +126,5 @@ async fn wait_for_signal(signal: &mut Option<Signal>) {
             signal.recv().await;
         }
         None => std::future::pending().await,
-    }
-}
-
-/// Returns `true` if `status`, the contents of `/proc/PID/status`, shows that the process ignores `signal`.
-pub(crate) fn is_signal_ignored(status: &str, signal: i32) -> bool {
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    ignored.is_some_and(|mask| (mask >> (signal - 1)) & 1 == 1)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_ignored_signals_from_proc_status() {
-        let status = "SigCgt:\t0000000000000001\nSigIgn:\t0000000000001001\n";
-        assert!(is_signal_ignored(status, SIGHUP) && is_signal_ignored(status, 13));
-        assert!(!is_signal_ignored(status, 2) && !is_signal_ignored("", SIGHUP));
     }
 }

@@ -246,7 +246,9 @@ pub(crate) struct AcquireArgs {
     pub(crate) count: u32,
     #[command(flatten)]
     pub(crate) file: LeaseFileArgs,
-    /// Command to run locally while the worker is held. It finds the path of the lease file in REMUDA_LEASE
+    /// Command to run locally while the workers are held. It receives REMUDA_WORKER, REMUDA_EPOCH, REMUDA_JOB,
+    /// REMUDA_LABEL_*, REMUDA_ANNOTATION_* and the lease file's path in REMUDA_LEASE. With --count, use REMUDA_1_WORKER,
+    /// REMUDA_2_WORKER and so on
     #[arg(last = true, value_name = "CMD")]
     pub(crate) command: Vec<OsString>,
 }

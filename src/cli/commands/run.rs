@@ -63,6 +63,7 @@ mod exit_status;
 mod forward;
 mod input;
 mod lease_terms;
+mod lease_variables;
 mod local_command;
 mod local_program;
 mod logs;

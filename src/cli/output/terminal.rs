@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use remuda_daemon::escape;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-use crate::signals::is_in_foreground;
+use crate::os::is_in_foreground;
 
 /// The control sequence that returns to the start of the line and erases it.
 const ERASE_LINE: &str = "\r\x1b[K";

@@ -9,7 +9,6 @@
 //!
 //! The reader thread lives until the process exits, because a blocking read cannot be cancelled.
 
-use std::io::Read as _;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +18,11 @@ use remuda_client::execution::Execution;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{FileType, SeekFrom};
 use rustix::io::Errno;
-use rustix::pipe::{PipeFlags, SpliceFlags};
 use rustix::termios::LocalModes;
 use tokio::sync::mpsc;
 
 use super::output_writer::wait_until_ready;
+use crate::os;
 
 /// The number of bytes read at a time, which is a pipe's default capacity.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -230,10 +229,10 @@ impl StdinReader {
     fn read_pipe(&self) -> Result<(), Errno> {
         let first = loop {
             wait_until_ready(self.stdin, PollFlags::IN)?;
-            match peek_pipe(self.stdin) {
+            match os::peek_pipe(self.stdin, CHUNK_BYTES) {
                 // Another reader consumed the data first.
                 Err(Errno::AGAIN) => {}
-                // The copy can fail if the user's limit on pipe memory is reached, so fall back to plain reads.
+                // The system cannot peek, or the user's limit on pipe memory is reached, so fall back to plain reads.
                 Err(_) => return self.read_and_consume(),
                 Ok(first) => break first,
             }
@@ -292,21 +291,8 @@ impl StdinReader {
 /// Returns `true` if this process may read the terminal. A background process would be stopped by reading, and
 /// non-canonical mode means that another program in our pipeline is reading keys.
 fn may_read_terminal(terminal: BorrowedFd<'_>) -> bool {
-    let own = remuda_agent::os::process::group();
-    let foreground = rustix::termios::tcgetpgrp(terminal).map_or(true, |group| group.as_raw_pid() == own);
+    let foreground = os::is_in_foreground_of(terminal).unwrap_or(true);
     foreground && rustix::termios::tcgetattr(terminal).map_or(true, |now| now.local_modes.contains(LocalModes::ICANON))
-}
-
-/// Returns a pipe's pending data without consuming it. The result is empty at end of input.
-fn peek_pipe(pipe: BorrowedFd<'_>) -> Result<Vec<u8>, Errno> {
-    let (ours, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
-    let count = rustix::pipe::tee(pipe, &to, CHUNK_BYTES, SpliceFlags::NONBLOCK)?;
-    drop(to);
-    let mut data = Vec::with_capacity(count);
-    std::fs::File::from(ours)
-        .read_to_end(&mut data)
-        .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
-    Ok(data)
 }
 
 #[cfg(test)]

@@ -1,26 +1,29 @@
-//! The `remuda acquire -- CMD` command, which holds a worker for as long as a local command runs.
+//! The `remuda acquire -- CMD` command, which holds one or more workers for as long as a local command runs.
 //!
 //! ```text
-//!   acquire ──> CMD, which finds the lease in REMUDA_LEASE ──exit──> return ──commit──> its status
-//!                 └─ the lease is renewed meanwhile; if it ends, CMD is terminated
+//!   acquire ──> CMD, whose variables describe the leases ──exit──> return ──commit──> its status
+//!                 └─ the leases are renewed meanwhile; if one ends, CMD is terminated
 //! ```
 //!
-//! CMD uses the worker itself, for example through `remuda exec`.
+//! CMD uses the workers itself, for example through `remuda exec` or by connecting to an address in an annotation.
+//! `lease_variables.rs` defines its variables.
 //!
 //! # Invariants
 //!
-//! * The worker is returned however CMD ends, even if it could not be started.
+//! * The workers are returned however CMD ends, even if it could not be started.
 //! * CMD receives each signal once. Signals typed at a terminal reach it directly and are not forwarded.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
-use remuda_client::Lease;
-use remuda_wire::v1::JobOutcome;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use remuda_client::{Client, Lease, WorkerReturnError};
+use remuda_wire::v1::{self, JobOutcome};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
@@ -29,6 +32,7 @@ use super::exit_status::{
 };
 use super::forward::wait_until_lost;
 use super::lease_terms::LeaseTerms;
+use super::lease_variables::set_lease_variables;
 use super::program_name;
 use super::relayed_signals::RelayedSignals;
 use super::worker_return::{CleaningWaitMode, return_worker};
@@ -36,9 +40,10 @@ use crate::args::{AcquireArgs, Context};
 use crate::commands::leases::{DEFAULT_WAIT_TIMEOUT, acquire_without_renewal, build_acquire_request};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
+use crate::os::{is_in_foreground, process_tree};
 use crate::output::streams::print_note;
 use crate::output::waiting;
-use crate::signals::{SIGHUP, SIGINT, TerminationSignals, is_in_foreground};
+use crate::signals::{SIGHUP, SIGINT, TerminationSignals};
 use crate::state::lease_file::{self, LeaseFileGuard};
 
 /// The signals that this process catches and forwards to the command.
@@ -51,28 +56,33 @@ const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const LEASE_FILE_POLL_ATTEMPTS: u32 = 20;
 const LEASE_FILE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Acquires a worker, runs a local command while holding it, and returns the worker.
+/// A lease that is held for the local command.
+struct CommandLease {
+    lease: Lease,
+    /// The cluster's description of the lease.
+    granted: v1::Lease,
+    /// The lease file that the command is given.
+    file: PathBuf,
+}
+
+/// Acquires workers, runs a local command while holding them, and returns the workers.
 pub(crate) async fn acquire_and_run(context: &Context, args: AcquireArgs) -> ExitCode {
     into_exit_code(acquire_run_and_return(context, args).await)
 }
 
 async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<u8, Failure> {
     let client = &context.client()?.held_by(&user_at_host());
-    if args.count > 1 {
-        return Err(Failure::usage("a command can hold only one worker: omit either --count or the command"));
-    }
-    // Use a new lease file, because REMUDA_LEASE may already name another one. Create its directory first, since the
-    // lease is useless without it.
+    // Use new lease files, because REMUDA_LEASE may already name another one. Create their directory first, since the
+    // leases are useless without it.
     let directory = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
     let directory = directory.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
-    let file = directory.path().join("lease.json");
     let mut signals = TerminationSignals::new()?;
     let acquired = async {
         let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT), args.ttl);
         acquire_without_renewal(
             client,
             &build_acquire_request(client, &args.wanted, program_name(&args.command), times).await?,
-            1,
+            args.count,
         )
         .await
     };
@@ -83,54 +93,89 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
             return Ok(exit_status_for_signal(signal));
         }
     };
-    let Some((key, _)) = held.into_iter().next() else {
+    let hold = |(number, (key, granted))| CommandLease {
+        lease: client.hold(key),
+        granted,
+        file: directory.path().join(format!("lease-{number}.json")),
+    };
+    let mut leases: Vec<_> = (1..=args.count).zip(held).map(hold).collect();
+    let Some(first) = leases.first() else {
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
-    let lease = client.hold(key);
-    let terms = LeaseTerms::new(client, lease.worker());
+    let terms = LeaseTerms::new(client, first.lease.worker());
     let mut spawned = false;
     let ended = terms
-        .run_with_expiry_warning(run_with_lease_file(&lease, &file, &args.command, &mut signals, &mut spawned))
+        .run_with_expiry_warning(run_with_lease_files(client, &mut leases, &args.command, &mut signals, &mut spawned))
         .await;
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
-    if lease.standing().ended.is_none() {
-        let returned =
-            return_worker(client, &lease, spawned.then_some((outcome, status)), CleaningWaitMode::No, &mut signals)
-                .await;
-        match (&ended, returned) {
-            (Ok(_), Err(failure)) => return terms.explain_expiry(Err(failure)).await,
-            (Err(_), Err(second)) => second.print(),
-            (_, Ok(_)) => {}
-        }
+    match (&ended, return_workers(client, &leases, spawned.then_some((outcome, status)), &mut signals).await) {
+        (Ok(_), Err(failure)) => return terms.explain_expiry(Err(failure)).await,
+        (Err(_), Err(second)) => second.print(),
+        (_, Ok(())) => {}
     }
     ended
 }
 
-/// Writes the lease file and runs the command. Sets `spawned` once the command has started.
-async fn run_with_lease_file(
-    lease: &Lease,
-    file: &Path,
+/// Returns every worker that is still held. `result` is as for [`return_worker`].
+async fn return_workers(
+    client: &Client,
+    leases: &[CommandLease],
+    result: Option<(JobOutcome, Option<u8>)>,
+    signals: &mut TerminationSignals,
+) -> Result<(), Failure> {
+    let mut returned = Ok(());
+    for CommandLease { lease, .. } in leases.iter().filter(|held| held.lease.standing().ended.is_none()) {
+        match return_worker(client, lease, result, CleaningWaitMode::No, signals).await {
+            Ok(_) => {}
+            Err(stale @ Failure::Return(WorkerReturnError::Stale(_))) => returned = Err(stale),
+            // The cluster is unreachable or the user has given up, so the remaining leases are left to expire.
+            Err(failure) => return Err(failure),
+        }
+    }
+    returned
+}
+
+/// Writes the lease files and runs the command. Sets `spawned` once the command has started.
+async fn run_with_lease_files(
+    client: &Client,
+    leases: &mut [CommandLease],
     command: &[OsString],
     signals: &mut TerminationSignals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
-    // Also store the lease in the default location, so that `remuda exec` in another shell can find it by name.
-    let _stored = LeaseFileGuard::new(lease.key());
-    lease_file::write(Some(file), lease.key())?;
-    run_local_command(command, file, lease.clone(), signals, spawned).await
+    // Also store the leases in the default location, so that `remuda exec` can find them by name.
+    let _stored: Vec<_> = leases.iter().map(|held| LeaseFileGuard::new(held.lease.key())).collect();
+    for held in leases.iter_mut() {
+        lease_file::write(Some(&held.file), held.lease.key())?;
+        fetch_missing_metadata(client, &mut held.granted).await?;
+    }
+    run_local_command(command, leases, signals, spawned).await
+}
+
+/// Fetches the worker's labels and annotations if the grant has none, as with replicas of release 0.1.0.
+async fn fetch_missing_metadata(client: &Client, granted: &mut v1::Lease) -> Result<(), Failure> {
+    if granted.worker_labels.is_empty() && granted.worker_annotations.is_empty() {
+        let request = v1::GetWorkerRequest { name: granted.worker.clone(), ..Default::default() };
+        let worker = client.ask(request).await?.worker.unwrap_or_default();
+        granted.worker_labels = worker.labels;
+        granted.worker_annotations = worker.annotations;
+    }
+    Ok(())
 }
 
 async fn run_local_command(
     command: &[OsString],
-    file: &Path,
-    mut lease: Lease,
+    leases: &[CommandLease],
     signals: &mut TerminationSignals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     let mut relayed = RelayedSignals::listen()?;
     let (program, args) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
-    let started = Command::new(program).args(args).env("REMUDA_LEASE", file).spawn();
+    let mut command = Command::new(program);
+    let described: Vec<_> = leases.iter().map(|held| (&held.granted, held.file.as_path())).collect();
+    set_lease_variables(command.as_std_mut(), &described);
+    let started = command.args(args).spawn();
     let mut child = match started {
         Ok(child) => child,
         Err(error) => {
@@ -139,7 +184,8 @@ async fn run_local_command(
         }
     };
     *spawned = true;
-    let mut is_held = true;
+    let mut losses: FuturesUnordered<_> =
+        leases.iter().map(|held| async move { (wait_until_lost(&mut held.lease.clone()).await, held) }).collect();
     let mut is_signalled = false;
     loop {
         tokio::select! {
@@ -165,9 +211,8 @@ async fn run_local_command(
                 }
                 return Ok(status);
             }
-            failure = wait_until_lost(&mut lease), if is_held => {
-                if wait_for_lease_file_removal(file).await {
-                    is_held = false;
+            Some((failure, lost)) = losses.next() => {
+                if wait_for_lease_file_removal(&lost.file).await {
                     continue;
                 }
                 print_note("remuda: terminating the command, because it no longer holds its worker");
@@ -200,18 +245,6 @@ fn kill(id: u32, signal: Signal) {
         // The process may have just exited.
         let _ = kill_process(process, signal);
     }
-}
-
-/// Returns the PID of a process and those of all its descendants.
-fn process_tree(id: u32) -> Vec<u32> {
-    let mut found = vec![id];
-    let mut next = 0;
-    while let Some(parent) = found.get(next).copied() {
-        let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap_or_default();
-        found.extend(children.split_whitespace().filter_map(|id| id.parse::<u32>().ok()));
-        next += 1;
-    }
-    found
 }
 
 async fn terminate(child: &mut Child) {

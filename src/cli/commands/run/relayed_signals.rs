@@ -7,7 +7,7 @@
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::Failure;
-use crate::signals::is_signal_ignored;
+use crate::os::is_signal_ignored;
 
 /// A stream of the signals to forward to the job. Their default actions stay disabled for the life of the process.
 pub(super) struct RelayedSignals(Vec<(i32, Signal)>);
@@ -18,9 +18,8 @@ impl RelayedSignals {
     }
 
     fn new() -> std::io::Result<Self> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let kinds = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()];
-        let streams = kinds.into_iter().filter(|kind| !is_signal_ignored(&status, kind.as_raw_value()));
+        let streams = kinds.into_iter().filter(|kind| !is_signal_ignored(kind.as_raw_value()));
         streams.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect::<std::io::Result<_>>().map(Self)
     }
 

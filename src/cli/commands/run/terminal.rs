@@ -17,7 +17,8 @@ use super::forward::{JobCommand, JobEnd, forward_io, start_and_forward};
 use super::raw_terminal::{self, RawTerminal};
 use super::relayed_signals::RelayedSignals;
 use crate::error::Failure;
-use crate::signals::{SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_group, is_in_foreground};
+use crate::os::is_in_foreground;
+use crate::signals::{SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_group};
 
 /// Set if a Ctrl-C that the user typed in raw mode has killed the command.
 static KILLED_BY_CTRL_C: AtomicBool = AtomicBool::new(false);

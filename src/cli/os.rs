@@ -1,0 +1,131 @@
+//! Asks the operating system about signals, terminals and processes, in ways that also work without Linux's `/proc`.
+
+#![expect(unsafe_code, reason = "rustix lacks these calls, or panics if a group's leader is in another pid namespace")]
+
+use std::fs::OpenOptions;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Command;
+
+use rustix::io::Errno;
+
+/// Returns `true` if this process ignores `signal`, as it does SIGHUP under `nohup`.
+pub(crate) fn is_signal_ignored(signal: i32) -> bool {
+    let mut action = MaybeUninit::<libc::sigaction>::zeroed();
+    // SAFETY: Without a new action, the call changes nothing and only writes to `action`, for which zeros are valid too.
+    unsafe {
+        libc::sigaction(signal, std::ptr::null(), action.as_mut_ptr()) == 0
+            && action.assume_init().sa_sigaction == libc::SIG_IGN
+    }
+}
+
+/// Returns whether this process is in the foreground group of `terminal`, or `None` if that is not its controlling
+/// terminal.
+pub(crate) fn is_in_foreground_of(terminal: impl AsFd) -> Option<bool> {
+    // SAFETY: Neither call accesses memory, and the descriptor is open.
+    let (foreground, own) = unsafe { (libc::tcgetpgrp(terminal.as_fd().as_raw_fd()), libc::getpgrp()) };
+    (foreground >= 0).then_some(foreground == own)
+}
+
+/// Returns `true` if this process is in the terminal's foreground group, so that keys such as Ctrl-C reach it and its
+/// children.
+pub(crate) fn is_in_foreground() -> bool {
+    // Without `O_NONBLOCK`, opening a serial line can wait for its carrier.
+    match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open("/dev/tty") {
+        Ok(terminal) => is_in_foreground_of(terminal) == Some(true),
+        // A minimal container may have a terminal but no `/dev/tty`.
+        Err(_) => [rustix::stdio::stdin(), rustix::stdio::stdout(), rustix::stdio::stderr()]
+            .into_iter()
+            .any(|stream| is_in_foreground_of(stream) == Some(true)),
+    }
+}
+
+/// Returns up to `limit` bytes of a pipe's pending data without consuming them. The result is empty at end of input.
+#[cfg(target_os = "linux")]
+pub(crate) fn peek_pipe(pipe: BorrowedFd<'_>, limit: usize) -> Result<Vec<u8>, Errno> {
+    use std::io::Read as _;
+
+    use rustix::pipe::{PipeFlags, SpliceFlags};
+
+    let (ours, to) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
+    let count = rustix::pipe::tee(pipe, &to, limit, SpliceFlags::NONBLOCK)?;
+    drop(to);
+    let mut data = Vec::with_capacity(count);
+    std::fs::File::from(ours)
+        .read_to_end(&mut data)
+        .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
+    Ok(data)
+}
+
+/// Fails, because only Linux can read a pipe without consuming its data. The caller then reads the pipe normally.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn peek_pipe(_pipe: BorrowedFd<'_>, _limit: usize) -> Result<Vec<u8>, Errno> {
+    Err(Errno::NOSYS)
+}
+
+/// Returns the PID of a process and those of all its descendants.
+pub(crate) fn process_tree(root: u32) -> Vec<u32> {
+    if children_from_proc(root).is_some() {
+        collect_tree(root, |parent| children_from_proc(parent).unwrap_or_default())
+    } else {
+        process_tree_from_ps(root)
+    }
+}
+
+fn children_from_proc(parent: u32) -> Option<Vec<u32>> {
+    let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
+    Some(children.split_whitespace().filter_map(|id| id.parse().ok()).collect())
+}
+
+/// Finds a process's descendants with the POSIX `ps` command. Returns only `root` if the command cannot be run.
+fn process_tree_from_ps(root: u32) -> Vec<u32> {
+    let output = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
+    let table = output.map(|output| output.stdout).unwrap_or_default();
+    let ids: Vec<u32> = String::from_utf8_lossy(&table).split_whitespace().filter_map(|id| id.parse().ok()).collect();
+    collect_tree(root, |parent| ids.chunks_exact(2).filter(|row| row[1] == parent).map(|row| row[0]).collect())
+}
+
+fn collect_tree(root: u32, children_of: impl Fn(u32) -> Vec<u32>) -> Vec<u32> {
+    let mut found = vec![root];
+    let mut next = 0;
+    while let Some(parent) = found.get(next).copied() {
+        found.extend(children_of(parent));
+        next += 1;
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader};
+    use std::process::Stdio;
+
+    use super::*;
+
+    #[test]
+    fn detects_ignored_signals() {
+        // Rust programs ignore SIGPIPE, and no process can ignore SIGKILL.
+        assert!(is_signal_ignored(libc::SIGPIPE));
+        assert!(!is_signal_ignored(libc::SIGKILL));
+    }
+
+    #[test]
+    fn finds_grandchildren_with_and_without_proc() {
+        // The trailing commands keep each shell from replacing itself with its child.
+        let script = "sh -c 'echo $$; sh -c \"echo \\$\\$; read line\"; :'; :";
+        let mut command = Command::new("sh");
+        let mut root = command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let printed = BufReader::new(root.stdout.take().unwrap()).lines().take(2);
+        let expected: Vec<u32> =
+            [root.id()].into_iter().chain(printed.map(|id| id.unwrap().parse().unwrap())).collect();
+        let found = [process_tree(root.id()), process_tree_from_ps(root.id())];
+        // Waiting closes standard input, which ends all three shells.
+        root.wait().unwrap();
+        assert_eq!(found[0], expected);
+        if Command::new("ps").output().is_err() && std::env::var_os("CI").is_none() {
+            return crate::output::streams::print_note("skipped: there is no ps on this machine");
+        }
+        assert_eq!(found[1], expected);
+    }
+}
