@@ -7,7 +7,6 @@ import os
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import wraps
-from signal import SIGKILL, SIGTERM
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -17,6 +16,7 @@ from remuda import aio
 from remuda._loop import wait
 from remuda._output import to_bytes
 from remuda._pipes import reader, writer
+from remuda._signals import SIGKILL, SIGTERM
 from remuda.v1.event_pb2 import Event
 
 P = ParamSpec("P")

@@ -17,10 +17,10 @@ from grpc import ChannelConnectivity, StatusCode
 
 from remuda._backoff import Backoff
 from remuda._connections import Channels, Purpose, Way
-from remuda._endpoints import Endpoints
+from remuda._endpoints import Endpoints, has_https
 from remuda._requests import WINDOW, LogClock, Requests, Ticket, boot_time
 from remuda._rpc import send
-from remuda._tls import Trust
+from remuda._tls import SystemTrust, Trust
 from remuda._token import Metadata, Token, is_private
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Outcome, Unavailable
 from remuda.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
@@ -94,7 +94,8 @@ class Cluster:
     ) -> None:
         """Connect to nothing yet."""
         self.token = token or Token()
-        trust = Trust(ca) if ca else None
+        endpoints = list(endpoints)
+        trust = Trust(ca) if ca else SystemTrust() if has_https(endpoints) else None
         self.endpoints = Endpoints(endpoints, fixed=fixed, secure=trust is not None, has_token=bool(self.token))
         self.channels = Channels(trust)
         self.requests = Requests()

@@ -23,7 +23,7 @@ from typing import Final, Literal
 import grpc
 
 from remuda._endpoints import address
-from remuda._tls import Trust, certificate
+from remuda._tls import SystemTrust, Trust, certificate
 from remuda.errors import Error, Outcome, error
 
 Purpose = Literal["leases", "waits", "watches", "others"]
@@ -124,7 +124,8 @@ class _Grpc:
 
 
 _GRPC = _Grpc()
-os.register_at_fork(after_in_child=_GRPC.forked)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_GRPC.forked)
 
 
 def check_process() -> None:
@@ -154,7 +155,7 @@ class Way:
 class Channels:
     """The connections of one client, made when they are first used."""
 
-    def __init__(self, trust: Trust | None = None) -> None:
+    def __init__(self, trust: Trust | SystemTrust | None = None) -> None:
         """None yet."""
         self.is_closed = False
         self._trust = trust

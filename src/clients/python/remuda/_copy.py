@@ -11,10 +11,11 @@ from collections.abc import Callable
 from typing import Any
 
 from remuda import _script
-from remuda._execution import TERM, Execution
+from remuda._execution import Execution
 from remuda._files import Receiver, Report, Sender
 from remuda._output import Sink, Taker
 from remuda._process import check_whole
+from remuda._signals import SIGTERM
 from remuda._threads import aside
 from remuda.agent.v1.execution_pb2 import ExecuteRequest, ExitStatus, FileCopy, ReceivedFiles, SentFiles
 
@@ -108,7 +109,7 @@ async def _upload(execution: Execution, said: Sink, source: str) -> None:
         if not receiving.done():
             receiving.cancel()
             # It removes what it has.
-            await execution.signal(TERM)
+            await execution.signal(SIGTERM)
         await _end(receiving, sending, reading)
 
 
@@ -148,7 +149,7 @@ async def _download(execution: Execution, said: Sink, pieces: Pieces, target: st
         pieces.close()
         if not reading.done():
             reading.cancel()
-            await execution.signal(TERM)
+            await execution.signal(SIGTERM)
         await _end(reading, writing)
 
 

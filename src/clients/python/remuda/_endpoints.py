@@ -29,7 +29,7 @@ class Endpoints:
     def __init__(
         self, texts: Iterable[str], *, fixed: bool = False, secure: bool = False, has_token: bool = False
     ) -> None:
-        """Take `host:port` or `http://host:port`; a text may hold several, as variables of the environment do."""
+        """Take `host:port`, `http://host:port` or `https://host[:port]`. A text may hold several endpoints."""
         words = [word for text in texts for word in split(text)]
         self._secure, self._is_open = secure, has_token and not secure
         self._in_turn = list(dict.fromkeys(address(word, secure=secure) for word in words))
@@ -104,19 +104,23 @@ def split(text: str) -> list[str]:
     return [word for word in re.split(r"[\s,\"']+", text) if word]
 
 
+def has_https(texts: Iterable[str]) -> bool:
+    """Return whether any of the endpoints in these texts asks for TLS."""
+    return any(word.startswith("https://") for text in texts for word in split(text))
+
+
 def address(endpoint: str, *, secure: bool = False) -> str:
-    """Give an endpoint as `host:port`. It may begin with `https` where the client has a CA."""
+    """Give an endpoint as `host:port`. It may begin with `https` if the client uses TLS."""
     parts = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
     try:
-        # Nobody means port 80 by `https`.
-        port = parts.port or (0 if parts.scheme == "https" else 80)
+        port = parts.port if parts.port is not None else 443 if parts.scheme == "https" else 80
     except ValueError:
         port = 0
     if parts.scheme == "https" and not secure:
         message = f"{endpoint!r} needs the cluster's CA"
         raise invalid(message)
     if parts.scheme not in ("http", "https") or not parts.hostname or not port or parts.path not in ("", "/"):
-        message = f"{endpoint!r} is not an endpoint: it must be host:port or http://host:port"
+        message = f"{endpoint!r} is not an endpoint: it must be host:port, http://host:port or https://host[:port]"
         raise invalid(message)
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{host}:{port}"

@@ -19,6 +19,7 @@ from remuda._connections import Way, agent_address
 from remuda._lease import Lease, log
 from remuda._outage import Outage
 from remuda._output import Output, Source
+from remuda._signals import SIGKILL, SIGTERM
 from remuda._token import is_private
 from remuda.agent.v1 import execution_pb2
 from remuda.errors import UNREACHABLE, Error, LeaseLost, Unavailable
@@ -40,7 +41,6 @@ ASK = Patience(2.0, 2.0)
 # For a signal on its way, and for a command to end by it.
 SIGNAL = 2.0
 AFTER_SIGNAL = 5.0
-TERM, KILL = 15, 9
 # Bytes of input in one call: half of what an agent takes.
 INPUT = 512 << 10
 # After input that the command has not read; a fast one has soon. Doubled up to the longest pause.
@@ -79,13 +79,13 @@ class Execution:
             await self.while_held(asyncio.wait({work}, timeout=timeout))
             if work.done():
                 return work.result()
-            await self._signal_started(work, TERM)
+            await self._signal_started(work, SIGTERM)
             await asyncio.wait({work}, timeout=AFTER_SIGNAL)
             return None
         finally:
             if not work.done():
                 if not self._lease.trouble:
-                    await self._signal_started(work, KILL)
+                    await self._signal_started(work, SIGKILL)
                 work.cancel()
             # See `remuda._loop.wait`: its exception knows this frame.
             del work
@@ -146,7 +146,7 @@ class Execution:
             return await reading
         except Exception:
             # Its input cannot be read, or its output has nowhere to go, such as on a full disk, and nobody waits for it.
-            await self.signal(KILL)
+            await self.signal(SIGKILL)
             raise
         finally:
             if isinstance(given, Source):

@@ -12,7 +12,7 @@ import tempfile
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import BinaryIO
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -73,14 +73,15 @@ class Sender:
     def send(self, source: str) -> None:
         """Send a file or folder, and the end of the copy."""
         path = Path(source)
+        name = name_of(source.replace(os.sep, "/"))
         try:
             found = path.stat()
             if stat.S_ISDIR(found.st_mode):
-                self._folder(path, name_of(source), found, b"")
+                self._folder(path, name, found, b"")
             elif stat.S_ISREG(found.st_mode):
-                self._file(path, name_of(source))
+                self._file(path, name)
             else:
-                self._stream(path, name_of(source))
+                self._stream(path, name)
         except FileNotFoundError:
             self._report.fail_as(f"no file or folder {source}")
         except OSError as failed:
@@ -177,7 +178,8 @@ class Sender:
         for begin, end in _pieces(file.fileno(), found):
             at = begin
             while at < end:
-                data = os.pread(file.fileno(), min(end - at, DATA), at)
+                file.seek(at)
+                data = file.read(min(end - at, DATA))
                 if not data:
                     return at
                 self._data(at, data)
@@ -210,6 +212,8 @@ class Sender:
 
 def _is_generated(file: int, found: os.stat_result) -> bool:
     """Whether the kernel makes a file's content as it is read, as in `/proc` and `/sys`, so that its size says nothing."""
+    if not hasattr(os, "fstatvfs"):
+        return False
     return found.st_blocks == 0 and found.st_size <= PAGE and os.fstatvfs(file).f_blocks == 0
 
 
@@ -238,7 +242,7 @@ class Receiver:
     def __init__(self, target: str, read: Callable[[], bytes], report: Report) -> None:
         """Read with this function, which gives nothing at the end."""
         self._to = Path(target)
-        self._is_folder = target.endswith("/")
+        self._is_folder = target.endswith(("/", os.sep))
         self._read = read
         self._report = report
         self._buffer = bytearray()
@@ -344,7 +348,7 @@ class Receiver:
         if parent is not None and parent.kind != copy_pb2.FILE_KIND_FOLDER:
             raise OSError("invalid copy stream: the parent of an entry is not a directory")
         is_first = parent is None
-        if name in (".", "..") or "/" in name or "\0" in name or not (name or is_first):
+        if not (_is_plain_name(name) or (is_first and not name)):
             raise OSError("invalid copy stream: invalid file name")
         if is_first:
             way /= str(len(self._arrived))
@@ -377,7 +381,7 @@ class Receiver:
             if file.kind == copy_pb2.FILE_KIND_LINK:
                 path.symlink_to(os.fsdecode(file.target))
             elif file.kind == copy_pb2.FILE_KIND_PIPE:
-                os.mkfifo(path)
+                _make_fifo(path)
             elif file.kind == copy_pb2.FILE_KIND_SAME:
                 first = self._earlier(os.fsdecode(file.target))
                 try:
@@ -397,7 +401,7 @@ class Receiver:
         """Find a file of this copy that came before."""
         found = self._arrived[-1][0]
         for name in target.split("/"):
-            if name in ("", ".", "..") or not stat.S_ISDIR(found.lstat().st_mode):
+            if not _is_plain_name(name) or not stat.S_ISDIR(found.lstat().st_mode):
                 raise OSError("invalid copy stream: a hard link does not point to a file in the copy")
             found /= name
         if not stat.S_ISREG(found.lstat().st_mode):
@@ -486,7 +490,7 @@ def _replace(new: Path, to: Path, found: os.stat_result, placer: _Placer) -> Non
         # Only then can it be moved.
         new.chmod(found.st_mode & 0o1777 | 0o700)
     try:
-        new.rename(to)
+        new.replace(to)
         if is_folder:
             to.chmod(found.st_mode & 0o1777)
     except OSError:
@@ -518,6 +522,17 @@ def _write_over(new: Path, to: Path, found: os.stat_result) -> None:
     _make_like(to, found)
 
 
+def _make_fifo(path: Path) -> None:
+    if not hasattr(os, "mkfifo"):
+        raise OSError("is a named pipe, which this system does not support")
+    os.mkfifo(path)
+
+
+def _is_plain_name(name: str) -> bool:
+    """Return whether a name stays inside its directory. On Windows, a backslash or a drive would lead elsewhere."""
+    return name not in ("", ".", "..") and "\0" not in name and PurePath(name).name == name
+
+
 def _finish(path: Path, file: copy_pb2.CopiedFile) -> None:
     """Give a file its times and rights, as far as the file system has such."""
     if file.kind == copy_pb2.FILE_KIND_SAME:
@@ -525,7 +540,8 @@ def _finish(path: Path, file: copy_pb2.CopiedFile) -> None:
     with suppress(OSError, NotImplementedError):
         if file.HasField("modified"):
             time = file.modified.seconds * SECOND + file.modified.nanos
-            os.utime(path, ns=(time, time), follow_symlinks=False)
+            # Windows can only set the times of a link's target, and refuses `follow_symlinks=False` even for other files.
+            os.utime(path, ns=(time, time), follow_symlinks=file.kind != copy_pb2.FILE_KIND_LINK)
     with suppress(OSError):
         if file.kind != copy_pb2.FILE_KIND_LINK:
             path.chmod(file.mode & 0o1777)

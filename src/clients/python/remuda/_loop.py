@@ -31,7 +31,8 @@ class _Loop:
         self._is_over = False
         # Python makes the calls that were registered last first, and those of the program may still need the loop.
         atexit.register(self._stop)
-        os.register_at_fork(after_in_child=self._begin_anew)
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=self._begin_anew)
 
     def get(self) -> asyncio.AbstractEventLoop:
         check_process()

@@ -245,6 +245,9 @@ class Source:
             read: Any = getattr(self._file, "read1", self._file.read)
             return read(PIECE)  # type: ignore[no-any-return]
         number = self._descriptor.number
+        if not hasattr(select, "poll"):
+            # Windows cannot wait for a pipe without reading it, so one more piece may be consumed after the command ends.
+            return os.read(number, PIECE)
         waiting = select.poll()
         waiting.register(number, select.POLLIN)
         while not self._is_over:

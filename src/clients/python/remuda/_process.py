@@ -5,13 +5,13 @@ import errno
 import subprocess
 from collections.abc import Iterable
 from contextlib import suppress
-from signal import SIGKILL, SIGPIPE, SIGTERM
 from types import TracebackType
 from typing import Any
 
 from remuda._command import Args, Command
 from remuda._execution import Execution
 from remuda._output import AHEAD_OF_OTHER, PIECE, Pipe, Source, Text, to_bytes
+from remuda._signals import SIGKILL, SIGPIPE, SIGTERM, worker_number
 from remuda.agent.v1.execution_pb2 import ExitStatus
 from remuda.errors import Error
 
@@ -292,7 +292,7 @@ class Running:
     async def signal(self, number: int) -> None:
         """Send a signal, unless the command has ended."""
         if not self.is_over:
-            await self._execution.signal(number)
+            await self._execution.signal(worker_number(number))
 
     async def end(self) -> None:
         """End the command."""

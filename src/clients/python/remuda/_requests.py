@@ -20,8 +20,10 @@ HEARD_FOR = 30.0
 
 def boot_time() -> float:
     """Seconds on a clock that goes on while the machine sleeps, where there is one: leases do not sleep either."""
-    clock = getattr(time, "CLOCK_BOOTTIME", None)
-    return time.monotonic() if clock is None else time.clock_gettime(clock)
+    if not hasattr(time, "clock_gettime"):
+        return time.monotonic()
+    # On macOS, CLOCK_MONOTONIC keeps running during sleep, unlike `time.monotonic`.
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class LogClock:

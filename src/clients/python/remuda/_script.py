@@ -15,9 +15,10 @@ from importlib.resources import files
 from pathlib import Path
 from typing import IO, cast
 
-from remuda._execution import INPUT, TERM, Execution
+from remuda._execution import INPUT, Execution
 from remuda._output import Sink
 from remuda._process import check_whole
+from remuda._signals import SIGTERM
 from remuda._threads import aside
 from remuda.agent.v1.execution_pb2 import ExecuteRequest, ExitStatus
 
@@ -44,7 +45,7 @@ async def upload(execution: Execution, said: Sink, source: str, target: str) -> 
         if not receiving.done():
             receiving.cancel()
             # It removes what it has.
-            await execution.signal(TERM)
+            await execution.signal(SIGTERM)
         await asyncio.wait({receiving, sending})
 
 
@@ -76,7 +77,7 @@ async def download(execution: Execution, said: Sink, arrival: "Arrival", source:
     finally:
         await arrival.close()
         if not has_ended:
-            await execution.signal(TERM)
+            await execution.signal(SIGTERM)
 
 
 class Arrival:

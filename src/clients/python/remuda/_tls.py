@@ -67,6 +67,35 @@ class Trust:
         self._seen, self._roots = seen, roots
 
 
+class SystemTrust:
+    """The operating system's CAs, or those in SSL_CERT_FILE and SSL_CERT_DIR if either variable is set.
+
+    gRPC would otherwise use a list of its own, which lacks the CAs that an administrator has installed.
+    """
+
+    def __init__(self) -> None:
+        """Read the CAs. They are never reloaded."""
+        file, directories = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if not file and not directories:
+            context.load_default_certs()
+            # OpenSSL reads its directory only on demand, and some systems have no bundle besides it.
+            directories = None if context.get_ca_certs() else ssl.get_default_verify_paths().capath
+        paths = [Path(file)] if file else []
+        for directory in filter(None, (directories or "").split(os.pathsep)):
+            paths += Path(directory).glob("*")
+        for path in paths:
+            # One unreadable file must not disable the other CAs.
+            with suppress(OSError):
+                context.load_verify_locations(path)
+        self.roots = "".join(map(ssl.DER_cert_to_PEM_cert, context.get_ca_certs(binary_form=True))).encode()
+        if not self.roots:
+            advice = (
+                "install the package ca-certificates, check SSL_CERT_FILE and SSL_CERT_DIR, or pass the cluster's CA"
+            )
+            raise invalid(f"this system has no trusted CAs: {advice}")
+
+
 async def certificate(peer: str, digest: str) -> bytes:
     """Have an agent show its certificate, which must have this SHA-256."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

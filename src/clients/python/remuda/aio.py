@@ -98,7 +98,8 @@ class Client:
         are those of the variable REMUDA_ENDPOINTS, or else of `remuda dev`.
 
         With `ca`, a PEM file with the CAs that sign replicas, all connections use TLS. By default it is that of the variable
-        REMUDA_CACERT. It is read again when it has changed.
+        REMUDA_CACERT. It is read again when it has changed. Without a CA, an endpoint written as `https://host[:port]` enables
+        TLS with the system's CAs. Its port defaults to 443.
 
         Clusters with accounts want an access token: as a text, or in a file, which is read again when the token is refused. By
         default it is that of the file that REMUDA_TOKEN_FILE names, or of REMUDA_TOKEN.

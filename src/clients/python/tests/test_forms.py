@@ -36,7 +36,9 @@ def test_endpoints_are_taken_as_people_write_them(written, meant):
     assert Endpoints([written]).all == meant
 
 
-@pytest.mark.parametrize("bad", ["", ",", "ftp://x:1", "https://x:1", "http://", "a:1 http://", "::1:7400", "a:x"])
+@pytest.mark.parametrize(
+    "bad", ["", ",", "ftp://x:1", "https://", "https://x:0", "http://", "a:1 http://", "::1:7400", "a:x"]
+)
 def test_what_is_no_endpoint_is_refused(bad):
     with pytest.raises(remuda.Error, match="INVALID_FIELD"):
         Endpoints([bad])

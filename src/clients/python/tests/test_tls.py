@@ -12,7 +12,7 @@ import remuda
 from remuda._endpoints import Endpoints
 
 
-def test_a_cluster_with_tls_is_used_by_its_ca(tmp_path):
+def test_a_cluster_with_tls_is_used_by_its_ca(tmp_path, monkeypatch):
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
     if not executable:
         pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
@@ -24,6 +24,7 @@ def test_a_cluster_with_tls_is_used_by_its_ca(tmp_path):
             try:
                 said = [line.strip() for line in itertools.takewhile(lambda line: line != "ready\n", process.stdout)]
                 use(said, Path(folder), tmp_path)
+                use_system_cas([f"https://{endpoint}" for endpoint in said], Path(folder), tmp_path, monkeypatch)
             finally:
                 process.terminate()
 
@@ -55,6 +56,24 @@ def use(endpoints, cluster, folder):
     assert "its certificate is not accepted" in str(raised.value)
 
 
+def use_system_cas(endpoints: list[str], cluster: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def list_workers(variable: str, path: Path) -> list[object]:
+        with monkeypatch.context() as patch:
+            patch.delenv("SSL_CERT_FILE", raising=False)
+            patch.delenv("SSL_CERT_DIR", raising=False)
+            patch.setenv(variable, str(path))
+            with remuda.connect(endpoints, token_file=cluster / "admin.token") as client:
+                return client.workers()
+
+    assert list_workers("SSL_CERT_FILE", cluster / "certs/ca.pem")
+    # The directory also contains keys, which are skipped.
+    assert list_workers("SSL_CERT_DIR", cluster / "certs")
+    with pytest.raises(remuda.Unavailable, match="its certificate is not accepted"):
+        list_workers("SSL_CERT_FILE", folder / "certs/ca.pem")
+    with pytest.raises(remuda.Error, match="this system has no trusted CAs"):
+        list_workers("SSL_CERT_FILE", folder / "missing.pem")
+
+
 def test_a_ca_that_cannot_be_used_is_refused(tmp_path):
     for path in (tmp_path / "missing.pem", Path(__file__)):
         with pytest.raises(remuda.Error, match="INVALID_FIELD"):
@@ -63,5 +82,4 @@ def test_a_ca_that_cannot_be_used_is_refused(tmp_path):
 
 def test_with_a_ca_endpoints_may_say_so():
     assert Endpoints(["https://a:1", "b:1", "c"], secure=True).all == ["a:1", "b:1", "c:80"]
-    with pytest.raises(remuda.Error, match="it must be host:port"):
-        Endpoints(["https://a"], secure=True)
+    assert Endpoints(["https://a", "https://[::1]/"], secure=True).all == ["[::1]:443", "a:443"]
