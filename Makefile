@@ -32,6 +32,7 @@ check:
 	"$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/buf" format --diff --exit-code
 	.ci/protocol
 	src/clients/python/check
+	src/clients/node-example/check
 	src/server/console/check
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items
 

@@ -2,4 +2,5 @@
 
 pub mod permit;
 pub mod program;
+pub mod tools;
 pub mod wall;

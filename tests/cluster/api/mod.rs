@@ -6,6 +6,7 @@ pub(crate) mod commands;
 pub(crate) mod console;
 pub(crate) mod details;
 pub(crate) mod dev;
+pub(crate) mod examples;
 pub(crate) mod pagination;
 pub(crate) mod prometheus;
 pub(crate) mod third_party_clients;
