@@ -3,11 +3,13 @@
 //! Each file covers one topic and uses the fixture in `machine.rs`. Starting a cluster takes seconds, so the cases of a
 //! file share one where they can. A failure names its case.
 
+mod acquire_command;
 mod availability;
 mod backups;
 mod caches;
 mod certificates;
 mod cp;
+mod databases_guide;
 mod dev_conflicts;
 mod dev_tools;
 mod environment;
@@ -18,6 +20,7 @@ mod file_arguments;
 mod first_build;
 mod first_steps;
 mod fixture;
+mod grpcurl;
 mod hosts;
 mod job_host_failures;
 mod job_permissions;
@@ -40,6 +43,7 @@ mod run_from_programs;
 mod run_in_shell;
 mod sessions;
 mod sharing;
+mod system_cas;
 mod systemd;
 mod terminal_jobs;
 mod values;
