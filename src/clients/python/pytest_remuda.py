@@ -65,7 +65,7 @@ class Leases:
     def _connect(self) -> Client:
         from remuda import connect  # noqa: PLC0415
 
-        self._client = self._client or connect()
+        self._client = self._client or connect(cluster=self._config.getoption("remuda_cluster"))
         return self._client
 
     def lease(self, pool: str | None = None, **options: Any) -> Worker:  # noqa: ANN401
@@ -170,6 +170,7 @@ class Leases:
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options."""
     group = parser.getgroup("remuda", "Remuda workers for the fixtures remuda_worker and remuda_lease")
+    group.addoption("--remuda-cluster", help="login saved by `remuda login` to use (default: REMUDA_CLUSTER)")
     group.addoption("--remuda-pool", default="default", help="pool to lease workers from (default: %(default)s)")
     group.addoption("--remuda-selector", default="", help="labels that workers must have, such as os=linux,!gpu")
     group.addoption(

@@ -250,14 +250,17 @@ class Client:
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
+        cluster: str | None = None,
         fixed: bool = False,
         ca: str | os.PathLike[str] | None = None,
         token: str | bytes | None = None,
         token_file: str | os.PathLike[str] | None = None,
         holder: str = "",
     ) -> None:
-        """Take endpoints, a CA, an access token and the holder as `remuda.aio.Client` does."""
-        self._inner = aio.Client(endpoints, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder)
+        """Take a saved login or endpoints, a CA and an access token, and the holder, as `remuda.aio.Client` does."""
+        self._inner = aio.Client(
+            endpoints, cluster=cluster, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder
+        )
 
     lease = _making(Worker, aio.Client.lease)
     lease_all = _making(Workers, aio.Client.lease_all)

@@ -89,13 +89,15 @@ class Cluster:
         endpoints: Iterable[str],
         *,
         fixed: bool,
-        ca: str | os.PathLike[str] | None = None,
+        ca: str | os.PathLike[str] | Trust | None = None,
         token: Token | None = None,
     ) -> None:
         """Connect to nothing yet."""
         self.token = token or Token()
         endpoints = list(endpoints)
-        trust = Trust(ca) if ca else SystemTrust() if has_https(endpoints) else None
+        if ca and not isinstance(ca, Trust):
+            ca = Trust(ca)
+        trust = ca if isinstance(ca, Trust) else SystemTrust() if has_https(endpoints) else None
         self.endpoints = Endpoints(endpoints, fixed=fixed, secure=trust is not None, has_token=bool(self.token))
         self.channels = Channels(trust)
         self.requests = Requests()

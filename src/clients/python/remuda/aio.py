@@ -21,6 +21,7 @@ from remuda._cluster import Cluster, Patience
 from remuda._endpoints import split
 from remuda._events import Events
 from remuda._lease import Lease
+from remuda._login import select_login
 from remuda._process import Process
 from remuda._reach import exchange_silent, return_unused
 from remuda._token import Token
@@ -86,6 +87,7 @@ class Client:
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
+        cluster: str | None = None,
         fixed: bool = False,
         ca: str | os.PathLike[str] | None = None,
         token: str | bytes | None = None,
@@ -104,9 +106,18 @@ class Client:
         Clusters with accounts want an access token: as a text, or in a file, which is read again when the token is refused. By
         default it is that of the file that REMUDA_TOKEN_FILE names, or of REMUDA_TOKEN.
 
+        `cluster` names a login saved by `remuda login`, which replaces `endpoints`, `ca` and the token. It defaults to
+        REMUDA_CLUSTER unless you pass `endpoints`.
+
         `holder` is shown to people with each lease. By default it is `user@host`, as for the command line.
         """
         self._holder = holder or _default_holder()
+        if login := select_login(
+            cluster, has_endpoints=bool(endpoints), has_credentials=bool(ca or token or token_file)
+        ):
+            self._cluster = Cluster(login.endpoints, fixed=fixed, ca=login.trust, token=login.token)
+            self._again = partial(type(self), cluster=login.name, fixed=fixed, holder=holder)
+            return
         if not (token or token_file):
             token, token_file = os.environ.get("REMUDA_TOKEN", "").strip(), os.environ.get("REMUDA_TOKEN_FILE")
         variable = os.environ.get("REMUDA_ENDPOINTS", "")
