@@ -12,15 +12,18 @@ mod daemons;
 mod empty_env;
 mod help;
 mod jobs;
+mod join;
 mod leases;
 mod operators;
 mod parse;
 mod runners;
+mod setup;
 pub(crate) mod value_parsers;
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, FromArgMatches as _, Parser, Subcommand};
 
 use crate::output::Format;
 pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
@@ -31,6 +34,7 @@ pub(crate) use complete::print_completion_script;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs, ToolsMode};
 pub(crate) use jobs::{JobNameArgs, JobsArgs, LogsArgs, StopArgs};
+pub(crate) use join::JoinArgs;
 pub(crate) use leases::{
     AcquireArgs, CopyArgs, ExecArgs, GitArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg,
     RenewArgs, ReturnArgs, RunArgs, ShellArgs,
@@ -42,6 +46,7 @@ pub(crate) use operators::{
 };
 pub(crate) use parse::parse;
 pub(crate) use runners::{CiSystemCommand, CommonRunnerArgs, OnStopArg, RunnersCommand, SignalArg};
+pub(crate) use setup::{ClusterInitArgs, LoginArgs, LogoutArgs};
 
 /// The client endpoints on which `remuda dev` listens by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
@@ -151,6 +156,10 @@ Example:
 #[derive(Debug, Parser)]
 #[command(name = "remuda", version, after_help = MAIN_HELP_FOOTER, max_term_width = help::MAX_HELP_WIDTH)]
 pub(crate) struct Cli {
+    /// Name of a login saved by `remuda login`, which provides the endpoints, CA and access token
+    #[arg(long, global = true, env = "REMUDA_CLUSTER", value_name = "NAME")]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
+    pub(crate) cluster: Option<String>,
     /// Client endpoints of the replicas as host:port, separated by commas or spaces. One reachable replica is enough
     #[arg(long, global = true, env = "REMUDA_ENDPOINTS", value_delimiter = ',', default_value = DEFAULT_ENDPOINTS)]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
@@ -170,6 +179,32 @@ pub(crate) struct Cli {
     pub(crate) output: Format,
     #[command(subcommand)]
     pub(crate) command: Command,
+    #[arg(skip)]
+    sources: ConnectionSources,
+}
+
+/// Records which connection options were given as flags, because flags override variables when they select a cluster.
+#[derive(Debug, Clone, Copy, Default)]
+struct ConnectionSources {
+    has_cluster_flag: bool,
+    has_endpoints_flag: bool,
+    /// Whether `--ca` or `--token-file` was given.
+    has_credentials_flag: bool,
+    has_default_endpoints: bool,
+}
+
+impl Cli {
+    /// Converts clap's matches, and records where the connection options came from.
+    fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let is_flag = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+        let sources = ConnectionSources {
+            has_cluster_flag: is_flag("cluster"),
+            has_endpoints_flag: is_flag("endpoints"),
+            has_credentials_flag: is_flag("ca") || is_flag("token_file"),
+            has_default_endpoints: matches.value_source("endpoints") == Some(ValueSource::DefaultValue),
+        };
+        Ok(Self { sources, ..Self::from_arg_matches(matches)? })
+    }
 }
 
 /// The subcommands of `remuda`.
@@ -221,12 +256,20 @@ pub(crate) enum Command {
     /// Show the cleaning and health checks that workers went through after they were returned
     #[command(subcommand)]
     Returns(ReturnsCommand),
-    /// Show the cluster's status, add or remove replicas, transfer leadership, or finish an upgrade
+    /// Create a cluster, show its status, add or remove replicas, transfer leadership, or finish an upgrade
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Create, list and remove the accounts that may use the cluster
     #[command(subcommand)]
     Account(AccountCommand),
+    /// Save an invite, so that --cluster or REMUDA_CLUSTER can select its cluster and account
+    #[command(after_help = setup::LOGIN_HELP_FOOTER)]
+    Login(LoginArgs),
+    /// Delete a saved login from this machine
+    Logout(LogoutArgs),
+    /// Make this machine a replica or a worker host, and start its service
+    #[command(after_help = join::JOIN_HELP_FOOTER)]
+    Join(JoinArgs),
     /// List problems that need attention, such as unresponsive agents. Exits with 10 if there are any
     Needs,
     /// Open the cluster's web console in a browser, or print its URL if no browser is available
@@ -365,6 +408,11 @@ mod tests {
             "remuda worker list --token-file f",
             "remuda account create ci-bot --role client --pools ci,gpu-* --expires 90days --out f",
             "remuda account create hosts --role join --uses 3",
+            "remuda account create hosts --role join --pools ci --invite --advertise a:1,b:2",
+            "remuda cluster init prod 10.0.0.1 r2.example:8400 fd00::3 --tls-name lb.example --dir d",
+            "remuda login prod -",
+            "remuda logout prod",
+            "remuda pool list --cluster prod",
             "remuda account list",
             "remuda account whoami",
             "remuda account remove agents/agent-1",

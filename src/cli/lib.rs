@@ -14,6 +14,7 @@ mod daemon;
 #[cfg(test)]
 mod docs;
 mod error;
+mod invite;
 mod names;
 mod os;
 mod output;
@@ -115,6 +116,9 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         Command::Returns(command) => run_until_signal(commands::returns::run_returns_command(&context, command)).await,
         Command::Cluster(command) => run_until_signal(commands::cluster::run_cluster_command(&context, command)).await,
         Command::Account(command) => run_until_signal(commands::account::run_account_command(&context, command)).await,
+        Command::Login(args) => commands::login::log_in(&context, &args).await,
+        Command::Logout(args) => commands::login::log_out(&args),
+        Command::Join(args) => commands::join::join_cluster(&context, &args).await,
         Command::Needs => run_until_signal(commands::needs::list_problems_needing_attention(&context)).await,
         Command::Console => run_until_signal(commands::console::open_console(&context)).await,
         Command::Backup(command) => commands::backup::run_backup_command(&context, command).await,

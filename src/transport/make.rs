@@ -255,14 +255,33 @@ pub fn fingerprint(name: &Path, text: &str) -> Result<Fingerprint, TlsError> {
 /// Returns the first problem found.
 pub fn check(cert: &Path, key: Option<&Path>, ca: Option<&Path>) -> Result<(), TlsError> {
     let content = PemFile::read(cert)?;
+    let key = key.map(PemFile::read).transpose()?;
+    check_contents(&content, key.as_ref(), ca.map(PemFile::read))
+}
+
+/// Like [`check`], but takes the certificate, key and CA as PEM text. `name` identifies them in errors.
+///
+/// # Errors
+/// Returns the first problem found.
+pub fn check_text(name: &Path, cert: &str, key: &str, ca: &str) -> Result<(), TlsError> {
+    let [cert, key, ca] = [cert, key, ca].map(|text| PemFile::from_text(name, text));
+    check_contents(&cert, Some(&key), Some(Ok(ca)))
+}
+
+/// Implements [`check`]. An error from reading the CA is reported only if the certificate needs a CA.
+fn check_contents(
+    content: &PemFile,
+    key: Option<&PemFile>,
+    ca: Option<Result<PemFile, TlsError>>,
+) -> Result<(), TlsError> {
     let chain = match key {
-        Some(key) => content.with_key(&PemFile::read(key)?)?.cert,
+        Some(key) => content.with_key(key)?.cert,
         None => content.certificates()?,
     };
     let own = describe_certificate(&chain[0]).map_err(|why| content.error_with_path(why))?;
     let checked = match ca.filter(|_| !own.is_trust_anchor()) {
         Some(ca) => {
-            let ca = PemFile::read(ca)?;
+            let ca = ca?;
             verify_chain(&chain, &ca.root_store()?, UnixTime::now())
                 .and(check_validity_period(&chain, &ca.certificates()?))
         }

@@ -8,15 +8,21 @@ use clap::{Args, Subcommand, ValueEnum};
 use crate::args::value_parsers;
 
 const CREATE_HELP_FOOTER: &str = "\
-Create the first account on a replica's host, as root or as the replica's user:
-  remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account create admin --role admin --out admin.token
+An invite contains the cluster's endpoints, its CA certificate and the access token, so it is as secret as the token. Pass it to
+`remuda login`, or to `remuda join` if its role is `join`.
 
-Example:
+Create the first account on a replica's host. If no cluster is selected, --invite uses that replica's admin socket:
+  sudo remuda account create admin --role admin --invite
+  sudo remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account create admin --role admin --out admin.token
+
+Examples:
+  remuda account create alice --role client --invite --out alice.invite
+  remuda account create hosts --role join --pools ci --invite --out hosts.invite
   remuda account create ci-bot --role client --pools ci,gpu-* --expires 90days --out ci-bot.token";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccountCommand {
-    /// Create an account and print its access token, which cannot be shown again
+    /// Create an account and print its access token or invite, which cannot be shown again
     #[command(after_help = CREATE_HELP_FOOTER)]
     Create(AccountCreateArgs),
     /// List accounts with their roles and pools
@@ -24,6 +30,8 @@ pub(crate) enum AccountCommand {
     List,
     /// Show the account that your access token belongs to
     Whoami,
+    /// Print the access token of the selected login, for example to sign in to the console
+    Token,
     /// Remove an account and revoke its access token on all replicas
     #[command(alias = "rm")]
     Remove(AccountRemoveArgs),
@@ -51,13 +59,21 @@ pub(crate) struct AccountCreateArgs {
     /// Team that the account belongs to. Jobs of the same team share caches. By default each account is its own team
     #[arg(long)]
     pub(crate) team: Option<String>,
-    /// Time until the access token expires. By default it never expires
+    /// Time until the access token expires. By default it never expires, except that an invite with the role
+    /// `join` expires after a day
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) expires: Option<Duration>,
     /// Number of agents that may join with the token (role `join` only). Unlimited by default
     #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, u32::MAX.into()))]
     pub(crate) uses: Option<u32>,
-    /// Write the access token to this file instead of printing it. Only you can read the file
+    /// Print an invite for `remuda login` or `remuda join` instead of the bare access token
+    #[arg(long)]
+    pub(crate) invite: bool,
+    /// Endpoints to put in the invite, such as a load balancer's. Defaults to the replicas' client endpoints
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', requires = "invite")]
+    #[arg(value_parser = value_parsers::parse_endpoint)]
+    pub(crate) advertise: Vec<String>,
+    /// Write the access token or invite to this file instead of printing it. Only you can read the file
     #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) out: Option<PathBuf>,
 }

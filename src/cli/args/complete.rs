@@ -10,11 +10,12 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{CommandFactory as _, Parser as _};
+use clap::CommandFactory as _;
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
-use remuda_client::{Client, Error};
+use remuda_client::{Client, Error, Login};
 
+use super::empty_env::ignore_empty_env;
 use super::{Cli, CompletionsArgs, Context};
 use crate::commands::jobs::find::{self, JobQuery};
 use crate::error::Failure;
@@ -27,7 +28,7 @@ const COMPLETE_ENV_VAR: &str = "_REMUDA_COMPLETE";
 /// How long a completion waits for the cluster to respond.
 const COMPLETION_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The flags that select a cluster and authenticate to it.
-const CONNECTION_FLAGS: [&str; 3] = ["--endpoints", "--ca", "--token-file"];
+const CONNECTION_FLAGS: [&str; 4] = ["--cluster", "--endpoints", "--ca", "--token-file"];
 
 /// Prints the completion script for a shell.
 pub(crate) fn print_completion_script(args: &CompletionsArgs) -> Result<(), Failure> {
@@ -66,6 +67,8 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
             "worker" if takes_held_worker => leased_worker_names,
             "worker" | "workers" => || query_cluster(list_worker_names),
             "name" if parent == "returns" => || query_cluster(list_worker_names),
+            "cluster" => Login::saved_names,
+            "name" if name == "logout" => Login::saved_names,
             "host" => || query_cluster(async |client| names::list_hosts(client).await),
             "job" if ["jobs", "logs", "fetch"].contains(&name.as_str()) => {
                 || query_cluster(async |client| list_job_names(client, 100).await)
@@ -87,7 +90,8 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
 /// failure.
 fn query_cluster(query: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Error>) -> Vec<String> {
     let asked = async {
-        let (context, _) = Context::from_cli(Cli::try_parse_from(connection_args(std::env::args())).ok()?);
+        let matches = ignore_empty_env(Cli::command()).try_get_matches_from(connection_args(std::env::args())).ok()?;
+        let (context, _) = Context::from_cli(Cli::from_matches(&matches).ok()?);
         tokio::time::timeout(COMPLETION_QUERY_TIMEOUT, query(&context.client_without_warning().ok()?)).await.ok()?.ok()
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return Vec::new() };

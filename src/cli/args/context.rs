@@ -5,12 +5,12 @@ use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use remuda_client::endpoints::names_none;
-use remuda_client::{AccessToken, Client, ClientBuilder, Patience, reason};
+use remuda_client::{AccessToken, Client, ClientBuilder, Login, Patience, reason};
 use remuda_daemon::address::missing_brackets;
 use remuda_daemon::{escape, files};
 use remuda_wire::v1::GetTimeRequest;
 
-use super::{Cli, DEFAULT_ENDPOINTS};
+use super::{Cli, ConnectionSources, DEFAULT_ENDPOINTS};
 use crate::error::Failure;
 use crate::output::Format;
 use crate::output::{streams, terminal};
@@ -22,6 +22,9 @@ const UNRESPONSIVE_WARNING_DELAY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) output: Format,
+    /// The selected login, if any, or the reason why it cannot be used. Only commands that connect report that reason.
+    login: Result<Option<SelectedLogin>, String>,
+    sources: ConnectionSources,
     endpoints: Vec<String>,
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
@@ -30,11 +33,62 @@ pub(crate) struct Context {
     stdin_text: OnceLock<String>,
 }
 
+/// A saved login that `--cluster` or `REMUDA_CLUSTER` has selected.
+#[derive(Debug)]
+struct SelectedLogin {
+    name: String,
+    login: Login,
+}
+
 impl Context {
     /// Splits the parsed command line into the context and the subcommand.
     pub(crate) fn from_cli(cli: Cli) -> (Self, super::Command) {
-        let Cli { endpoints, ca, token_file, output, command } = cli;
-        (Self { output, endpoints, ca, token_file, stdin_text: OnceLock::new() }, command)
+        let Cli { cluster, mut endpoints, ca, token_file, output, command, sources } = cli;
+        let login = select_login(cluster, sources);
+        if let Ok(Some(selected)) = &login {
+            endpoints = selected.login.endpoints().to_vec();
+        }
+        (Self { output, login, sources, endpoints, ca, token_file, stdin_text: OnceLock::new() }, command)
+    }
+
+    /// Returns the saved login that the user has selected, if any.
+    pub(crate) fn login(&self) -> Result<Option<&Login>, Failure> {
+        let selected = self.login.as_ref().map_err(Failure::usage)?;
+        Ok(selected.as_ref().map(|selected| &selected.login))
+    }
+
+    /// Returns `true` if no flag or variable names a cluster or an access token.
+    pub(crate) fn has_default_connection(&self) -> bool {
+        let has_token = self.token_file.is_some() || std::env::var("REMUDA_TOKEN").is_ok_and(|token| !token.is_empty());
+        matches!(self.login, Ok(None)) && self.sources.has_default_endpoints && !has_token
+    }
+
+    /// Returns the CA certificates that the user has selected, as PEM.
+    pub(crate) fn ca_text(&self) -> Result<Option<String>, Failure> {
+        match (self.login()?, &self.ca) {
+            (Some(login), _) => Ok(Some(login.ca().to_owned())),
+            (None, Some(path)) if files::is_stream(path) => Ok(Some(self.stdin_text("--ca", path)?.to_owned())),
+            (None, Some(path)) => {
+                files::read(path).map(Some).map_err(|error| Failure::File(format!("{}: {error}", path.display())))
+            }
+            (None, None) => Ok(None),
+        }
+    }
+
+    /// Makes a child process use the same cluster as this one, if a flag has selected or overridden a saved login.
+    pub(crate) fn pass_cluster_to(&self, child: &mut std::process::Command) {
+        if let Ok(Some(selected)) = &self.login {
+            child.env(Login::VARIABLE, &selected.name);
+            for variable in Login::CONFLICTING_VARIABLES {
+                child.env_remove(variable);
+            }
+        } else if Login::name_from_env().is_some() {
+            child.env_remove(Login::VARIABLE).env("REMUDA_ENDPOINTS", self.endpoints.join(","));
+            for (variable, path) in [("REMUDA_CACERT", &self.ca), ("REMUDA_TOKEN_FILE", &self.token_file)] {
+                let path = path.as_deref().filter(|path| !files::is_stream(path));
+                child.envs(path.and_then(|path| std::path::absolute(path).ok()).map(|path| (variable, path)));
+            }
+        }
     }
 
     /// Builds a client for the cluster. Calls retry for ten seconds, so an interactive user gets an early warning if no
@@ -63,7 +117,9 @@ impl Context {
             file.as_ref().is_some_and(|file| message.contains(&format!("{}: ", file.display())))
         };
         let mut endpoints = self.endpoints.iter().flat_map(|list| list.split_whitespace());
-        let hint = if is_about(&self.token_file) {
+        let hint = if matches!(self.login, Ok(Some(_))) {
+            "the saved login is unusable: run `remuda login` again with an invite"
+        } else if is_about(&self.token_file) {
             "--token-file or REMUDA_TOKEN_FILE must name a readable file that contains an access token"
         } else if is_about(&self.ca) {
             "--ca or REMUDA_CACERT must name a readable PEM file that contains the cluster's CA"
@@ -75,9 +131,13 @@ impl Context {
         hint.to_owned()
     }
 
-    /// Returns a client builder for `endpoints`, configured with the user's CA and access token.
+    /// Returns a client builder for `endpoints`, configured with the user's CA and access token. The endpoints must be
+    /// the selected ones, or replicas that were discovered through them.
     pub(crate) fn client_builder(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
         let builder = Client::builder(endpoints);
+        if let Some(login) = self.login()? {
+            return Ok(builder.ca(login.ca()).token(login.token().clone()));
+        }
         // A replica's local socket needs no CA. Operators use it for recovery, so a broken CA file must not block them.
         if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_unix_socket(endpoint)) {
             return Ok(builder);
@@ -116,6 +176,23 @@ impl Context {
         let text = files::read(path).map_err(|error| Failure::usage(format!("{flag} -: {error}")))?;
         Ok(self.stdin_text.get_or_init(|| text))
     }
+}
+
+/// Loads the login that the user has selected. Flags override variables, and a login is never mixed with endpoints or
+/// credentials from elsewhere.
+fn select_login(name: Option<String>, sources: ConnectionSources) -> Result<Option<SelectedLogin>, String> {
+    let ConnectionSources { has_cluster_flag, has_endpoints_flag, has_credentials_flag, .. } = sources;
+    let name = if has_cluster_flag { name } else { Login::name_from_env().filter(|_| !has_endpoints_flag) };
+    let Some(name) = name else { return Ok(None) };
+    if has_endpoints_flag || has_credentials_flag {
+        let selector = if has_cluster_flag { "--cluster" } else { Login::VARIABLE };
+        return Err(format!(
+            "{selector} selects a saved login, which cannot be combined with {}",
+            if has_endpoints_flag { "--endpoints" } else { "--ca or --token-file" }
+        ));
+    }
+    let login = if has_cluster_flag { Login::load(&name).map(Some) } else { Login::from_env() };
+    Ok(login.map_err(|error| error.message().to_owned())?.map(|login| SelectedLogin { name, login }))
 }
 
 /// Returns `true` if `endpoint` names a replica's Unix socket. Leading spaces and quotes are ignored, as they are by

@@ -14,18 +14,19 @@ use super::GLOBAL_OPTIONS_HEADING;
 pub(super) const MAX_HELP_WIDTH: usize = 110;
 
 /// The headings of the top-level help, each with the commands listed under it.
-const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 8] = [
     ("Run jobs", &["run", "exec", "shell", "cp", "runners"]),
     ("Manage jobs", &["jobs", "logs", "stop", "fetch"]),
     ("Hold a worker across commands", &["acquire", "renew", "return"]),
+    ("Connect to a cluster", &["login", "logout"]),
     ("Manage pools and workers", &["pool", "worker", "returns", "events", "needs", "console"]),
     ("Administer the cluster", &["cluster", "account", "cert", "backup", "recover", "bench"]),
-    ("Start Remuda", &["dev", "server", "agent"]),
+    ("Start Remuda", &["dev", "join", "server", "agent"]),
     ("Get help", &["explain", "completions", "help"]),
 ];
 
 /// The note that replaces the global options in subcommand help, where they would take up most of the space.
-const GLOBAL_OPTIONS_NOTE: &str = "For --endpoints, --ca, --token-file and --output see `remuda --help`.";
+const GLOBAL_OPTIONS_NOTE: &str = "For --cluster, --endpoints, --ca, --token-file and --output see `remuda --help`.";
 
 /// Adapts the help and usage text of `command` to the command-line arguments in `words`.
 pub(super) fn adapt_help_to_args(command: Command, argv: &[OsString]) -> Command {

@@ -365,6 +365,9 @@ pub(crate) struct ReturnGetArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
+    /// Create a new cluster's CA, and a bundle for each replica to pass to `remuda join`
+    #[command(after_help = super::setup::INIT_HELP_FOOTER)]
+    Init(super::ClusterInitArgs),
     /// Show the replicas, the current leader, and each replica's replication progress
     Status(ClusterStatusArgs),
     /// Transfer leadership to another replica, for example before rebooting the leader's machine

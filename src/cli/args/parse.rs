@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
+use clap::{ArgMatches, CommandFactory as _};
 use remuda_daemon::escape;
 
 use super::empty_env::ignore_empty_env;
@@ -35,7 +35,7 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
         }
         _ => Err(error),
     });
-    let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command)));
+    let cli = matches.and_then(|matches| Cli::from_matches(&matches).map_err(|error| error.format(&mut command)));
     cli.map_err(|error| report_clap_error(&error))
 }
 
@@ -93,7 +93,7 @@ mod tests {
             let argv: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let mut command = Cli::command();
             let matches = parse_ssh_style_exec(&mut command, &argv)?;
-            let Cli { command: crate::args::Command::Exec(exec), .. } = Cli::from_arg_matches(&matches).ok()? else {
+            let Cli { command: crate::args::Command::Exec(exec), .. } = Cli::from_matches(&matches).ok()? else {
                 return None;
             };
             Some((exec.place.split().0.worker?, exec.command.join(" ".as_ref()).into_string().ok()?))

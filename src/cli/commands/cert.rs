@@ -26,9 +26,9 @@ use crate::output::{self, Format};
 use crate::state::atomic_file;
 
 /// The validity period of a CA in days (ten years).
-const CA_VALIDITY_DAYS: u32 = 3_653;
+pub(crate) const CA_VALIDITY_DAYS: u32 = 3_653;
 /// The validity period of a replica certificate in days (five years).
-const REPLICA_VALIDITY_DAYS: u32 = 1_826;
+pub(crate) const REPLICA_VALIDITY_DAYS: u32 = 1_826;
 
 pub(crate) fn run_cert_command(context: &Context, command: &CertCommand) -> Result<(), Failure> {
     match command {
@@ -54,7 +54,7 @@ impl CertFiles {
         Self { cert: directory.join(format!("{name}.pem")), key: directory.join(format!("{name}.key")) }
     }
 
-    fn read(&self) -> Result<Pair, Failure> {
+    pub(crate) fn read(&self) -> Result<Pair, Failure> {
         let read = |path: &Path| {
             let to_failure = |error| {
                 Failure::File(format!("cannot read {}: {error}; run `remuda cert ca` to create a CA", path.display()))
@@ -64,7 +64,7 @@ impl CertFiles {
         Ok(Pair { cert: read(&self.cert)?, key: read(&self.key)? })
     }
 
-    fn write(&self, pair: &Pair) -> Result<(), Failure> {
+    pub(crate) fn write(&self, pair: &Pair) -> Result<(), Failure> {
         atomic_file::write(&self.key, &pair.key, 0o600, Durability::Content)?;
         atomic_file::write(&self.cert, &pair.cert, 0o644, Durability::Content)
     }

@@ -1,5 +1,7 @@
-//! The `remuda cluster` commands for status, leadership transfer and upgrades. Membership changes are in `members`.
+//! The `remuda cluster` commands for status, leadership transfer and upgrades. Membership changes are in `members`,
+//! and `cluster init` is in `init`.
 
+mod init;
 pub(crate) mod members;
 
 use std::collections::BTreeMap;
@@ -48,11 +50,12 @@ pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed
 }
 
 pub(crate) async fn run_cluster_command(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
-    let client = context.client()?;
     match command {
+        ClusterCommand::Init(args) => init::init_cluster(context.output, &args),
         ClusterCommand::Add(args) => members::add_replicas(context, args).await,
         ClusterCommand::Remove(args) => members::remove_replica(context, args).await,
         ClusterCommand::Status(args) => {
+            let client = context.client()?;
             let mut status = client.ask(GetClusterStatusRequest {}).await?;
             let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
             // The leader has the most complete status. The first response told the client who leads, so a second call
@@ -79,14 +82,14 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
                 ..Patience::default()
             }
             .with_effect();
-            let answered = client.ask_with(timeouts, TransferLeaderRequest { to: args.to }).await?;
+            let answered = context.client()?.ask_with(timeouts, TransferLeaderRequest { to: args.to }).await?;
             output::print(context.output, &answered.answer)
         }
         ClusterCommand::FinishUpgrade(args) => {
             let total = FINISH_UPGRADE_TIMEOUT;
             let attempt = FINISH_UPGRADE_TIMEOUT / 2;
             let timeouts = Patience { total, attempt, ..Patience::default() }.with_effect();
-            let answered = client.ask_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
+            let answered = context.client()?.ask_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
             output::print(context.output, &answered.answer)
         }
     }

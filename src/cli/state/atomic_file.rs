@@ -7,6 +7,7 @@
 //! * No other file is modified.
 
 use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::atomic_file::{self, Durability};
@@ -36,6 +37,12 @@ pub(crate) fn resolve_target(path: &Path) -> Result<PathBuf, Failure> {
 pub(crate) fn write(path: &Path, text: &str, mode: u32, durability: Durability) -> Result<(), Failure> {
     let written = atomic_file::replace(path, text.as_bytes(), mode, durability);
     written.map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
+}
+
+/// Creates a directory that only its owner can enter, unless it exists.
+pub(crate) fn create_private_directory(path: &Path) -> Result<(), Failure> {
+    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(|error| Failure::other(format!("cannot create {}: {error}", path.display())))
 }
 
 #[cfg(test)]

@@ -167,6 +167,10 @@ async fn start_cluster(
     let mut variables = Vec::from_iter(
         endpoints_env_assignment(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()),
     );
+    if remuda_client::Login::name_from_env().is_some() {
+        // The suggested commands would otherwise go to the saved login's cluster.
+        variables.push("REMUDA_CLUSTER=".to_owned());
+    }
     let mut client = Client::builder(&endpoints);
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     if let Some(ca) = ca {

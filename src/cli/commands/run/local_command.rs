@@ -105,7 +105,14 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let terms = LeaseTerms::new(client, first.lease.worker());
     let mut spawned = false;
     let ended = terms
-        .run_with_expiry_warning(run_with_lease_files(client, &mut leases, &args.command, &mut signals, &mut spawned))
+        .run_with_expiry_warning(run_with_lease_files(
+            context,
+            client,
+            &mut leases,
+            &args.command,
+            &mut signals,
+            &mut spawned,
+        ))
         .await;
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
@@ -138,6 +145,7 @@ async fn return_workers(
 
 /// Writes the lease files and runs the command. Sets `spawned` once the command has started.
 async fn run_with_lease_files(
+    context: &Context,
     client: &Client,
     leases: &mut [CommandLease],
     command: &[OsString],
@@ -150,7 +158,7 @@ async fn run_with_lease_files(
         lease_file::write(Some(&held.file), held.lease.key())?;
         fetch_missing_metadata(client, &mut held.granted).await?;
     }
-    run_local_command(command, leases, signals, spawned).await
+    run_local_command(context, command, leases, signals, spawned).await
 }
 
 /// Fetches the worker's labels and annotations if the grant has none, as with replicas of release 0.1.0.
@@ -165,6 +173,7 @@ async fn fetch_missing_metadata(client: &Client, granted: &mut v1::Lease) -> Res
 }
 
 async fn run_local_command(
+    context: &Context,
     command: &[OsString],
     leases: &[CommandLease],
     signals: &mut TerminationSignals,
@@ -173,6 +182,7 @@ async fn run_local_command(
     let mut relayed = RelayedSignals::listen()?;
     let (program, args) = command.split_first().ok_or_else(|| Failure::usage("no command"))?;
     let mut command = Command::new(program);
+    context.pass_cluster_to(command.as_std_mut());
     let described: Vec<_> = leases.iter().map(|held| (&held.granted, held.file.as_path())).collect();
     set_lease_variables(command.as_std_mut(), &described);
     let started = command.args(args).spawn();

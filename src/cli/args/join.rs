@@ -1,0 +1,67 @@
+//! Arguments of `remuda join`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use clap::Args;
+use remuda_agent::config::limits::WORKERS_MAX;
+
+use crate::args::value_parsers;
+
+pub(super) const JOIN_HELP_FOOTER: &str = "\
+A bundle from `remuda cluster init` makes this machine a replica. An invite from `remuda account create --role join --invite` makes
+it a worker host. The command writes ordinary settings and keys to /etc/remuda, then enables and starts the systemd service. Without
+systemd, it prints the command that starts the daemon.
+
+It is safe to repeat, and never overwrites a file that you have edited. Options that you omit keep their previous values.
+
+Examples:
+  sudo remuda join 10.0.0.1.bundle
+  sudo remuda join - --workers 4 <hosts.invite
+  remuda join hosts.invite --dir ~/remuda";
+
+#[derive(Debug, Args)]
+pub(crate) struct JoinArgs {
+    /// File with a replica's bundle or a host invite, or `-` for standard input
+    #[arg(value_parser = value_parsers::path_parser())]
+    pub(crate) file: PathBuf,
+    /// Number of jobs that this host can run at once. Defaults to 1
+    #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, WORKERS_MAX as u64))]
+    pub(crate) workers: Option<u32>,
+    /// Pool for this host's workers. Required unless the invite is for exactly one pool
+    #[arg(long)]
+    pub(crate) pool: Option<String>,
+    /// Address to listen on. A host defaults to 0.0.0.0:7500. A replica defaults to the address in its bundle, and needs
+    /// this option if that address belongs to a NAT gateway
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
+    pub(crate) listen: Option<ListenAddress>,
+    /// Keep settings, keys and data in this directory instead of /etc/remuda and /var/lib/remuda. This does not need
+    /// root, and starts no service
+    #[arg(long, value_name = "DIR", value_parser = value_parsers::path_parser())]
+    pub(crate) dir: Option<PathBuf>,
+    /// Only write the files, without enabling or starting the service
+    #[arg(long)]
+    pub(crate) no_start: bool,
+}
+
+/// The value of `--listen`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ListenAddress {
+    ip: IpAddr,
+    port: Option<u16>,
+}
+
+impl ListenAddress {
+    /// Returns the socket address, with `default` as its port if none was given.
+    pub(crate) fn or_port(self, default: u16) -> SocketAddr {
+        SocketAddr::new(self.ip, self.port.unwrap_or(default))
+    }
+}
+
+fn parse_listen_address(text: &str) -> Result<ListenAddress, String> {
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return Ok(ListenAddress { ip: address.ip(), port: Some(address.port()) });
+    }
+    let ip = text.trim_matches(['[', ']']).parse().map_err(|_| "must be an IP address, optionally with a port")?;
+    Ok(ListenAddress { ip, port: None })
+}

@@ -1,0 +1,93 @@
+//! The `remuda join` command, which turns this machine into a replica or a worker host.
+//!
+//! ```text
+//!   bundle ──> replica.rs ─┐
+//!                          ├─> Plan ──> files.rs installs it ──> service.rs starts the daemon
+//!   invite ──> host.rs ────┘
+//! ```
+//!
+//! `settings.rs` decides whether an existing settings file may be replaced.
+//!
+//! # Invariants
+//!
+//! * Nothing is written until the bundle or invite and all existing files have been checked.
+//! * Repeating the command changes no file and restarts no service.
+//! * A file that someone has edited is never overwritten.
+
+mod files;
+mod host;
+mod replica;
+mod service;
+mod settings;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde_json::json;
+
+use crate::args::{Context, JoinArgs};
+use crate::error::Failure;
+use crate::invite::Credentials;
+use crate::output::formatting::key_value_list;
+use crate::output::streams::print_note;
+use crate::output::{self, Format};
+use files::{Layout, NewFile, User};
+use service::Service;
+
+/// The changes that make this machine a replica or a host.
+struct Plan {
+    /// The subcommand that runs the daemon: `server` or `agent`.
+    daemon: &'static str,
+    /// The files to write, in order. Files that are up to date are not listed.
+    files: Vec<NewFile>,
+    settings_path: PathBuf,
+    data_dir: PathBuf,
+    /// The user that runs the daemon, if that is not the current user.
+    user: Option<User>,
+    /// The addresses on which the daemon listens.
+    addresses: Vec<SocketAddr>,
+    /// The sign that the daemon has started successfully.
+    started: StartupCheck,
+    /// Messages to print once the files are installed.
+    notes: Vec<String>,
+}
+
+/// A way to tell that a daemon has started successfully.
+enum StartupCheck {
+    /// The replica's peer port accepts connections. It cannot do more until the other replicas have joined.
+    Listening(SocketAddr),
+    /// The cluster has accepted the agent.
+    Enrolled(host::Enrollment),
+}
+
+pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(), Failure> {
+    let credentials = Credentials::read(&args.file)?;
+    let layout = Layout::new(args.dir.as_deref())?;
+    let (role, plan) = match credentials {
+        Credentials::Bundle(bundle) => ("replica", replica::plan(&layout, &bundle, args)?),
+        Credentials::Invite(invite) => ("host", host::plan(&layout, &invite, args).await?),
+    };
+    let service = if layout.is_system && !args.no_start { Service::find(plan.daemon) } else { None };
+    if let Some(service) = &service {
+        service.check_ports_are_free(&plan.addresses)?;
+    }
+
+    files::install(&layout, &plan)?;
+    plan.notes.iter().for_each(print_note);
+    let command = service::manual_command(&plan);
+    match &service {
+        Some(service) => service.start(&plan).await?,
+        None => print_note(format_args!("no service was started; to start the {role}, run: {command}")),
+    }
+
+    let settings = plan.settings_path.display().to_string();
+    let unit = service.map(|service| service.unit);
+    if context.output == Format::Table {
+        let state = unit.map_or_else(|| "not started".to_owned(), |unit| format!("{unit} is running"));
+        let rows = vec![("role", role.to_owned()), ("settings", settings), ("service", state)];
+        return output::print_line(&key_value_list(rows));
+    }
+    let changed = !plan.files.is_empty();
+    let result = json!({"role": role, "settings": settings, "changed": changed, "service": unit, "command": command});
+    output::print_value(context.output, &result, None)
+}

@@ -1,0 +1,155 @@
+//! Decides where `remuda join` puts its files, and installs them with the right owners and modes.
+
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{PermissionsExt as _, chown, fchown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use remuda_daemon::atomic_file::folder_of;
+use remuda_daemon::files;
+use tempfile::NamedTempFile;
+
+use super::Plan;
+use crate::error::Failure;
+use crate::invite;
+use crate::state::atomic_file;
+
+/// The mode of settings and certificates. The replica's user must be able to read them, whatever root's umask is.
+pub(super) const PUBLIC: u32 = 0o644;
+/// The mode of keys and tokens.
+pub(super) const SECRET: u32 = 0o600;
+
+/// The directories for settings and data.
+pub(super) struct Layout {
+    pub(super) settings_dir: PathBuf,
+    /// The directory that contains the replica's and the agent's data directories.
+    pub(super) data_root: PathBuf,
+    /// Whether these are the directories that the packaged services use.
+    pub(super) is_system: bool,
+}
+
+impl Layout {
+    /// Returns the layout for `--dir`, or the system's directories if that option was not given.
+    pub(super) fn new(directory: Option<&Path>) -> Result<Self, Failure> {
+        let Some(directory) = directory else {
+            if !rustix::process::geteuid().is_root() {
+                return Err(Failure::usage(
+                    "only root can write to /etc/remuda: use sudo, or choose a directory of your own with --dir",
+                ));
+            }
+            return Ok(Self {
+                settings_dir: "/etc/remuda".into(),
+                data_root: "/var/lib/remuda".into(),
+                is_system: true,
+            });
+        };
+        let absolute = std::path::absolute(directory).ok().filter(|path| path.to_str().is_some());
+        let absolute = absolute.ok_or_else(|| Failure::usage("--dir must be a path in UTF-8"))?;
+        Ok(Self { settings_dir: absolute.clone(), data_root: absolute, is_system: false })
+    }
+
+    /// Returns the path of the CA certificate, which a replica and an agent on the same machine share.
+    pub(super) fn ca_path(&self) -> PathBuf {
+        self.settings_dir.join("ca.pem")
+    }
+
+    /// Returns the CA file to write, or `None` if it is installed already. Fails if another cluster's CA is installed.
+    pub(super) fn plan_ca(&self, ca: &str, source: &str) -> Result<Option<NewFile>, Failure> {
+        let path = self.ca_path();
+        match read_if_present(&path)? {
+            None => Ok(Some(NewFile { path, text: ca.to_owned(), mode: PUBLIC, owner: None })),
+            Some(installed) if invite::is_same_ca(&installed, ca) => Ok(None),
+            Some(_) => Err(Failure::File(format!(
+                "the {source} belongs to another cluster than this machine, whose CA is in {}. To move the machine, stop \
+                 Remuda on it and remove its settings in {} and its data in {}",
+                path.display(),
+                self.settings_dir.display(),
+                self.data_root.display()
+            ))),
+        }
+    }
+}
+
+/// A user of this machine.
+#[derive(Clone, Copy)]
+pub(super) struct User {
+    pub(super) name: &'static str,
+    uid: u32,
+    gid: u32,
+}
+
+impl User {
+    /// Looks up a user with `id`, which also finds users from a directory service. Returns `None` if there is none.
+    pub(super) fn find(name: &'static str) -> Option<Self> {
+        let id = |flag| {
+            let output = Command::new("id").args([flag, name]).output().ok()?;
+            String::from_utf8(output.stdout).ok()?.trim().parse().ok()
+        };
+        Some(Self { name, uid: id("-u")?, gid: id("-g")? })
+    }
+}
+
+/// A file that is about to be written.
+pub(super) struct NewFile {
+    pub(super) path: PathBuf,
+    pub(super) text: String,
+    pub(super) mode: u32,
+    /// The file's owner, if that is not the current user.
+    pub(super) owner: Option<User>,
+}
+
+impl NewFile {
+    /// Writes the contents to a temporary file next to `target`.
+    fn stage(&self, target: &Path) -> io::Result<NamedTempFile> {
+        let mut file = NamedTempFile::new_in(folder_of(target))?;
+        file.write_all(self.text.as_bytes())?;
+        if let Some(owner) = self.owner {
+            fchown(file.as_file(), Some(owner.uid), Some(owner.gid))?;
+        }
+        file.as_file().set_permissions(Permissions::from_mode(self.mode))?;
+        file.as_file().sync_all()?;
+        Ok(file)
+    }
+}
+
+/// Reads a text file. Returns `None` if it does not exist.
+pub(super) fn read_if_present(path: &Path) -> Result<Option<String>, Failure> {
+    match files::read(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Failure::File(format!("cannot read {}: {error}", path.display()))),
+    }
+}
+
+/// Writes the plan's files. All of them are written in full before the first is moved into place, so that a full disk
+/// cannot leave a key without its certificate.
+pub(super) fn install(layout: &Layout, plan: &Plan) -> Result<(), Failure> {
+    let failed = |path: &Path, error: io::Error| Failure::other(format!("cannot write {}: {error}", path.display()));
+    create_public_directory(&layout.settings_dir).map_err(|error| failed(&layout.settings_dir, error))?;
+    let mut staged = Vec::new();
+    for file in &plan.files {
+        let target = atomic_file::resolve_target(&file.path)?;
+        staged.push((file.stage(&target).map_err(|error| failed(&target, error))?, target));
+    }
+    // Without systemd, nothing else would create a data directory that the daemon's user can write to.
+    if let Some(user) = plan.user.filter(|_| !plan.data_dir.exists()) {
+        files::make_private_folder(&plan.data_dir)
+            .and_then(|()| chown(&plan.data_dir, Some(user.uid), Some(user.gid)))
+            .map_err(|error| failed(&plan.data_dir, error))?;
+    }
+    for (file, target) in staged {
+        file.persist(&target).map_err(|error| failed(&target, error.error))?;
+    }
+    let synced = fs::File::open(&layout.settings_dir).and_then(|directory| directory.sync_all());
+    synced.map_err(|error| failed(&layout.settings_dir, error))
+}
+
+/// Creates a directory that the users of the replica and of jobs can enter, unless it exists.
+fn create_public_directory(directory: &Path) -> io::Result<()> {
+    if directory.is_dir() {
+        return Ok(());
+    }
+    files::make_private_folder(directory)?;
+    fs::set_permissions(directory, Permissions::from_mode(0o755))
+}

@@ -1,0 +1,97 @@
+//! Starts a daemon through its packaged systemd unit, or tells the user how to start it without systemd.
+
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+
+use super::{Plan, StartupCheck};
+use crate::error::Failure;
+
+/// How long a daemon may take to start. An agent that was refused earlier also needs time for its next attempt.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// An installed systemd unit.
+pub(super) struct Service {
+    pub(super) unit: String,
+}
+
+impl Service {
+    /// Returns the unit that runs `remuda DAEMON`, or `None` if it is not installed or systemd is not running.
+    pub(super) fn find(daemon: &str) -> Option<Self> {
+        let service = Self { unit: format!("remuda-{daemon}") };
+        (Path::new("/run/systemd/system").is_dir() && service.systemctl("cat").is_ok()).then_some(service)
+    }
+
+    /// Fails if the service is not running and one of its addresses is unavailable. It would otherwise restart forever.
+    pub(super) fn check_ports_are_free(&self, addresses: &[SocketAddr]) -> Result<(), Failure> {
+        if self.systemctl("is-active").is_ok() {
+            return Ok(());
+        }
+        addresses.iter().try_for_each(|address| {
+            TcpListener::bind(address).map(drop).map_err(|error| {
+                let advice = match error.kind() {
+                    ErrorKind::AddrInUse => "stop the program that uses it, which may be `remuda dev`",
+                    _ => "choose another address with --listen",
+                };
+                Failure::other(format!("cannot listen on {address}: {error}; {advice}"))
+            })
+        })
+    }
+
+    /// Enables and starts the service, and waits until it works. A running service is restarted only if its settings
+    /// have changed, because it reloads certificates and tokens by itself.
+    pub(super) async fn start(&self, plan: &Plan) -> Result<(), Failure> {
+        let has_new_settings = plan.files.iter().any(|file| file.path == plan.settings_path);
+        let started = async {
+            self.systemctl("enable")?;
+            self.systemctl(if has_new_settings { "restart" } else { "start" })?;
+            let waited = tokio::time::timeout(STARTUP_TIMEOUT, self.wait_until_started(&plan.started)).await;
+            waited.map_err(|_| match plan.started {
+                StartupCheck::Listening(address) => format!("it is not listening on {address}"),
+                StartupCheck::Enrolled(_) => "the cluster has not accepted the agent".to_owned(),
+            })?
+        };
+        started.await.map_err(|problem: String| {
+            let unit = &self.unit;
+            Failure::other(format!(
+                "the files are in place, but {unit} did not start: {problem}\nsee `journalctl -u {unit}`, then repeat \
+                 this command"
+            ))
+        })
+    }
+
+    async fn wait_until_started(&self, check: &StartupCheck) -> Result<(), String> {
+        loop {
+            let is_started = match check {
+                StartupCheck::Listening(address) => TcpStream::connect(address).await.is_ok(),
+                StartupCheck::Enrolled(enrollment) => enrollment.is_complete().await,
+            };
+            self.systemctl("is-active").map_err(|_| "it has exited".to_owned())?;
+            if is_started {
+                return Ok(());
+            }
+            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs `systemctl VERB UNIT`, and returns its error message if it fails.
+    fn systemctl(&self, verb: &str) -> Result<(), String> {
+        let output = Command::new("systemctl").args([verb, &self.unit]).stdin(Stdio::null()).output();
+        let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;
+        if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()) }
+    }
+}
+
+/// Returns the shell command that runs the plan's daemon in the foreground.
+pub(super) fn manual_command(plan: &Plan) -> String {
+    let path = plan.settings_path.to_string_lossy();
+    let is_plain = path.chars().all(|character| character.is_ascii_alphanumeric() || "/._-".contains(character));
+    let path = if is_plain { path.into_owned() } else { format!("'{}'", path.replace('\'', r"'\''")) };
+    let as_user = plan.user.map(|user| format!("runuser -u {} -- ", user.name)).unwrap_or_default();
+    format!("{as_user}remuda {} --config {path}", plan.daemon)
+}

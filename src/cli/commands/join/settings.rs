@@ -1,0 +1,122 @@
+//! Decides whether `remuda join` may replace a settings file.
+//!
+//! A generated file starts with a checksum of its remaining lines, which reveals any later edit.
+//!
+//! | Existing file | Result |
+//! |---|---|
+//! | None, or the package's commented template | It is replaced. |
+//! | Generated and unchanged | It is regenerated, and options that were not given keep their values. |
+//! | Edited, and it uses the keys that `join` installs | It is kept, unless the options ask for other settings. |
+//! | Anything else | The command fails. |
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use remuda_daemon::settings::{ConfigError, Sources};
+
+use super::files::{NewFile, PUBLIC, read_if_present};
+use crate::error::Failure;
+use crate::invite::checksum;
+
+/// The start of the first line of a generated file. The checksum follows.
+const HEADER: &str =
+    "# Written by `remuda join`. You can edit this file, and `join` will then leave it alone. Checksum: ";
+
+/// A daemon's settings file as it is before joining. `C` is the daemon's type for its settings.
+pub(super) struct SettingsFile<C> {
+    path: PathBuf,
+    load: fn(&Sources) -> Result<C, ConfigError>,
+    /// The file's text and settings, unless it is missing or is the package's template.
+    existing: Option<(String, C)>,
+}
+
+impl<C: Clone> SettingsFile<C> {
+    /// Reads the file at `path`. Fails if it was edited and `uses_joined_files` returns `false` for its settings.
+    pub(super) fn read(
+        path: PathBuf,
+        template: &str,
+        load: fn(&Sources) -> Result<C, ConfigError>,
+        uses_joined_files: impl FnOnce(&C) -> bool,
+    ) -> Result<Self, Failure> {
+        let Some(text) = read_if_present(&path)?.filter(|text| text != template && !text.trim().is_empty()) else {
+            return Ok(Self { path, load, existing: None });
+        };
+        let refuse = |reason: String| {
+            Failure::File(format!(
+                "{} was edited or comes from another release, so it is not overwritten. Move it away and repeat the \
+                 command to get a new one. {reason}",
+                path.display()
+            ))
+        };
+        let config = load(&sources(&path)).map_err(|error| refuse(format!("It cannot be used as it is:\n{error}")))?;
+        if !is_unedited(&text) && !uses_joined_files(&config) {
+            return Err(refuse("It does not use the certificates and keys that `remuda join` installs.".to_owned()));
+        }
+        Ok(Self { path, load, existing: Some((text, config)) })
+    }
+
+    /// Returns the current settings, or `None` if this machine has not joined before.
+    pub(super) fn current(&self) -> Option<&C> {
+        self.existing.as_ref().map(|(_, config)| config)
+    }
+
+    /// Returns the settings that will be in effect, and the file to write if they change.
+    ///
+    /// `generate` returns the new settings as TOML, given the previously generated ones. `has_options` tells whether
+    /// the user asked for particular settings.
+    pub(super) fn plan(
+        &self,
+        has_options: bool,
+        generate: impl Fn(Option<&C>) -> Result<String, Failure>,
+        notes: &mut Vec<String>,
+    ) -> Result<(C, Option<NewFile>), Failure> {
+        if let Some((text, config)) = self.existing.as_ref().filter(|(text, _)| !is_unedited(text)) {
+            let path = self.path.display();
+            // Repeating the command that generated the file is not a request for a change. That command took its omitted
+            // options either from the defaults or from the file.
+            let is_original = |previous| generate(previous).map(|body| text.contains(&header_for(&body)));
+            if has_options && !is_original(None)? && !is_original(Some(config))? {
+                return Err(Failure::File(format!(
+                    "{path} was edited, so it is not overwritten. Make the change in that file and restart the \
+                     service, or repeat this command without --workers, --pool and --listen"
+                )));
+            }
+            notes.push(format!("kept {path}, because it was edited"));
+            return Ok((config.clone(), None));
+        }
+        let body = generate(self.current())?;
+        let text = format!("{}\n{body}", header_for(&body));
+        let config = self.validate(&text)?;
+        let is_changed = self.existing.as_ref().is_none_or(|(existing, _)| *existing != text);
+        Ok((config, is_changed.then(|| NewFile { path: self.path.clone(), text, mode: PUBLIC, owner: None })))
+    }
+
+    /// Loads generated settings as the daemon will.
+    fn validate(&self, text: &str) -> Result<C, Failure> {
+        let file = tempfile::NamedTempFile::new().and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file));
+        let file = file.map_err(|error| Failure::other(format!("cannot write a temporary file: {error}")))?;
+        (self.load)(&sources(file.path())).map_err(|error| {
+            let problems = error.to_string().replace(&*file.path().to_string_lossy(), &self.path.to_string_lossy());
+            Failure::usage(format!("the new settings would be invalid:\n{problems}"))
+        })
+    }
+}
+
+/// Returns sources that consist of one file. This process's variables are left out, because the service will not see them.
+fn sources(path: &Path) -> Sources {
+    Sources { file: Some(path.to_owned()), ..Sources::default() }
+}
+
+fn header_for(body: &str) -> String {
+    format!("{HEADER}{}", checksum(body.as_bytes()))
+}
+
+/// Returns `true` if `text` is exactly as it was generated.
+fn is_unedited(text: &str) -> bool {
+    text.split_once('\n').is_some_and(|(header, body)| header == header_for(body))
+}
+
+/// Formats a path as a TOML string.
+pub(super) fn toml_path(path: &Path) -> toml::Value {
+    path.to_string_lossy().as_ref().into()
+}
