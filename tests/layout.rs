@@ -47,7 +47,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
     ("remuda-jepsen", &["remuda-client", "remuda-testbed", "remuda-tests", "remuda-wire"]),
 ];
 /// The agent's top-level modules, from the lowest layer up. Each may import only from those before it.
-const AGENT_LAYERS: [&str; 15] = [
+const AGENT_LAYERS: [&str; 16] = [
     "config",
     "metrics",
     "os",
@@ -56,6 +56,7 @@ const AGENT_LAYERS: [&str; 15] = [
     "supervisor",
     "processes",
     "directories",
+    "images",
     "rootfs",
     "residue",
     "health",

@@ -48,6 +48,10 @@ pub mod limits {
     pub const JOB_MEMORY_MIN: u64 = 16 << 20;
     /// The maximum of `job_memory_bytes`, which exceeds the memory of any real host.
     pub const JOB_MEMORY_MAX: u64 = 1 << 50;
+    /// The minimum of `image_bytes`. A smaller value was probably meant in another unit.
+    pub const IMAGE_BYTES_MIN: u64 = 1 << 20;
+    /// The maximum of `image_bytes`, which exceeds the disk of any real host.
+    pub const IMAGE_BYTES_MAX: u64 = 1 << 50;
     /// The maximum number of supplementary groups in a `groups` setting.
     pub const GROUPS_MAX: usize = 64;
     /// The maximum number of directories in `tools`. Each one costs every job a mount.
@@ -111,6 +115,12 @@ const TOOLS_VALUE_FORMAT: Form = Form::List {
         None => Ok(()),
     },
 };
+const IMAGE_BYTES_RANGE: Form = Form::Number { min: limits::IMAGE_BYTES_MIN, max: limits::IMAGE_BYTES_MAX };
+const REGISTRY_VALUE_FORMAT: Form = Form::Text(|text| {
+    remuda_wire::image::is_registry(text)
+        .then_some(())
+        .ok_or_else(|| format!("must be of the form host or host:port, without https://, not {text:?}"))
+});
 const FIRST_UID_RANGE: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
 
 remuda_daemon::settings! {
@@ -184,9 +194,21 @@ remuda_daemon::settings! {
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
         /// Directories that jobs see read-only at the same paths, even if they are inside a private directory or the job
-        /// has a fresh root. Jobs keep the parts of the agent's PATH that are inside them.
+        /// has a fresh root. Jobs keep the parts of the agent's PATH that are inside them. Jobs in a container image do
+        /// not get them.
         #[serde(default)]
         tools: Vec<String> = TOOLS_VALUE_FORMAT, Unset::Allowed;
+        /// Maximum unpacked size of a container image, in bytes. When all stored images together exceed it, those that
+        /// are not in use are deleted, least recently used first. Defaults to a quarter of the disk of `state_dir`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        image_bytes: Option<u64> = IMAGE_BYTES_RANGE, Unset::Allowed;
+        /// File with registry logins for the pools' `root.image`, in the format that `docker login` writes. It is never
+        /// used for an image that a job chooses.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        registry_auth_file: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// The `host[:port]` of a registry from which to pull Docker Hub's images. It never receives a login.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        docker_hub_mirror: Option<String> = REGISTRY_VALUE_FORMAT, Unset::Allowed;
         /// End all jobs and stop the agent when its standard input closes. This ties the agent to a parent process that
         /// holds it open.
         exit_with_parent: bool = Form::Flag, Unset::Default("false");

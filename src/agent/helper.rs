@@ -12,6 +12,7 @@ use std::process::{Command, ExitCode};
 
 use remuda_daemon::log;
 
+use crate::images::{download, unpack};
 use crate::os::cgroup::Cgroup;
 use crate::os::inherited::reset_priorities_and_limits;
 use crate::os::signals::catch_ignored_signals;
@@ -24,6 +25,13 @@ use crate::{sandbox, supervisor, transfer};
 /// threads.
 pub fn supervisor_main() -> ExitCode {
     run_helper_task(&std::env::args_os().collect::<Vec<_>>(), None)
+}
+
+/// Runs a helper task like [`supervisor_main`], or the image downloader. The agent starts that one from its own
+/// executable, so that the supervisor's needs no HTTP client.
+pub fn helper_main() -> ExitCode {
+    let is_downloader = std::env::args_os().nth(2).is_some_and(|argument| argument == download::DOWNLOADER_ARGUMENT);
+    if is_downloader && std::env::args_os().len() == 3 { download::downloader_main() } else { supervisor_main() }
 }
 
 /// The environment for a command, or `None` to inherit this process's environment.
@@ -71,6 +79,8 @@ fn run_helper_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
             root::hold_namespaces(owner, processes, network)
         }
         Some(Ok(HelperTask::FirstOfRoot {})) => root::root_init_main(),
+        Some(Ok(HelperTask::UnpackLayer { directory })) => unpack::unpacker_main(&directory),
+        Some(Ok(HelperTask::ExtractLayer { user_namespace })) => unpack::extractor_main(&user_namespace),
         Some(Err(_)) | None => {
             log::say(&format!("{HIDDEN} is an internal option that only the remuda agent may use"));
             ExitCode::from(2)

@@ -12,6 +12,7 @@ mod fake;
 pub mod health;
 mod helper;
 pub mod host;
+mod images;
 pub mod metrics;
 pub mod os;
 pub mod processes;
@@ -22,7 +23,7 @@ pub mod supervisor;
 pub mod worker;
 
 pub use daemon::run;
-pub use helper::supervisor_main;
+pub use helper::{helper_main, supervisor_main};
 pub use os::inherited::keep_open_files;
 pub use os::orphans::adopt as adopt_orphans;
 pub use remuda_daemon::failpoint;

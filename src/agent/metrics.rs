@@ -174,7 +174,7 @@ fn kind_label(kind: v1::step::Kind) -> &'static str {
         v1::step::Kind::Sockets => "sockets",
         v1::step::Kind::Reset => "reset",
         v1::step::Kind::Baseline => "baseline",
-        v1::step::Kind::Root => "root",
+        v1::step::Kind::Root | v1::step::Kind::RootV2 => "root",
         v1::step::Kind::Unspecified => "unknown",
     }
 }

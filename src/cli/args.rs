@@ -16,6 +16,7 @@ mod join;
 mod leases;
 mod operators;
 mod parse;
+mod root;
 mod runners;
 mod setup;
 pub(crate) mod value_parsers;
@@ -45,6 +46,7 @@ pub(crate) use operators::{
     WorkerCommand, WorkerListArgs, WorkerOperationArgs, WorkerStateArg,
 };
 pub(crate) use parse::parse;
+pub(crate) use root::RootArgs;
 pub(crate) use runners::{CiSystemCommand, CommonRunnerArgs, OnStopArg, RunnersCommand, SignalArg};
 pub(crate) use setup::{ClusterInitArgs, LoginArgs, LogoutArgs};
 

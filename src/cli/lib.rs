@@ -47,7 +47,7 @@ pub fn main() -> ExitCode {
     // This executable also serves as a job's supervisor, which must start without a runtime, logging or argument
     // parsing.
     if std::env::args_os().nth(1).is_some_and(|a| a == remuda_agent::HIDDEN) {
-        return remuda_agent::supervisor_main();
+        return remuda_agent::helper_main();
     }
     let cli = match args::parse() {
         Ok(cli) => cli,

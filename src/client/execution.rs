@@ -31,8 +31,10 @@ use crate::lease::LeaseKey;
 use crate::retry::{Patience, is_transient};
 
 mod attachment;
+mod root;
 
 pub use attachment::Attachment;
+pub use root::{RegistryLogin, RootOptions};
 
 /// Timeouts and size limits for executions.
 mod limits {

@@ -141,6 +141,8 @@ pub const SHARING_LEVEL: u32 = 3;
 pub const AVAILABILITY_LEVEL: u32 = 4;
 /// The feature level from which a running job cannot change its labels to escape preemption, limits or fair sharing.
 pub const SHARING_LABELS_LEVEL: u32 = 4;
+/// The feature level that introduces container images and fresh roots without a network.
+pub const IMAGES_LEVEL: u32 = 4;
 /// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
 /// after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);

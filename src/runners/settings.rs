@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use remuda_client::Acquire;
+use remuda_client::execution::RootOptions;
 use rustix::process::Signal;
 
 use crate::software::RunnerSoftware;
@@ -17,6 +18,8 @@ pub struct EngineSettings {
     /// The template of the request with which each runner leases its worker. Each job adds its own name, labels and
     /// priority.
     pub acquire: Acquire,
+    /// The image and network of each runner. If it has a login, the stored login is read again for each runner.
+    pub root: RootOptions,
     /// The pool's resource name, `pools/{pool}`.
     pub pool: String,
     /// The user's environment variables for each runner and its job.

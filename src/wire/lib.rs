@@ -12,6 +12,7 @@
 pub mod convert;
 pub mod execution_endpoint;
 pub mod health_checks;
+pub mod image;
 pub mod json;
 pub mod mask;
 pub mod name;

@@ -226,8 +226,32 @@ reasons! {
     TOO_MANY_EXECUTIONS ResourceExhausted Absent 0
         "The maximum number of commands has already been started under this lease."
         "Run several commands as one, for example with `sh -c`, or return the worker and acquire another one."
+    IMAGE_NOT_ALLOWED PermissionDenied Absent 0
+        "The pool's `root.allowed_images` setting does not admit the job's image."
+        "Use an image that the pool allows, or ask an operator to allow this one."
+    IMAGE_NOT_FOUND NotFound Absent 0
+        "The image's registry has no such repository, tag or digest."
+        "Check the image's name. Some registries also respond like this for a private image: add --registry-auth."
+    IMAGE_ACCESS_DENIED PermissionDenied Absent 0
+        "The image's registry refused access. Many registries also do that for an image that does not exist."
+        "Check the image's name. For a private image, run `docker login` and add --registry-auth."
+    IMAGE_INVALID FailedPrecondition Absent 0
+        "The image is corrupt, is not built for the worker's platform, or has contents that cannot be used as a root."
+        "Build and push the image again, or use --selector to choose a worker with its architecture."
+    IMAGE_TOO_LARGE ResourceExhausted Absent 0
+        "The unpacked image is larger than the agent's `image_bytes` setting, or than the free space on the worker's disk."
+        "Use a smaller image, or ask an operator to raise `image_bytes` or to free disk space."
+    IMAGE_PULL_FAILED Aborted Absent 0
+        "The worker's host could not download the image, because the registry was unreachable, failing or too slow."
+        "Try again. If it keeps failing, check that the host can reach the registry and trusts its certificate."
+    ROOT_UNAVAILABLE FailedPrecondition Absent 0
+        "The lease cannot get the requested root: its pool has no fresh roots, its root is already chosen, or creating it failed."
+        "Use a pool that sets `root.from` or `root.image`, and request the root once, before the lease's first command."
+    ROOT_NOT_READY FailedPrecondition Absent 0
+        "An image or network setting was requested for this lease, and that root is still being prepared or has failed."
+        "Wait until the request for the root has succeeded, or return the worker."
     AGENT_TOO_OLD Unimplemented Absent 0
-        "The worker's agent runs an earlier release, which does not support project uploads, stored output, or multiple commands per lease."
+        "The worker's agent runs an earlier release, which does not support project uploads, stored output, images, or multiple commands per lease."
         "Upgrade the agent. Until then `remuda run` works without a directory and without --fetch, and only its caller gets the output."
     TOKEN_NEEDED Unauthenticated Absent 0
         "The cluster requires accounts, and the call had no access token; or the call referred to a lease without presenting its secret."

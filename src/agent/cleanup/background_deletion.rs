@@ -16,6 +16,7 @@ use std::time::Duration;
 use remuda_wire::v1::CleaningPlan;
 use rustix::fs::AtFlags;
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::caches;
@@ -26,7 +27,7 @@ use crate::host::Host;
 use crate::host::archive::DiskSpaceLevel;
 use crate::os::open;
 use crate::processes::{StepControl, StepError, log_and_continue};
-use crate::rootfs;
+use crate::{images, rootfs};
 
 /// The number of times that a full disk is synced and checked again while deleted files may still occupy it.
 const MAX_FREE_SPACE_POLLS: u32 = 40;
@@ -39,7 +40,17 @@ const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Deletes the directories and expired output of ended jobs at startup, periodically and whenever `wakeup` is notified,
 /// until `stop` is cancelled.
 pub(crate) async fn delete_job_files_in_background(host: Arc<Host>, wakeup: Arc<Notify>, stop: CancellationToken) {
+    let mut syncing: Option<JoinHandle<()>> = None;
     while !stop.is_cancelled() {
+        // Syncing new image layers can take long on a busy disk, so neither deletions nor a shutdown wait for it.
+        if syncing.as_ref().is_none_or(JoinHandle::is_finished) {
+            let host = Arc::clone(&host);
+            syncing = Some(tokio::task::spawn_blocking(move || {
+                if let Err(error) = images::store::sync_layers(&host) {
+                    tracing::warn!(%error, "cannot sync the layers of images; will retry");
+                }
+            }));
+        }
         let host = Arc::clone(&host);
         let control = StepControl::new(Duration::MAX, &stop);
         let deleted = tokio::task::spawn_blocking(move || {
@@ -47,10 +58,15 @@ pub(crate) async fn delete_job_files_in_background(host: Arc<Host>, wakeup: Arc<
             delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
             // A template becomes unused only after the last root that was based on it has been deleted.
             if rootfs::discard_unused_templates(&host)? {
-                delete_set_aside_directories(&host, &control, TreeDeleter::throttled)
-            } else {
-                Ok(())
+                delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
             }
+            // Likewise, an image's layers are pinned until the last lease or template that used them has been deleted.
+            if let Some(worker) = host.other_workers("")?.first()
+                && images::store::trim_store(worker)?
+            {
+                delete_set_aside_directories(&host, &control, TreeDeleter::throttled)?;
+            }
+            Ok::<_, StepError>(())
         });
         let deleted = deleted.await;
         match deleted {
@@ -105,10 +121,11 @@ impl MinFreeDisk {
     }
 }
 
-/// Frees disk space if it is low, by deleting the remaining files of ended jobs, then caches, then archived job output.
+/// Frees disk space if it is low, by deleting the remaining files of ended jobs, then unused images, then caches, then
+/// archived job output.
 ///
 /// This keeps a worker from failing its disk check because of data that can be deleted. Stops when `control` times out.
-pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
+pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
     let Some(state) = open::open_directory(host.state(), host.capabilities().openat2)? else { return Ok(()) };
     // Require twice the minimum, because the next job needs space too.
     let is_short = || min_free.is_violated(2, &state);
@@ -133,6 +150,13 @@ pub(super) fn free_disk_space(host: &Host, min_free: MinFreeDisk, control: &Step
     };
     let deleted = delete_set_aside_directories(host, control, |walker| walker).and_then(|()| {
         wait_for_freed_space(&state, min_free, control)?;
+        // A layer only frees space once it is deleted, and any worker's directory will do until then.
+        while is_short_after_sync()?
+            && let Some(worker) = host.other_workers("")?.first()
+            && images::store::evict_oldest_layer(worker)?.is_some()
+        {
+            delete_set_aside_directories(host, control, |walker| walker)?;
+        }
         if is_short_after_sync()? {
             caches::evict_caches_while_disk_is_low(host, control, is_short_after_sync)?;
             host.archive().trim(disk_space)?;

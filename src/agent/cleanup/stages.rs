@@ -38,6 +38,7 @@ fn lane_for_step_kind(kind: Kind) -> Option<usize> {
         | Kind::Hook
         | Kind::Reset
         | Kind::Root
+        | Kind::RootV2
         | Kind::Baseline
         | Kind::Unspecified => None,
     }

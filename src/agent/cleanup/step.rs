@@ -164,7 +164,7 @@ async fn attempt_step(
             tally.evidence.merge(rest.evidence);
             (wiped, StepTally { removed: tally.removed + rest.removed, left: rest.left, ..tally })
         }
-        Ok(Kind::Root) if let Some(templates) = templates => {
+        Ok(Kind::Root | Kind::RootV2) if let Some(templates) = templates => {
             let mut tally = StepTally::default();
             let checked = templates.wait_for_template(plan, target, control).await.map(|verdict| {
                 tally.left = verdict.is_err().into();
@@ -172,7 +172,7 @@ async fn attempt_step(
             });
             (checked, tally)
         }
-        Ok(Kind::Unspecified | Kind::Root) | Err(_) => {
+        Ok(Kind::Unspecified | Kind::Root | Kind::RootV2) | Err(_) => {
             let mut tally = StepTally::default();
             tally.evidence.note("unknown-kind", step.kind.to_string());
             tally.left = 1;
@@ -317,7 +317,7 @@ impl BlockingStep {
                 files::remove_lease_directories(roots, run, (&self.control, self.wait), tally)?;
                 files::remove_temporary_files(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
             }
-            Kind::Hook | Kind::Root | Kind::Unspecified => unreachable!("not blocking steps"),
+            Kind::Hook | Kind::Root | Kind::RootV2 | Kind::Unspecified => unreachable!("not blocking steps"),
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 
-use crate::host::Host;
+use crate::host::{Host, Roots};
 use crate::os::mounts;
 use crate::os::open::proc_path;
 
@@ -72,6 +72,16 @@ fn is_private_directory(status: &Stat) -> bool {
 pub(crate) fn all_pending_deletion_directories(host: &Host) -> io::Result<Vec<PathBuf>> {
     let workers = fs::read_dir(host.state().join("workers"))?;
     workers.map(|worker| Ok(worker?.path().join("aside"))).collect()
+}
+
+/// Moves a directory aside, to be deleted in the background.
+pub(crate) fn set_aside_for_deletion(directory: &Path, worker: &Roots) -> io::Result<()> {
+    let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
+    let closed = fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    match closed.and_then(|()| fs::rename(directory, aside)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Returns `true` if any worker has files awaiting deletion. They use disk space that no job is responsible for.

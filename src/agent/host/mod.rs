@@ -10,6 +10,7 @@
 //! <state>/users.json                         the user IDs of the workers' jobs (see `user_ids`)
 //! <state>/l/, <state>/t/                     short paths to the directories of jobs (see `short_paths`)
 //! <state>/templates/                         the templates for fresh roots (see `roots`)
+//! <state>/images/                            the layers of container images (see `images`)
 //! <state>/jobs/                              commands and output of ended jobs (see `archive`)
 //! <state>/mounted.json                       mounts on the workers' directories that existed before their first job
 //! <state>/workers/<pool.worker>/leases/<epoch>/{work, home, run, private, ...records}      tmp/<epoch>      aside/<being removed>

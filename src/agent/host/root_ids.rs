@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::id_ranges::{HostUidSpace, are_disjoint};
-use super::{Roots, user_ids};
+use super::{Host, Roots, user_ids};
 use crate::os::record;
 use crate::sandbox::root::MAPPED_UID_COUNT;
 
@@ -27,15 +27,24 @@ use crate::sandbox::root::MAPPED_UID_COUNT;
 const FRESH_ROOT_UID_REGIONS: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
 const UID_CLAIM_FILE_PREFIX: &str = "root-";
 
+impl Host {
+    /// Returns the first ID of the range that is recorded in `file`, claiming a range on first use.
+    pub(crate) fn claim_uid_range(&self, file: &Path) -> io::Result<u32> {
+        let recorded = || record::read(file).ok().flatten();
+        if let Some(first) = recorded() {
+            return Ok(first);
+        }
+        let (claims, _lock) = user_ids::lock_uid_claims(Path::new(user_ids::SHARED_UID_CLAIMS_DIR), self.state())?;
+        // Several workers may claim the range of the image store at once.
+        recorded().map_or_else(|| claim_id_range(&claims, file, &HostUidSpace::read_from_host()?), Ok)
+    }
+}
+
 impl Roots {
     /// Returns the first host user ID that is mapped into this worker's fresh root file systems, claiming a range on
     /// first use.
     pub(crate) fn claim_fresh_root_uid_range(&self) -> io::Result<u32> {
-        if let Some(first) = self.recorded_fresh_root_first_uid() {
-            return Ok(first);
-        }
-        let (claims, _lock) = user_ids::lock_uid_claims(Path::new(user_ids::SHARED_UID_CLAIMS_DIR), self.host.state())?;
-        claim_id_range(&claims, &self.kept().join("root-ids"), &HostUidSpace::read_from_host()?)
+        self.host.claim_uid_range(&self.kept().join("root-ids"))
     }
 
     /// Returns the first host user ID that is mapped into this worker's fresh root file systems, or `None` if it has

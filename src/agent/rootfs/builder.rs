@@ -16,35 +16,43 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use remuda_client::execution::RegistryLogin;
+use remuda_wire::image::ImageName;
 use remuda_wire::v1::RootSettings;
+use remuda_wire::v1::root_settings::Network;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::source::{self, TemplateSource};
 use super::store::{self, CurrentTemplate, Template};
 use super::{lease, owners};
+use crate::directories::aside::set_aside_for_deletion;
 use crate::failpoint;
 use crate::host::{Host, LeasePaths, Roots};
+use crate::images::{self, ImagePuller, PullError, PullProgress};
 use crate::os::record;
 use crate::processes::{self, ProcessSearchScope, StepControl, StepError, StepTally, Target};
-use crate::sandbox::root::{BASE_LAYER, PREPARED_LAYER_DIRECTORY, RootSpec, UPPER_LAYER};
+use crate::sandbox::root::{BASE_LAYER, Image, PREPARED_LAYER_DIRECTORY, RootSpec, UPPER_LAYER};
 use crate::supervisor::{self, ExecutionState, JobSpec, Reader, Stream};
 
 /// The worker name under which a pool's template builder gets its own directories and cgroups. No real worker can have
 /// this name.
 pub(super) const BUILDER_WORKER_NAME: &str = "_root";
+/// The timeout for creating a fresh root file system, including the two minutes allowed for the pool's `root.start`
+/// command.
+pub(super) const ROOT_CREATION_TIMEOUT: Duration = Duration::from_secs(180);
 
 mod limits {
     use std::time::Duration;
 
-    /// The interval for polling a root file system that is being created or a running command.
+    /// The interval for polling a running command.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(40);
     /// The grace period for daemons started by the pool's `root.prepare` command to flush their files and exit.
     pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
     /// The timeout for killing all of the processes that were started to build a template.
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-    /// The timeout for testing a fresh root file system, including the two minutes allowed for the pool's `root.start`
-    /// command.
-    pub(super) const ROOT_TEST_TIMEOUT: Duration = Duration::from_secs(180);
+    /// The first interval for polling a root file system that is being created, which a job may be waiting for.
+    pub(super) const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(2);
     /// The number of bytes from the end of the `root.prepare` command's output to include in a failure message.
     pub(super) const OUTPUT_TAIL_BYTES: usize = 300;
     /// The maximum size in bytes of the log that holds the output of the pool's `root.prepare` command.
@@ -63,23 +71,46 @@ pub(super) fn template_builder_paths(host: &Arc<Host>, pool: &str) -> io::Result
 }
 
 impl TemplateBuilder {
-    /// Builds a root file system template. The caller must hold the lock for templates with these settings. Set
-    /// `is_first_template` if this host has no template for these settings yet.
+    /// Pulls the pool's `root.image`, with the host's login. The layers stay pinned until the builder is cleared.
+    pub(super) async fn pull_image(
+        &self,
+        settings: &RootSettings,
+        puller: &ImagePuller,
+    ) -> Result<Result<Image, PullError>, StepError> {
+        let name: ImageName = settings.image.parse().map_err(io::Error::other)?;
+        let auth_file = self.roots.host().job_defaults().images.auth_file.clone();
+        let image = name.clone();
+        let login = run_blocking(move || {
+            let login = auth_file.map(|file| RegistryLogin::from_file(&file, &image)).transpose();
+            Ok(login.map_err(|error| io::Error::other(format!("registry_auth_file: {}", error.message())))?.flatten())
+        });
+        let login = login.await?;
+        let lease = self.new_build_lease().await?;
+        let progress = watch::Sender::new(PullProgress::default());
+        let timeout = processes::duration_or(settings.timeout.as_ref(), ROOT_CREATION_TIMEOUT);
+        let pull = tokio::time::timeout(timeout, puller.pull(&lease, &name, login, &progress));
+        let pulled = self.cancel.run_until_cancelled(pull).await.ok_or(StepError::Cancelled)?;
+        if let Some(warning) = &progress.borrow().warning {
+            tracing::warn!(image = settings.image, ?warning, "pulled a pool's image with a warning");
+        }
+        pulled.map_err(|_| StepError::TimedOut)
+    }
+
+    /// Builds a root file system template, on top of `image` if the pool has one. The caller must hold the lock for
+    /// templates with these settings. Set `is_first_template` if this host has no template for these settings yet.
     pub(super) async fn build_template(
         &self,
         settings: &RootSettings,
+        image: Option<Image>,
         is_first_template: bool,
     ) -> Result<Template, StepError> {
         let host = Arc::clone(self.roots.host());
-        let control = StepControl::new(
-            processes::duration_or(settings.timeout.as_ref(), limits::ROOT_TEST_TIMEOUT),
-            &self.cancel,
-        );
+        let control =
+            StepControl::new(processes::duration_or(settings.timeout.as_ref(), ROOT_CREATION_TIMEOUT), &self.cancel);
         let directory =
             store::build_directory(&store::templates_directory(&host)?, &store::template_name_prefix(settings));
-        store::set_aside_for_deletion(&directory, &self.roots)?;
+        set_aside_for_deletion(&directory, &self.roots)?;
         store::create_template_directory(&directory)?;
-        let base = directory.join(BASE_LAYER);
         let made = SystemTime::now();
         let mut template = Template {
             folder: directory,
@@ -88,18 +119,48 @@ impl TemplateBuilder {
             is_of_host: false,
             copies_directories: true,
             prepared: None,
+            image,
         };
 
+        let without_start = RootSettings { start: Vec::new(), ..settings.clone() };
+        match template.image.as_ref().and_then(|image| image.layers.last()) {
+            Some(top_layer) => images::store::pin_layer(top_layer, &template.folder.join("image"))?,
+            None => self.create_base_layer(&mut template, &without_start, is_first_template, &control).await?,
+        }
+        failpoint::hit("agent.template.after_base");
+        if !settings.prepare.is_empty() {
+            let started_at = Instant::now();
+            // The command usually installs packages, so it has a network even if jobs have none.
+            let network = if settings.network() == Network::None { Network::Own } else { settings.network() };
+            let settings = RootSettings { network: network.into(), ..without_start };
+            let current = CurrentTemplate { settings, template: template.clone() };
+            let prepared = self.prepare(&current, &control).await;
+            self.clear().await?;
+            prepared?;
+            template.prepared = Some((started_at.elapsed(), self.roots.claim_fresh_root_uid_range()?));
+        }
+        run_blocking(move || Ok(images::store::sync_layers(&host).and_then(|()| template.complete())?)).await
+    }
+
+    /// Creates the base layer of a template from the pool's `root.from`.
+    async fn create_base_layer(
+        &self,
+        template: &mut Template,
+        settings: &RootSettings,
+        is_first_template: bool,
+        control: &StepControl,
+    ) -> Result<(), StepError> {
+        let host = Arc::clone(self.roots.host());
+        let base = template.folder.join(BASE_LAYER);
         // Test an empty root first, so that a missing host feature is reported before a long download.
         fs::create_dir(&base)?;
-        let without_start = RootSettings { start: Vec::new(), ..settings.clone() };
-        self.test_template(&CurrentTemplate { settings: without_start.clone(), template: template.clone() }).await?;
+        self.test_template(&CurrentTemplate { settings: settings.clone(), template: template.clone() }).await?;
         fs::remove_dir(&base)?;
 
         if !settings.fetch.is_empty() && (is_first_template || !Path::new(&settings.from).exists()) {
             Path::new(&settings.from).parent().map(fs::create_dir_all).transpose()?;
             let env = BTreeMap::from([("REMUDA_ROOT_FROM".to_owned(), settings.from.clone())]);
-            self.run("root.fetch", &settings.fetch, &env, &control).await?;
+            self.run("root.fetch", &settings.fetch, &env, control).await?;
         }
         let source = TemplateSource::resolve(&settings.from, &host)?;
         template.is_of_host = source == TemplateSource::Host;
@@ -109,22 +170,12 @@ impl TemplateBuilder {
         template.fingerprint = run_blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
         if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;
-            self.run("unpacking root.from", &source::unpack_command(file, &base)?, &BTreeMap::new(), &control).await?;
+            self.run("unpacking root.from", &source::unpack_command(file, &base)?, &BTreeMap::new(), control).await?;
             let unpacked = base.clone();
             let bounds = control.clone();
             run_blocking(move || owners::replace_unmapped_owners(&unpacked, &bounds)).await?;
         }
-        source::check_base_layer(&base, &settings.from)?;
-        failpoint::hit("agent.template.after_base");
-        if !settings.prepare.is_empty() {
-            let started_at = Instant::now();
-            let current = CurrentTemplate { settings: without_start, template: template.clone() };
-            let prepared = self.prepare(&current, &control).await;
-            self.clear().await?;
-            prepared?;
-            template.prepared = Some((started_at.elapsed(), self.roots.claim_fresh_root_uid_range()?));
-        }
-        run_blocking(move || Ok(template.complete()?)).await
+        Ok(source::check_base_layer(&base, &settings.from)?)
     }
 
     /// Tests a template by creating one root file system from it and removing it again.
@@ -132,7 +183,7 @@ impl TemplateBuilder {
         let result = async {
             let lease = self.new_build_lease().await?;
             let place = lease::start_root_creation(&lease, &lease::build_root_spec(&self.roots, current)?)?;
-            Ok(wait_for_root(&place, &StepControl::new(limits::ROOT_TEST_TIMEOUT, &self.cancel)).await??)
+            Ok(wait_for_root(&place, &StepControl::new(ROOT_CREATION_TIMEOUT, &self.cancel)).await??)
         };
         let result = result.await;
         self.clear().await.and(result)
@@ -221,7 +272,7 @@ impl TemplateBuilder {
             let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());
             processes::stop(&scope, Duration::ZERO, &control, &mut StepTally::default())?;
             for epoch in roots.epochs()? {
-                store::set_aside_for_deletion(&roots.lease(epoch).folder(), &roots)?;
+                set_aside_for_deletion(&roots.lease(epoch).folder(), &roots)?;
             }
             Ok(())
         })
@@ -231,8 +282,10 @@ impl TemplateBuilder {
 
 /// Waits until the creation of the root in this directory has ended. The inner result says whether the root is usable.
 pub(super) async fn wait_for_root(directory: &Path, control: &StepControl) -> Result<io::Result<()>, StepError> {
+    let started_at = Instant::now();
     while lease::is_root_being_created(directory) {
-        pause(control).await?;
+        control.check()?;
+        tokio::time::sleep(limits::ROOT_POLL_INTERVAL.max(started_at.elapsed() / 20).min(limits::POLL_INTERVAL)).await;
     }
     Ok(lease::check_root_usable(directory))
 }

@@ -16,7 +16,7 @@ const EARLIEST_PLAUSIBLE_PASST: Duration = Duration::from_secs(1_577_836_800);
 /// Returns one clause for each limit, to be appended to the description of a root. It is empty if there is none.
 pub(super) fn describe_host_limits(worker_paths: &Roots, settings: &RootSettings) -> String {
     let mut text = String::new();
-    if settings.network() != Network::Host && is_passt_old() {
+    if !matches!(settings.network(), Network::Host | Network::None) && is_passt_old() {
         text += "; passt is old, so some connections hang";
     }
     let group = worker_paths.lease(0).group();

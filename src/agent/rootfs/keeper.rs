@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use remuda_wire::convert::root::{FAILED, MAKING};
+use remuda_wire::convert::root::{FAILED, MAKING, source};
 use remuda_wire::v1::{CleaningPlan, RootSettings, root_settings};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -30,11 +30,14 @@ use tokio_util::task::TaskTracker;
 
 use super::builder::{self, TemplateBuilder, run_blocking};
 use super::source::TemplateSource;
-use super::store::{self, CurrentTemplate};
+use super::store::{self, CurrentTemplate, Template};
 use super::waiting::WaitingRoots;
 use super::{host_limits, lease};
 use crate::host::{Host, Roots};
+use crate::images::{ImagePuller, PullErrorKind};
 use crate::processes::{StepControl, StepError, Target, log_and_continue};
+use crate::sandbox::RootSpec;
+use crate::sandbox::root::Image;
 
 mod limits {
     use std::time::Duration;
@@ -53,8 +56,9 @@ mod limits {
 }
 
 /// Manages the root file system templates of all of an agent's pools.
-pub(crate) struct TemplateManager {
+pub struct TemplateManager {
     host: Arc<Host>,
+    pub(crate) images: ImagePuller,
     pools: Mutex<BTreeMap<String, PoolTemplateState>>,
     waiting: Arc<WaitingRoots>,
     /// A signal that wakes the background task that deletes discarded directories.
@@ -107,7 +111,8 @@ impl TemplateManager {
         let deletion_trigger = Arc::clone(deletion_trigger);
         let tasks = tasks.clone();
         let stop = stop.clone();
-        Arc::new(Self { host, pools: Mutex::default(), waiting: Arc::default(), deletion_trigger, tasks, stop })
+        let images = ImagePuller::new(&deletion_trigger);
+        Arc::new(Self { host, images, pools: Mutex::default(), waiting: Arc::default(), deletion_trigger, tasks, stop })
     }
 
     /// Applies a pool's settings for fresh root file systems, unless a newer version (`generation`) of the pool's
@@ -246,13 +251,23 @@ impl TemplateManager {
         Ok(Ok(description))
     }
 
+    /// Returns the specification of the pool's root for a job on this worker. `settings` come from the job's lease.
+    pub(crate) fn root_for_job(
+        self: &Arc<Self>,
+        worker_paths: &Roots,
+        settings: &RootSettings,
+    ) -> io::Result<RootSpec> {
+        let mut current = CurrentTemplate::clone(&*self.current_template(worker_paths.pool(), settings)?);
+        // The template may have older settings, which must not give the job a network that it should not have.
+        if settings.network() == root_settings::Network::None {
+            current.settings.network = settings.network;
+        }
+        lease::build_root_spec(worker_paths, &current)
+    }
+
     /// Returns the root file system template for a job in this pool. `settings` come from the job's lease, and are used
     /// to start the background task that maintains the template if the pool has none yet.
-    pub(crate) fn current_template(
-        self: &Arc<Self>,
-        pool: &str,
-        settings: &RootSettings,
-    ) -> io::Result<Arc<CurrentTemplate>> {
+    fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<CurrentTemplate>> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
         let stored = || CurrentTemplate::load(&builder::template_builder_paths(&self.host, pool).ok()?).map(Arc::new);
@@ -298,7 +313,9 @@ impl TemplateManager {
                 TemplateBuilder { roots: builder::template_builder_paths(&self.host, pool)?, cancel: cancel.clone() };
             let host_limits = host_limits::describe_host_limits(&builder.roots, settings);
             status.send_modify(|status| status.host_limits = host_limits);
-            rebuild_if_outdated(&builder, settings, status).await
+            let rebuilt = rebuild_if_outdated(&builder, settings, &self.images, status).await;
+            // Remove what the pull of an image has left, even if it failed or no template was built.
+            if settings.image.is_empty() { rebuilt } else { builder.clear().await.and(rebuilt) }
         };
         let failure = match renewed.await {
             _ if cancel.is_cancelled() => return,
@@ -371,10 +388,32 @@ fn as_one_line(error: &impl ToString) -> String {
     error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
+/// Pulls the image that the pool's `root.image` now refers to. Returns `None` if the pool has no image. While the
+/// registry is down, this returns the image of the `newest` template.
+async fn current_image(
+    builder: &TemplateBuilder,
+    settings: &RootSettings,
+    puller: &ImagePuller,
+    newest: Option<&Template>,
+) -> Result<Option<Image>, StepError> {
+    if settings.image.is_empty() {
+        return Ok(None);
+    }
+    match (builder.pull_image(settings, puller).await?, newest) {
+        (Ok(image), _) => Ok(Some(image)),
+        (Err(error), Some(newest)) if error.kind == PullErrorKind::Unavailable => {
+            tracing::warn!(image = settings.image, %error, "cannot check whether a pool's image has changed");
+            Ok(newest.image.clone())
+        }
+        (Err(error), _) => Err(io::Error::other(format!("root.image: cannot pull {}: {error}", settings.image)).into()),
+    }
+}
+
 /// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
 async fn rebuild_if_outdated(
     builder: &TemplateBuilder,
     settings: &RootSettings,
+    puller: &ImagePuller,
     status: &watch::Sender<TemplateStatus>,
 ) -> Result<(), StepError> {
     let host = Arc::clone(builder.roots.host());
@@ -403,8 +442,10 @@ async fn rebuild_if_outdated(
         tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
     let newest = store::newest_template(&directory, &key);
+    let image = current_image(builder, settings, puller, newest.as_ref()).await?;
     // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, TemplateSource::resolve(&settings.from, &host)) {
+        (Some(newest), _) if image.is_some() => newest.image == image,
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
         (Some(newest), Ok(TemplateSource::Folder(_))) if !newest.copies_directories => false,
         (Some(newest), Ok(source)) => {
@@ -417,8 +458,8 @@ async fn rebuild_if_outdated(
         Some(newest) if is_fresh => newest,
         newest => {
             status.send_modify(|status| status.is_building = true);
-            let template = builder.build_template(settings, newest.is_none()).await?;
-            tracing::info!(template = %template.folder.display(), from = settings.from, "template made");
+            let template = builder.build_template(settings, image, newest.is_none()).await?;
+            tracing::info!(template = %template.folder.display(), from = source(settings), "template made");
             // Update the stamp, since `fetch` may have changed the source.
             status.send_modify(|status| {
                 status.source_change_indicator = TemplateSource::source_change_indicator(&settings.from)
@@ -448,7 +489,12 @@ impl TemplateStatus {
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };
         let prepared =
             template.prepared.map(|(took, _)| format!(", prepared in {}s", took.as_secs())).unwrap_or_default();
-        let network = if settings.network() == root_settings::Network::Host { "the host's" } else { "own" };
+        let network = match settings.network() {
+            root_settings::Network::Host => "the host's",
+            root_settings::Network::None => "no",
+            root_settings::Network::Own | root_settings::Network::Unspecified => "own",
+        };
+        let from = template.image.as_ref().map_or_else(|| settings.from.clone(), Image::pinned_name);
         // Keep the text unchanged while retrying a failed build, because every change triggers a check of the free
         // workers.
         let next = match &self.failure {
@@ -456,6 +502,6 @@ impl TemplateStatus {
             None if self.is_building => MAKING.to_owned(),
             None => String::new(),
         };
-        Some(format!("{} as of {made}{prepared}; {network} network{}{next}", settings.from, self.host_limits))
+        Some(format!("{from} as of {made}{prepared}; {network} network{}{next}", self.host_limits))
     }
 }

@@ -17,16 +17,18 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use remuda_wire::v1::root_settings;
+use remuda_wire::v1::RootSettings;
+use remuda_wire::v1::root_settings::Network;
 
 use super::source;
 use super::store::{self, CurrentTemplate};
 use crate::config::is_reserved_variable;
+use crate::directories::aside::set_aside_for_deletion;
 use crate::host::{LeasePaths, MARK, Roots, outcome_file};
 use crate::os::{orphans, record};
 use crate::processes::Target;
 use crate::sandbox::root::{
-    Device, HOME_DIRECTORY, LOCK_FILE, LeaseRootFs, NetworkConfig, ROOT_DIRECTORY, RootCreationResult, RootSpec,
+    Device, HOME_DIRECTORY, Image, LOCK_FILE, LeaseRootFs, NetworkConfig, ROOT_DIRECTORY, RootCreationResult, RootSpec,
     SPEC_FILE, check_network_and_files,
 };
 use crate::sandbox::{HelperTask, user_names};
@@ -54,6 +56,30 @@ pub(crate) fn build_root_spec(
     worker_paths: &Roots,
     CurrentTemplate { settings, template }: &CurrentTemplate,
 ) -> io::Result<RootSpec> {
+    Ok(RootSpec {
+        template: template.folder.clone(),
+        prepared_by: template.prepared.map(|(_, ids)| ids),
+        start: settings.start.clone(),
+        ..build_common_spec(worker_paths, settings, template.image.clone(), template.is_of_host)?
+    })
+}
+
+/// Builds the specification of a root from a job's own image. The pool's `prepare` and `start` do not apply to it.
+pub(super) fn build_image_root_spec(
+    worker_paths: &Roots,
+    settings: &RootSettings,
+    image: Image,
+) -> io::Result<RootSpec> {
+    build_common_spec(worker_paths, settings, Some(image), false)
+}
+
+/// Builds the parts of a root's specification that do not depend on a template.
+fn build_common_spec(
+    worker_paths: &Roots,
+    settings: &RootSettings,
+    image: Option<Image>,
+    is_of_host: bool,
+) -> io::Result<RootSpec> {
     check_host_supports_fresh_roots(worker_paths)?;
     let host = worker_paths.host();
     let worker = worker_paths.worker();
@@ -67,15 +93,16 @@ pub(crate) fn build_root_spec(
             host,
         )?;
     }
-    let tools = host.job_defaults().tools().into_iter().filter(|tool| !show.iter().any(|it| tool.starts_with(it)));
+    // The host's tools would hide those of an image, and may need the host's libraries.
+    let tools = if image.is_some() { Vec::new() } else { host.job_defaults().tools() };
+    let tools = tools.into_iter().filter(|tool| !show.iter().any(|it| tool.starts_with(it)));
     let show = [show.clone(), tools.collect()].concat();
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
     let mut path: Vec<String> = Vec::new();
     let own = supervisor::accessible_search_path(&std::env::var("PATH").unwrap_or_default(), &show);
     // On another system, only the directories that are mounted from the host have the host's programs.
-    let is_from_host =
-        |directory: &&str| template.is_of_host || show.iter().any(|it| Path::new(directory).starts_with(it));
+    let is_from_host = |directory: &&str| is_of_host || show.iter().any(|it| Path::new(directory).starts_with(it));
     for directory in own.split(':').filter(is_from_host).chain(DEFAULT_PATH.split(':')) {
         if directory.starts_with('/') && !path.iter().any(|known| known == directory) {
             path.push(directory.to_owned());
@@ -93,24 +120,25 @@ pub(crate) fn build_root_spec(
         ("REMUDA_WORKER", worker),
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let given = host.job_defaults().env(worker).into_iter().filter(|(name, _)| !is_reserved_variable(name));
+    let given = supervisor::configured_environment(worker_paths, image.as_ref());
+    let given = given.into_iter().filter(|(name, _)| !is_reserved_variable(name));
     let env: BTreeMap<_, _> =
         defaults.into_iter().chain(given).chain(host.job_defaults().metadata_variables(worker)).collect();
     Ok(RootSpec {
-        template: template.folder.clone(),
-        prepared_by: template.prepared.map(|(_, ids)| ids),
+        image,
         ids: worker_paths.claim_fresh_root_uid_range()?,
-        network: NetworkConfig::of_host(settings.network() != root_settings::Network::Host, &host_name),
+        network: match settings.network() {
+            Network::None => NetworkConfig::loopback_only(&host_name),
+            network => NetworkConfig::of_host(network != Network::Host, &host_name),
+        },
         host_name,
         show,
-        further: Vec::new(),
         devices: Device::list_accessible(Path::new("/dev"), &host.job_defaults().groups(worker)),
         size_bytes: settings.size_bytes,
         processes: host.job_defaults().process_limit(),
         memory: worker_paths.memory_limit(),
-        start: settings.start.clone(),
         env,
-        is_to_prepare: false,
+        ..RootSpec::default()
     })
 }
 
@@ -121,9 +149,14 @@ pub(super) fn create_root_in_advance(
     current: &CurrentTemplate,
     folders: &[String],
 ) -> io::Result<PathBuf> {
-    let further = directories::resolve_extra_directories(folders, roots)?;
-    let further = further.into_iter().filter(|directory| directory.is_dir()).collect();
+    let further = existing_extra_directories(roots, folders)?;
     start_root_creation(&roots.lease(*run), &RootSpec { further, ..build_root_spec(roots, current)? })
+}
+
+/// Returns those of the pool's extra directories that exist for this worker.
+pub(super) fn existing_extra_directories(worker_paths: &Roots, folders: &[String]) -> io::Result<Vec<PathBuf>> {
+    let directories = directories::resolve_extra_directories(folders, worker_paths)?;
+    Ok(directories.into_iter().filter(|directory| directory.is_dir()).collect())
 }
 
 /// Assigns a fresh root file system to a lease, although it may not be ready yet. Safe to retry after a failure or
@@ -160,7 +193,10 @@ pub(super) fn start_root_creation(lease_paths: &LeasePaths, spec: &RootSpec) -> 
     let directory = root_directory(lease_paths);
     let group = lease_paths.group().ok_or_else(|| io::Error::other("no cgroup"))?;
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    store::add_template_reference(&spec.template, &directory.join("template"))?;
+    // A job's own image has no template. The lease's directory pins its layers.
+    if !spec.template.as_os_str().is_empty() {
+        store::add_template_reference(&spec.template, &directory.join("template"))?;
+    }
     record::write_unsynced(&directory.join(SPEC_FILE), spec)?;
     let lock = record::create_private_file(&directory.join(LOCK_FILE))?;
     lock.lock()?;
@@ -192,13 +228,13 @@ pub(super) fn check_root_usable(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned.
+/// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned. A root that
+/// a job requested does not count, because that job's image or settings may be at fault.
 pub(super) fn has_root_creation_failed(worker_paths: &Roots) -> bool {
     let failed = |token: &u64| {
-        matches!(
-            RootCreationResult::read(&root_directory(&worker_paths.lease(*token))),
-            Some(RootCreationResult::Failed(_))
-        )
+        let directory = root_directory(&worker_paths.lease(*token));
+        matches!(RootCreationResult::read(&directory), Some(RootCreationResult::Failed(_)))
+            && !record::read::<RootSpec>(&directory.join(SPEC_FILE)).ok().flatten().is_some_and(|it| it.is_requested)
     };
     worker_paths.epochs().unwrap_or_default().iter().any(failed)
 }
@@ -224,8 +260,10 @@ pub(super) fn discard_root_created_in_advance(token: &LeasePaths) -> io::Result<
 }
 
 /// Kills the processes of an unused root file system and moves its directory aside for deletion.
-fn discard_unused_root(lease_paths: &LeasePaths) -> io::Result<()> {
+pub(super) fn discard_unused_root(lease_paths: &LeasePaths) -> io::Result<()> {
     const KILL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+    // This tells the task that watches the root that it is not broken but being removed.
+    let _ = fs::remove_file(root_directory(lease_paths).join(SPEC_FILE));
     if let Some(group) = lease_paths.group() {
         let started_at = std::time::Instant::now();
         for part in [ROOT_DIRECTORY, "job"].map(|name| group.child(name)) {
@@ -238,7 +276,7 @@ fn discard_unused_root(lease_paths: &LeasePaths) -> io::Result<()> {
             }
         }
     }
-    store::set_aside_for_deletion(&root_directory(lease_paths), lease_paths.roots())
+    set_aside_for_deletion(&root_directory(lease_paths), lease_paths.roots())
 }
 
 fn root_directory(lease_paths: &LeasePaths) -> PathBuf {

@@ -4,6 +4,7 @@
 //! ```text
 //!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test ──> `store`: the pool's current template
 //!   `lease`:                       current template ──> a root for a free worker, or for a lease that has none
+//!   `requested`:                   a job's own image, or no network ──> a root for that lease
 //!   `waiting`:                     a free worker's root is broken ──> the worker is checked again
 //! ```
 //!
@@ -14,6 +15,7 @@ mod host_limits;
 mod keeper;
 pub(crate) mod lease;
 mod owners;
+pub(crate) mod requested;
 mod snapshot;
 mod source;
 mod store;

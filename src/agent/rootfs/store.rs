@@ -1,7 +1,7 @@
 //! Stores root file system templates on disk, and records which one each pool's jobs get.
 //!
 //! ```text
-//!   templates/<key>-<time>/{base, prepared, template.json, used}      key: a digest of `from`, `fetch` and `prepare`
+//!   templates/<key>-<time>/{base, prepared, template.json, used}      key: a digest of the source and `prepare`
 //!             <key>-new/                                              while it is being built, under <key>.lock
 //!   workers/<pool>._root/kept/{root.json, <template>}                 the pool's current template and its settings
 //! ```
@@ -26,9 +26,11 @@ use remuda_daemon::locked_file::LockedFile;
 use remuda_wire::v1::RootSettings;
 use serde::{Deserialize, Serialize};
 
+use crate::directories::aside::set_aside_for_deletion;
 use crate::failpoint;
 use crate::host::{Host, Roots};
 use crate::os::record;
+use crate::sandbox::root::Image;
 
 /// The subdirectory of the agent's state directory that holds the templates.
 pub(super) const TEMPLATES_DIRECTORY: &str = "templates";
@@ -53,6 +55,9 @@ pub(crate) struct Template {
     /// How long the pool's `root.prepare` command took, and the first uid of the range that owns its files. `None` if
     /// there was no such command.
     pub(super) prepared: Option<(Duration, u32)>,
+    /// The pool's container image. Such a template has no base layer, so earlier releases cannot use it by mistake.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) image: Option<Image>,
 }
 
 /// The template from which a pool's jobs get their root file systems, and the settings with which it passed its test.
@@ -71,7 +76,10 @@ pub(super) fn templates_directory(host: &Host) -> io::Result<PathBuf> {
 
 /// Returns the name prefix shared by all templates built from these settings.
 pub(super) fn template_name_prefix(settings: &RootSettings) -> String {
-    let inputs = serde_json::json!([settings.from, settings.fetch, settings.prepare]);
+    let inputs = match settings.image.as_str() {
+        "" => serde_json::json!([settings.from, settings.fetch, settings.prepare]),
+        image => serde_json::json!([image, settings.prepare]),
+    };
     blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned()
 }
 
@@ -144,16 +152,6 @@ pub(super) fn add_template_reference(template: &Path, file: &Path) -> io::Result
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(io::Error::new(error.kind(), format!("{}: {error}", template.display())))
         }
-        _ => Ok(()),
-    }
-}
-
-/// Moves a directory aside, to be deleted in the background.
-pub(super) fn set_aside_for_deletion(directory: &Path, worker: &Roots) -> io::Result<()> {
-    let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
-    let closed = fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o700));
-    match closed.and_then(|()| fs::rename(directory, aside)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::lease;
-use crate::sandbox::root::is_root_in_use;
+use crate::sandbox::root::{SPEC_FILE, is_root_in_use};
 
 mod limits {
     use std::time::Duration;
@@ -107,10 +107,15 @@ async fn wait_until_broken(directory: PathBuf) -> Option<io::Error> {
     loop {
         tokio::time::sleep(limits::POLL_INTERVAL).await;
         let directory = directory.clone();
-        let inspect = move || match () {
-            () if !directory.exists() || is_root_in_use(&directory) => None,
-            () if lease::is_root_being_created(&directory) => Some(Ok(())),
-            () => Some(lease::check_root_usable(&directory)),
+        let inspect = move || {
+            let is_waiting = || directory.join(SPEC_FILE).exists() && !is_root_in_use(&directory);
+            let checked = match () {
+                () if !is_waiting() => return None,
+                () if lease::is_root_being_created(&directory) => Ok(()),
+                () => lease::check_root_usable(&directory),
+            };
+            // A job that has its own image may have replaced the root in the meantime.
+            is_waiting().then_some(checked)
         };
         if let Err(error) = tokio::task::spawn_blocking(inspect).await.ok()?? {
             return Some(error);

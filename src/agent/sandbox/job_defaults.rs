@@ -33,6 +33,7 @@ pub(crate) struct JobDefaults {
     pub(crate) memory: Option<u64>,
     /// How long a job's commands and output are kept after it ends.
     pub(crate) output_kept: Duration,
+    pub(crate) images: ImageSettings,
     env: BTreeMap<String, String>,
     tools: Vec<PathBuf>,
     groups: Vec<u32>,
@@ -40,6 +41,14 @@ pub(crate) struct JobDefaults {
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
     /// The variables that hold each worker's labels and annotations, by worker name.
     about: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+/// The agent's settings for container images.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ImageSettings {
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) auth_file: Option<PathBuf>,
+    pub(crate) docker_hub_mirror: Option<String>,
 }
 
 impl JobDefaults {
@@ -56,6 +65,11 @@ impl JobDefaults {
             processes: config.job_processes,
             memory: config.job_memory_bytes,
             output_kept: Duration::from_secs(config.keep_output_seconds),
+            images: ImageSettings {
+                max_bytes: config.image_bytes,
+                auth_file: config.registry_auth_file.clone(),
+                docker_hub_mirror: config.docker_hub_mirror.clone(),
+            },
             env: config.env.clone(),
             tools: config.tools.iter().map(|tool| check_tool(tool, &config.state_dir)).collect::<io::Result<_>>()?,
             groups: groups(&config.groups)?,
@@ -75,6 +89,14 @@ impl JobDefaults {
         let mut all = self.env.clone();
         all.extend(own);
         all
+    }
+
+    /// Returns the configured environment variables for a worker's jobs in a container image. An image brings its own
+    /// tools, so this omits `PATH` and the variables that point into the host's.
+    pub(crate) fn env_in_image(&self, worker: &str) -> BTreeMap<String, String> {
+        let mut env = self.env(worker);
+        env.retain(|name, value| name != "PATH" && !self.tools.iter().any(|tool| Path::new(value).starts_with(tool)));
+        env
     }
 
     /// Returns the directories that jobs see read-only. Those that have been removed since the agent started are left

@@ -105,6 +105,10 @@ pub(crate) enum HelperTask {
     HoldNamespaces { owner: u32, processes: u64, network: bool },
     /// Run as the init process of the fresh root file system whose mounts are prepared in the current directory.
     FirstOfRoot {},
+    /// Unpack the image layer on standard input, as described in this directory.
+    UnpackLayer { directory: PathBuf },
+    /// Enter this user namespace and the overlay in the current directory, and apply the layer on standard input to it.
+    ExtractLayer { user_namespace: PathBuf },
 }
 
 impl Launcher {
@@ -187,6 +191,13 @@ impl Launcher {
     }
 
     fn build_command(&self, arguments: &[String], task: &HelperTask) -> io::Result<Command> {
+        let mut command = self.bare_command();
+        command.args(arguments).arg(serde_json::to_string(task).map_err(io::Error::other)?);
+        Ok(command)
+    }
+
+    /// Builds a command with the launcher's program and arguments, but no task.
+    pub(crate) fn bare_command(&self) -> Command {
         let mut command = match &self.program {
             HelperProgram::At(path) => Command::new(path),
             // The child inherits the descriptor until it calls exec.
@@ -195,8 +206,8 @@ impl Launcher {
         for name in AGENT_ONLY_VARIABLES {
             command.env_remove(name);
         }
-        command.args(&self.arguments).args(arguments).arg(serde_json::to_string(task).map_err(io::Error::other)?);
-        Ok(command)
+        command.args(&self.arguments);
+        command
     }
 }
 

@@ -44,7 +44,7 @@ mod job_process;
 pub(crate) mod keyrings;
 pub(crate) mod kill_user;
 mod launcher;
-mod privileges;
+pub(crate) mod privileges;
 pub(crate) mod root;
 mod shared;
 #[cfg(test)]
@@ -187,7 +187,7 @@ pub(crate) fn make_traversable(directory: &Path) -> io::Result<()> {
 
 /// Moves this process into new namespaces.
 #[expect(deprecated, reason = "unsafe only for tables of open files, which none of our flags concerns")]
-fn unshare(flags: UnshareFlags) -> io::Result<()> {
+pub(crate) fn unshare(flags: UnshareFlags) -> io::Result<()> {
     assert!(!flags.contains(UnshareFlags::FILES), "see above");
     Ok(rustix::thread::unshare(flags)?)
 }

@@ -19,7 +19,7 @@ use super::job_process::Containment;
 use super::keyrings;
 
 /// The umask that jobs start with. It is the same on every host, however the agent was started.
-pub(super) const UMASK: Mode = Mode::WGRP.union(Mode::WOTH);
+pub(crate) const UMASK: Mode = Mode::WGRP.union(Mode::WOTH);
 
 /// Sets the umask and limits that this process's children inherit. If `containment.privileges` is set, also permanently
 /// prevents them from gaining privileges.
@@ -53,7 +53,7 @@ pub(super) fn disable_core_dumps() -> io::Result<()> {
 
 /// Switches this thread, and anything that it spawns, to this user and these supplementary groups, dropping all its
 /// privileges.
-pub(super) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
+pub(crate) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
     let supplementary: Vec<Gid> = groups.iter().map(|group| Gid::from_raw(*group)).collect();
     let user = Uid::from_raw(uid);
     let group = Gid::from_raw(uid);

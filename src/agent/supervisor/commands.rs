@@ -69,6 +69,9 @@ pub(crate) struct JobRecord {
     pub(crate) secret_sha256: Vec<u8>,
     /// The job's commands, in the order in which they started.
     pub(crate) commands: Vec<CommandRecord>,
+    /// The name and digest of the job's container image, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) image: Option<String>,
     #[serde(flatten)]
     weight: RetentionInfo,
     /// Whether this record was read from the archive.
@@ -129,6 +132,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             job: spec.job,
             secret_sha256: spec.secret_sha256,
             commands: Vec::new(),
+            image: spec.containment.root.and_then(|root| root.spec.image).map(|image| image.pinned_name()),
             weight: RetentionInfo::default(),
             is_archived: false,
         });

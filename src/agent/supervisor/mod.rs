@@ -86,7 +86,7 @@ pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]
 pub(crate) use spec::write_spec_for_test;
-pub(crate) use spec::{chown_extra_directories, extra_directories, has_prepared_execution};
+pub(crate) use spec::{chown_extra_directories, configured_environment, extra_directories, has_prepared_execution};
 pub use spool::Chunk;
 #[cfg(test)]
 pub(crate) use streams::read_output;

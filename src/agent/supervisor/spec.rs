@@ -27,7 +27,7 @@ use crate::host::{LeasePaths, MARK, Roots, ShortPaths, job_access, outcome_file}
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
-use crate::sandbox::root::{self, LeaseRootFs};
+use crate::sandbox::root::{self, Image, LeaseRootFs};
 use crate::sandbox::view::PRIVATE_DIRECTORIES;
 use crate::sandbox::{Containment, FilesystemView, Launcher, ProcessSpec, user_names};
 use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
@@ -279,8 +279,17 @@ fn standard_environment(
     Ok(env)
 }
 
-/// Builds a job's environment. In increasing order of precedence, it has the standard variables, the operator's, the
-/// client's, and those that Remuda always sets.
+/// Returns the variables of a job's container image, if it has one, overridden by those in the agent's settings.
+pub(crate) fn configured_environment(worker_paths: &Roots, image: Option<&Image>) -> BTreeMap<String, String> {
+    let defaults = worker_paths.host().job_defaults();
+    match image {
+        Some(image) => image.env.clone().into_iter().chain(defaults.env_in_image(worker_paths.worker())).collect(),
+        None => defaults.env(worker_paths.worker()),
+    }
+}
+
+/// Builds a job's environment. In increasing order of precedence, it has the standard variables, the image's, the
+/// operator's, the client's, and those that Remuda always sets.
 fn build_job_environment(
     lease: &LeasePaths,
     job: &JobSpec,
@@ -307,7 +316,8 @@ fn build_job_environment(
         env.insert("PS1".to_owned(), format!("{worker}$ "));
         env.insert("PROMPT_COMMAND".to_owned(), format!("PS1='{worker}:\\W\\$ '; unset PROMPT_COMMAND"));
     }
-    let given = roots.host().job_defaults().env(roots.worker()).into_iter().chain(job.env.clone());
+    let image = root.and_then(|root| root.image.as_ref());
+    let given = configured_environment(roots, image).into_iter().chain(job.env.clone());
     env.extend(given.filter(|(name, _)| !is_reserved_variable(name)));
     if job.terminal.is_some()
         && let Some(name) = env.get("TERM").and_then(|name| terminal::fallback_term(name, &paths.home, root))

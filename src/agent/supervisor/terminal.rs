@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::process::Signal;
 use rustix::pty::OpenptFlags;
 use rustix::termios::{InputModes, OptionalActions, Winsize};
@@ -18,7 +19,7 @@ use crate::host::LeasePaths;
 use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::JobPipes;
-use crate::sandbox::root::{BASE_LAYER, LeaseRootFs, PREPARED_LAYER_DIRECTORY, RootSpec};
+use crate::sandbox::root::{LeaseRootFs, RootSpec};
 
 /// The file in an execution's directory that holds the requested terminal size.
 const TERMINAL_SIZE_FILE: &str = "size.json";
@@ -63,20 +64,30 @@ pub(super) fn open_pseudo_terminal(size: TerminalSize, root: Option<Id>) -> io::
 ///
 /// Returns `None` if the terminal is known, even if only in the user's `home`, or if no substitute is known either.
 pub(super) fn fallback_term(name: &str, home: &Path, root: Option<&RootSpec>) -> Option<&'static str> {
-    let directories: Vec<_> = match root {
-        Some(root) => {
-            let layers = [BASE_LAYER, PREPARED_LAYER_DIRECTORY].map(|layer| root.template.join(layer));
-            layers.iter().flat_map(|layer| TERMINFO_DIRECTORIES.map(|directory| layer.join(&directory[1..]))).collect()
-        }
-        None => TERMINFO_DIRECTORIES.iter().map(PathBuf::from).chain([home.join(".terminfo")]).collect(),
+    let Some(root) = root else {
+        let directories: Vec<_> =
+            TERMINFO_DIRECTORIES.iter().map(PathBuf::from).chain([home.join(".terminfo")]).collect();
+        return fallback_term_in(name, &directories, Path::exists);
     };
-    fallback_term_in(name, &directories)
+    let layers = root.layer_directories();
+    let exists = |path: &Path| layers.iter().any(|layer| exists_in_layer(layer, path));
+    fallback_term_in(name, &TERMINFO_DIRECTORIES.map(PathBuf::from), exists)
 }
 
-fn fallback_term_in(name: &str, directories: &[PathBuf]) -> Option<&'static str> {
+/// Returns `true` if a layer of a fresh root has a file at `path`. The layer's symlinks cannot lead out of it, so they
+/// reveal nothing about the host's files.
+fn exists_in_layer(layer: &Path, path: &Path) -> bool {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let layer = rustix::fs::open(layer, flags, Mode::empty());
+    layer.and_then(|layer| rustix::fs::openat2(layer, path, flags, Mode::empty(), resolve)).is_ok()
+}
+
+fn fallback_term_in(name: &str, directories: &[PathBuf], exists: impl Fn(&Path) -> bool) -> Option<&'static str> {
     let is_described = |name: &str| {
-        let Some(first) = name.chars().next() else { return false };
-        directories.iter().any(|directory| directory.join(first.to_string()).join(name).exists())
+        // The name comes from the caller, who must not learn which other files exist.
+        let Some(first) = name.chars().next().filter(|_| !name.contains('/')) else { return false };
+        directories.iter().any(|directory| exists(&directory.join(first.to_string()).join(name)))
     };
     let is_multiplexer = ["tmux", "screen"].iter().any(|kind| name.starts_with(kind));
     let candidates = if is_multiplexer { ["screen-256color", "screen"] } else { ["xterm-256color", "xterm"] };
@@ -119,7 +130,7 @@ mod tests {
     fn unknown_terminal_falls_back_to_a_compatible_one() {
         let temp_dir = tempfile::tempdir().unwrap();
         let directories = ["system", "own"].map(|name| temp_dir.path().join(name));
-        assert_eq!(fallback_term_in("xterm-kitty", &directories), None, "nothing is described");
+        assert_eq!(fallback_term_in("xterm-kitty", &directories, Path::exists), None, "nothing is described");
         for described in ["system/x/xterm", "system/x/xterm-256color", "system/s/screen", "own/f/foot"] {
             let file = temp_dir.path().join(described);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -130,10 +141,25 @@ mod tests {
             ("alacritty", Some("xterm-256color")),
             ("tmux-256color", Some("screen")),
             ("", Some("xterm-256color")),
+            ("/etc/passwd", Some("xterm-256color")),
             ("foot", None),
             ("xterm", None),
         ] {
-            assert_eq!(fallback_term_in(name, &directories), other, "{name}");
+            assert_eq!(fallback_term_in(name, &directories, Path::exists), other, "{name}");
         }
+    }
+
+    #[test]
+    fn symlinks_in_a_template_do_not_lead_to_the_host() {
+        let template = tempfile::tempdir().unwrap();
+        let base = template.path().join("base");
+        std::fs::create_dir_all(base.join("etc/terminfo/x")).unwrap();
+        std::fs::write(base.join("etc/terminfo/x/xterm"), "").unwrap();
+        for (name, target) in [("x-host", template.path()), ("x-inside", Path::new("/etc/terminfo/x/xterm"))] {
+            std::os::unix::fs::symlink(target, base.join("etc/terminfo/x").join(name)).unwrap();
+        }
+        let root = RootSpec { template: template.path().to_owned(), ..RootSpec::default() };
+        assert_eq!(fallback_term("x-host", Path::new("/root"), Some(&root)), Some("xterm"));
+        assert_eq!(fallback_term("x-inside", Path::new("/root"), Some(&root)), None);
     }
 }

@@ -53,6 +53,11 @@ pub trait Cleaner: Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    /// Returns the manager of this host's fresh roots, or `None` if this cleaner has none.
+    fn templates(&self) -> Option<Arc<TemplateManager>> {
+        None
+    }
+
     /// Returns the workers whose last cleaning receipt describes a different root file system template than the host
     /// now has, or whose root for the next job is broken.
     fn outdated(&self) -> Vec<String> {
@@ -118,6 +123,7 @@ impl Cleaner for HostCleaner {
             }
             // A plan that only stops the job does not show whether the pool uses fresh roots.
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
+                templates.images.note_plan(roots.pool(), &plan);
                 templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
             templates.begin_cleaning(&roots, plan.root.as_ref());
@@ -170,8 +176,11 @@ impl Cleaner for HostCleaner {
     }
 
     fn root(&self, worker: &str, settings: &v1::RootSettings) -> io::Result<RootSpec> {
-        let roots = self.host.roots(worker)?;
-        lease::build_root_spec(&roots, &*self.templates.current_template(roots.pool(), settings)?)
+        self.templates.root_for_job(&self.host.roots(worker)?, settings)
+    }
+
+    fn templates(&self) -> Option<Arc<TemplateManager>> {
+        Some(Arc::clone(&self.templates))
     }
 
     fn outdated(&self) -> Vec<String> {

@@ -28,9 +28,10 @@ use prost::Message as _;
 use remuda_wire::agent::v1::execution_service_server::ExecutionService;
 use remuda_wire::agent::v1::{
     AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, GetExecutionRequest,
-    GetExecutionResponse, LeaseProof, OutOfMemory, RemoveOutputRequest, RemoveOutputResponse, ResizeTerminalRequest,
-    ResizeTerminalResponse, SignalExecutionRequest, SignalExecutionResponse, WriteInputRequest, WriteInputResponse,
-    attach_execution_response::Part, file_copy::Direction,
+    GetExecutionResponse, LeaseProof, OutOfMemory, PrepareRootRequest, PrepareRootResponse, RemoveOutputRequest,
+    RemoveOutputResponse, ResizeTerminalRequest, ResizeTerminalResponse, SignalExecutionRequest,
+    SignalExecutionResponse, WriteInputRequest, WriteInputResponse, attach_execution_response::Part,
+    file_copy::Direction,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
@@ -55,6 +56,7 @@ mod input;
 mod logs;
 mod output;
 mod refusal;
+mod root;
 #[cfg(test)]
 mod tests;
 mod visits;
@@ -63,6 +65,7 @@ use check::ExecutionRef;
 use input::InputWriteResult;
 use output::send_output;
 use refusal::{internal_error, refusal_error};
+pub(super) use root::RootPreparation;
 use visits::{Visit, Visits};
 
 /// Limits on executions.
@@ -263,6 +266,8 @@ impl Executions {
         let (handle, assigned, AuthorizedExecution { execution: lease, visit }) =
             self.authorize_active_lease(execution_ref).await?;
         let digest = request_digest(&request);
+        // A root that is being prepared holds the gate, so refuse the command without waiting for it.
+        root::requested_root(&lease)?;
         let _gate = handle.gate().await;
         // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
         // later one.
@@ -272,6 +277,7 @@ impl Executions {
         if visit.as_ref().is_some_and(|visit| visit.ended.is_cancelled()) {
             return Err(visits::visit_ended_error());
         }
+        let requested_root = root::requested_root(&lease)?;
         match self.admit(handle, &lease, &digest).await? {
             // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
             // double start.
@@ -289,7 +295,8 @@ impl Executions {
         }
         let (command, helper) = arguments_and_helper_task(&request);
         let root = assigned.root.filter(|_| !supervisor::has_prepared_execution(&lease).unwrap_or(false));
-        let root = root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings)).transpose();
+        let pool_root = || root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings));
+        let root = requested_root.map(Ok).or_else(pool_root).transpose();
         let spec = JobSpec {
             root: root.map_err(|error| internal_error(&error))?,
             digest,
@@ -459,6 +466,13 @@ impl ExecutionService for Executions {
         let size = request.size.map(terminal_size_from_proto);
         run_blocking_io(move || size.map_or(Ok(()), |size| supervisor::resize_terminal(&lease, size))).await?;
         Ok(Response::new(ResizeTerminalResponse {}))
+    }
+
+    async fn prepare_root(
+        &self,
+        request: Request<PrepareRootRequest>,
+    ) -> Result<Response<PrepareRootResponse>, Status> {
+        self.serve_prepare_root(request.into_inner()).await.map(Response::new)
     }
 
     async fn remove_output(

@@ -105,6 +105,8 @@ pub struct WorkerHandle {
     inputs: mpsc::UnboundedSender<WorkerMessage>,
     status: watch::Receiver<WorkerStatus>,
     gate: Arc<Mutex<()>>,
+    /// The preparation of the root that the lease's holder has requested, until its result has been reported.
+    root_preparation: Arc<parking_lot::Mutex<Option<execution::RootPreparation>>>,
 }
 
 enum WorkerMessage {
@@ -132,7 +134,7 @@ impl Workers {
             let task =
                 WorkerTask::new(local, record, Arc::clone(&gate), inputs.downgrade(), publish, Arc::clone(&context));
             context.tasks.spawn(task.run(received));
-            (name.clone(), WorkerHandle { name, inputs, status, gate })
+            (name.clone(), WorkerHandle { name, inputs, status, gate, root_preparation: Arc::default() })
         });
         Arc::new(Workers { handles: handles.collect(), context })
     }

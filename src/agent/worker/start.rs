@@ -30,6 +30,9 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
         baseline::update_baseline_before_job(lease.roots(), &directories)?;
         links::record_real_paths(lease.roots(), &job.folders, &directories)?;
     }
+    if is_first_command && job.root.as_ref().is_some_and(|root| root.is_requested) {
+        rootfs::requested::unblock_first_command(lease);
+    }
     if let Err(error) = restore_caches(lease, job, is_first_command) {
         tracing::warn!(
             worker = lease.roots().worker(),
@@ -47,7 +50,10 @@ fn restore_caches(lease: &LeasePaths, job: &JobSpec, is_first_command: bool) -> 
     let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
     if is_first_command && !job.cache.is_empty() && caches::supports_caches(lease.roots()) {
         let uid = job.root.as_ref().map(|root| root.ids).or(lease.roots().uid());
-        caches::move_cache_to_lease(lease, &job.cache, uid, (!job.no_cache, is_project))?;
+        // What one image's tools have built may not work with another's. A tag that moves keeps its caches.
+        let image = job.root.as_ref().and_then(|root| root.image.as_ref());
+        let name = image.map_or_else(|| job.cache.clone(), |image| format!("{}@{}", job.cache, image.name));
+        caches::move_cache_to_lease(lease, &name, uid, (!job.no_cache, is_project))?;
     }
     if is_project { caches::record_project_uploaded(lease) } else { Ok(()) }
 }

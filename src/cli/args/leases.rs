@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum, ValueHint};
 
-use crate::args::value_parsers;
+use crate::args::{RootArgs, value_parsers};
 use crate::error::Failure;
 
 /// The highest value that `--priority` accepts.
@@ -67,6 +67,8 @@ pub(crate) struct LeaseRequestArgs {
     /// that uploads a project gets a `job-key` by default
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) job_label: Vec<String>,
+    #[command(flatten)]
+    pub(crate) root: RootArgs,
 }
 
 // Options that select the files to download after the command finishes.
@@ -201,6 +203,8 @@ pub(crate) struct ShellArgs {
     /// Lease a worker with these labels, in Kubernetes selector syntax
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,
+    #[command(flatten)]
+    pub(crate) root: RootArgs,
     /// How long to wait for a free worker, up to 24h. By default, waits until Ctrl-C
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,

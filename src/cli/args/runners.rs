@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum, ValueHint};
 
-use crate::args::value_parsers;
+use crate::args::{RootArgs, value_parsers};
 
 pub(super) const RUNNERS_HELP_FOOTER: &str = "\
 This command leases a worker for each job queued in the CI system, starts that system's own runner on it for a single job, and
@@ -195,6 +195,8 @@ pub(crate) struct CommonRunnerArgs {
     /// Label to attach to every job. Can be repeated. Setting `job-key` makes all the jobs share their caches
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) job_label: Vec<String>,
+    #[command(flatten)]
+    pub(crate) root: RootArgs,
     /// Set an environment variable for the runner and its job. NAME without a value forwards the local value. Can be
     /// repeated
     #[arg(short, long, value_name = "NAME[=VALUE]")]

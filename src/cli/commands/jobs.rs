@@ -7,7 +7,7 @@ use std::time::Duration;
 use remuda_client::Client;
 use remuda_runners::ci_origin;
 use remuda_wire::MAKE_WAY_ACTOR;
-use remuda_wire::agent::v1::{JobCommand, OutOfMemory};
+use remuda_wire::agent::v1::{ListCommandsResponse, OutOfMemory};
 use remuda_wire::v1::{GetJobRequest, GetJobResponse, Job, Role, Visit, Waiter, job::State};
 use serde_json::{Value, json};
 
@@ -198,11 +198,12 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
-    let commands = tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, list_commands_if_holder(client, job))
-        .await
-        .ok()
-        .flatten()
-        .unwrap_or_default();
+    let ListCommandsResponse { commands, image, .. } =
+        tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, list_commands_if_holder(client, job))
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
     let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED_ITEMS));
     let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
@@ -211,6 +212,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
     details.extend(oom.map(|oom| ("  problem", describe_out_of_memory(&oom))));
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
     details.extend([
+        ("  image", image),
         ("  worker", short_name(&job.worker) + &host),
         ("  waited", waited),
         ("  since", formatting::format_time(job.began_at)),
@@ -234,8 +236,8 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
 
 /// Lists a job's commands if this user holds its lease, and returns `None` otherwise. Access without the lease is
 /// audited, so it is not requested just for this listing.
-async fn list_commands_if_holder(client: &Client, job: &Job) -> Option<Vec<JobCommand>> {
-    Some(client.logs(&keys::find_stored_lease(job)?).ok()?.commands().await.ok()?.commands)
+async fn list_commands_if_holder(client: &Client, job: &Job) -> Option<ListCommandsResponse> {
+    client.logs(&keys::find_stored_lease(job)?).ok()?.commands().await.ok()
 }
 
 async fn describe_return(client: &Client, job: &Job) -> String {

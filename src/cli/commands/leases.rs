@@ -16,6 +16,7 @@ use tonic::Code;
 use crate::args::{
     AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs,
 };
+use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
@@ -44,14 +45,15 @@ pub(crate) async fn build_acquire_request(
     let job = wanted.job.clone().unwrap_or_else(|| names::generate_job_name(program)).parse()?;
     let job_labels = names::parse_labels(&wanted.job_label)?;
     let pool = names::resolve_pool_or_worker(client, wanted.pool.as_deref()).await?;
-    Ok(Acquire {
+    let request = Acquire {
         job_labels,
         selector: wanted.selector.clone(),
         ttl,
         wait,
         priority: wanted.priority,
         ..Acquire::new(pool, job)
-    })
+    };
+    Ok(wanted.root.image.iter().fold(request, Acquire::preferring_image))
 }
 
 pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
@@ -67,7 +69,9 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     }
     // A lease is useless without its file, so check that the file can be written before acquiring.
     lease_file::prepare_directory(args.file.lease_file.as_deref())?;
+    let root = args.wanted.root.options()?;
     let held = acquire_without_renewal(&client, &request, 1).await?;
+    prepare_roots_or_return(&client, &held, &root).await?;
     let Some((key, granted)) = held.into_iter().next() else {
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
@@ -143,7 +147,9 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
         return Err(Failure::usage(why));
     }
     lease_file::prepare_directory(None)?;
+    let root = args.wanted.root.options()?;
     let held = acquire_without_renewal(client, request, args.count).await?;
+    prepare_roots_or_return(client, &held, &root).await?;
     // Write the files immediately, because a signal before that would leave leases that nobody can return.
     if let Err(failure) = write_lease_files(&held) {
         for (key, _) in &held {

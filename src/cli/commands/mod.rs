@@ -19,6 +19,7 @@ pub(crate) mod needs;
 pub(crate) mod pool;
 pub(crate) mod recover;
 pub(crate) mod returns;
+pub(crate) mod root;
 pub(crate) mod run;
 pub(crate) mod runners;
 pub(crate) mod worker;

@@ -143,11 +143,23 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
 /// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced the pool
 /// settings `faults.advisory_declarations` and `breaker.suspend_probes`.
 const AVAILABILITY_FEATURE_LEVEL: u32 = 4;
+/// The cluster feature level that introduced container images and fresh roots without a network.
+const IMAGES_FEATURE_LEVEL: u32 = 4;
 
 /// Fails if `spec` uses a pool setting from a newer release whose features the cluster has not enabled yet.
 pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
     if spec.root.as_ref().is_some_and(|root| !root.from.is_empty()) {
         cluster::require_feature_level(client, "root", CACHES_FEATURE_LEVEL).await?;
+    }
+    if let Some(root) = &spec.root {
+        let newer = [
+            ("root.image", !root.image.is_empty()),
+            ("root.allowed_images", !root.allowed_images.is_empty()),
+            ("root.network = \"none\"", root.network() == v1::root_settings::Network::None),
+        ];
+        if let Some((setting, _)) = newer.iter().find(|(_, is_set)| *is_set) {
+            cluster::require_feature_level(client, setting, IMAGES_FEATURE_LEVEL).await?;
+        }
     }
     let sharing = [("share_by", spec.share_by.len()), ("make_way", spec.make_way.len()), ("limits", spec.limits.len())];
     if let Some((setting, _)) = sharing.iter().find(|(_, length)| *length > 0) {

@@ -27,11 +27,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use remuda_client::execution::RootOptions;
 use remuda_client::{Client, Lease, WorkerId, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
 use crate::args::{Context, LeaseRequestArgs, RunArgs};
 use crate::commands::leases;
+use crate::commands::root::prepare_root;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
@@ -104,6 +106,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let env = parse_env_args(&args.env)?;
     let mut files = JobFiles::new(args.directory.as_deref(), &args.git, &args.fetch.paths)?;
     files.no_cache = args.no_cache;
+    let root = args.wanted.root.options()?;
     let mut signals = TerminationSignals::new()?;
     let client = context.client()?.held_by(&user_at_host());
     let mut wanted = args.wanted;
@@ -127,8 +130,14 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let stored = LeaseFileGuard::new(lease.key());
     let terms = LeaseTerms::new(&client, lease.worker());
     let mut start_attempted = false;
-    let running =
-        upload_and_run(&client, lease.clone(), (job, &mut files, args.detach), &mut signals, &mut start_attempted);
+    let running = upload_and_run(
+        &client,
+        lease.clone(),
+        (job, &mut files, args.detach),
+        &root,
+        &mut signals,
+        &mut start_attempted,
+    );
     let end = terms.run_with_expiry_warning(running).await;
     let Some(end) = end.transpose() else {
         drop(stored);
@@ -206,16 +215,23 @@ fn report_unresponsive_agent(worker: &WorkerId) {
     ));
 }
 
-/// Uploads the project and runs the command. Returns `None` if the job was detached and the agent has taken it over.
+/// Prepares the job's root, uploads the project and runs the command. Returns `None` if the job was detached and the
+/// agent has taken it over.
 ///
 /// Sets `start_attempted` before it asks the agent to start the command.
 async fn upload_and_run(
     client: &Client,
     lease: Lease,
     (job, files, detach): (JobCommand, &mut JobFiles, bool),
+    root: &RootOptions,
     signals: &mut TerminationSignals,
     start_attempted: &mut bool,
 ) -> Result<Option<JobEnd>, Failure> {
+    tokio::select! {
+        biased;
+        prepared = prepare_root(client, &lease, root) => prepared?,
+        signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
+    }
     let sent = match files.send((client, &lease), signals).await {
         Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),

@@ -10,6 +10,7 @@ use remuda_runners::{
     BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings, OnStop, Provider, RunnerSoftware,
 };
 use remuda_wire::convert::Violations;
+use remuda_wire::convert::root::source;
 use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
 use rustix::process::Signal;
@@ -56,18 +57,20 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
         priority: args.priority,
         ..Acquire::new(from, "runner".parse()?)
     };
+    let acquire = args.root.image.iter().fold(acquire, Acquire::preferring_image);
+    let root = args.root.options()?;
     let on_stop = match args.on_stop {
         OnStopArg::Leave => OnStop::Leave,
         OnStopArg::Finish => OnStop::Finish,
     };
     let CommonRunnerArgs { idle_timeout, state_dir, admin, .. } = args;
     let settings =
-        EngineSettings { acquire, pool, env, software, min_idle, max, idle_timeout, on_stop, state_dir, admin };
+        EngineSettings { acquire, root, pool, env, software, min_idle, max, idle_timeout, on_stop, state_dir, admin };
     let spec = fetch_pool_spec(&client, &settings.pool).await?;
     if only_check {
         return crate::run_until_signal(check::check_runner_setup(&client, &provider, &settings, &spec)).await;
     }
-    let has_own_network = spec.root.is_some_and(|root| !root.from.is_empty() && root.network() != Network::Host);
+    let has_own_network = spec.root.is_some_and(|root| !source(&root).is_empty() && root.network() != Network::Host);
     if has_own_network && provider.program().has_loopback_server() {
         tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK_ADVICE);
     }

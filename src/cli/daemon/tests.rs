@@ -84,6 +84,7 @@ const AGENT: Daemon = Daemon {
         ("endpoints", &["[]", "[\"\"]", "[\"a\"]", "[\"ftp://a:1\"]", "[\"http://a:1/x\"]", "[\"a:1\", \"a:99999\"]"]),
         ("advertise", &["\"\"", "\"a\"", "\"ftp://a:1\"", "\"http://a\"", "\"http://a:1/x\""]),
         ("tools", &["[\"bin\"]", "[\"/opt/../root\"]"]),
+        ("docker_hub_mirror", &["\"\"", "\"https://a\"", "\"a/b\"", "\"a:99999\""]),
         ("groups", &["[\"\"]", "[\"a b\"]", "[\"a:b\"]"]),
         (
             "env",

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use remuda_client::execution::Output;
+use remuda_client::execution::{Output, RegistryLogin, RootOptions};
 use remuda_client::wire::agent::v1::attach_execution_response::Part;
 use remuda_client::wire::agent::v1::execution_service_server::{ExecutionService, ExecutionServiceServer};
 use remuda_client::wire::agent::v1::*;
@@ -102,6 +102,10 @@ impl ExecutionService for FakeAgent {
         _: Request<ResizeTerminalRequest>,
     ) -> Result<Response<ResizeTerminalResponse>, Status> {
         Err(Status::unimplemented("no test asks for this"))
+    }
+
+    async fn prepare_root(&self, _: Request<PrepareRootRequest>) -> Result<Response<PrepareRootResponse>, Status> {
+        Err(Status::unimplemented("this agent is too old"))
     }
 
     async fn remove_output(&self, _: Request<RemoveOutputRequest>) -> Result<Response<RemoveOutputResponse>, Status> {
@@ -270,5 +274,19 @@ async fn error_names_a_loopback_agent_that_denies_a_current_lease() {
         let error = execution.start(vec!["true".into()], HashMap::new(), false).await.unwrap_err();
         assert_eq!((error.reason(), error.message().contains(&address.to_string())), ("STALE_LEASE", is_named));
         assert_eq!(replica.scripts.get_lease.seen().len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn registry_login_is_not_sent_in_plain_text_beyond_the_loopback() {
+    let port = serve(FakeAgent::default()).await.port();
+    let login = RegistryLogin { username: "ann".to_owned(), password: "secret".to_owned() };
+    let options = RootOptions::default().image("localhost/ci".parse().unwrap()).login(login);
+    // The unspecified address also leads to the fake agent, but does not count as a loopback address.
+    for (host, reason) in [([127, 0, 0, 1], "AGENT_TOO_OLD"), ([0, 0, 0, 0], "INVALID_FIELD")] {
+        let (client, mut key) = client_and_key(SocketAddr::from((host, port)));
+        key.execution_endpoint.insert_str(0, "http://");
+        let error = client.prepare_root(&key, &options, |_| ()).await.unwrap_err();
+        assert_eq!(error.reason(), reason, "{error}");
     }
 }

@@ -68,6 +68,13 @@ impl ExecutionService for Agent {
         unscripted()
     }
 
+    async fn prepare_root(
+        &self,
+        _: Request<remuda_client::wire::agent::v1::PrepareRootRequest>,
+    ) -> Result<Response<remuda_client::wire::agent::v1::PrepareRootResponse>, Status> {
+        Err(Status::unimplemented("this agent is too old"))
+    }
+
     async fn remove_output(&self, _: Request<RemoveOutputRequest>) -> Result<Response<RemoveOutputResponse>, Status> {
         unscripted()
     }

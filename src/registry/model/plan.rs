@@ -303,6 +303,18 @@ impl CleaningPlan {
         self.steps.iter().find(|step| step.kind == StepKind::Root).map(|step| &step.parameters)
     }
 
+    /// Returns `true` if jobs may choose their own container images.
+    pub fn allows_job_images(&self) -> bool {
+        self.root().is_some_and(|root| root.contains_key("allowed_images"))
+    }
+
+    /// Returns `true` if the fresh roots have settings that were introduced at
+    /// [`IMAGES_LEVEL`](crate::limits::IMAGES_LEVEL), which earlier releases would ignore.
+    pub fn needs_images_level(&self) -> bool {
+        let has_no_network = |root: &BTreeMap<String, String>| root.get("network").is_some_and(|mode| mode == "none");
+        self.allows_job_images() || self.root().is_some_and(|root| root.contains_key("image") || has_no_network(root))
+    }
+
     /// Returns the maximum total duration of all steps, including their retries.
     pub fn budget(&self) -> Millis {
         let tries = |step: &PlanStep| step.timeout.0.saturating_mul(u64::from(step.retries) + 1);

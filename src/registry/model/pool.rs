@@ -200,6 +200,9 @@ impl PoolSpec {
         if self.failure_options != FailureOptions::default() {
             return limits::AVAILABILITY_LEVEL;
         }
+        if self.plan.needs_images_level() {
+            return limits::IMAGES_LEVEL;
+        }
         self.placement.feature_level().max(if self.plan.root().is_some() { limits::ROOTS_LEVEL } else { 0 })
     }
 

@@ -24,6 +24,9 @@ use crate::store::state::State;
 /// The job label that names the job's team. The replica sets it if the caller has an account.
 pub const TEAM_LABEL: &str = "team";
 
+/// The job label that identifies the job's container image. The client sets it.
+pub const IMAGE_LABEL: &str = "image";
+
 /// The reason recorded in the event for a new lease if the worker recently had the job's cache.
 pub const WARM: &str = "warm";
 
@@ -45,7 +48,12 @@ impl CacheId {
         if spec.placement.policy != crate::model::pool::Policy::Warm {
             return None;
         }
-        cache_name(spec, job_labels).map(|name| Self(xxhash_rust::xxh3::xxh3_64(name.as_bytes())))
+        // A job's image is cached too, and the agent keeps separate caches for each image.
+        let name = match job_labels.get(IMAGE_LABEL).filter(|_| spec.plan.allows_job_images()) {
+            Some(image) => Some(format!("{}@{image}", cache_name(spec, job_labels).unwrap_or_default())),
+            None => cache_name(spec, job_labels),
+        };
+        name.map(|name| Self(xxhash_rust::xxh3::xxh3_64(name.as_bytes())))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use remuda_client::execution::RegistryLogin;
 use remuda_client::{Acquire, Lease};
 use remuda_daemon::escape::line;
 use remuda_daemon::labels::to_label_value;
@@ -74,12 +75,23 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         Ok(())
     }
 
-    /// Checks that the worker's agent responds, then uploads the runner software. Without the check, later calls would
-    /// take a minute to time out.
+    /// Checks that the worker's agent responds, then prepares its root and uploads the runner software. Without the
+    /// check, later calls would take a minute to time out.
     async fn prepare_worker(&self, lease: &Lease) -> Result<(), String> {
         let execution = self.client.execution(lease.key()).map_err(|error| error.message().to_owned())?;
         if timeout(LEASE_CHECK_INTERVAL, execution.standing()).await.is_err() {
             return Err("its agent is not reachable from this machine".to_owned());
+        }
+        let mut root = self.settings.root.clone();
+        // The logins of cloud registries expire within hours, so an operator keeps renewing the stored one.
+        if let Some(image) = root.image.clone().filter(|_| root.login.is_some()) {
+            let login = tokio::task::spawn_blocking(move || RegistryLogin::stored_for(&image)).await;
+            root.login = Some(login.map_err(|error| error.to_string())?.map_err(|error| error.message().to_owned())?);
+        }
+        let prepared = self.client.prepare_root(lease.key(), &root, |_| ()).await;
+        let warning = prepared.map_err(|error| error.message().to_owned())?.warning;
+        if !warning.is_empty() {
+            tracing::warn!("{}", line(&warning));
         }
         match self.settings.software.files().map_err(|error| error.to_string())? {
             Some(files) => F::upload(&self.client, lease, files).await,

@@ -66,7 +66,7 @@ pub(super) fn step_from_proto(violations: &mut Violations, field: &str, step: &v
         v1::step::Kind::Reset => (StepKind::Reset, PostCondition::ExitZero),
         v1::step::Kind::Baseline => (StepKind::Baseline, PostCondition::MatchesBaseline),
         v1::step::Kind::Root => (StepKind::Root, PostCondition::RootMade),
-        v1::step::Kind::Unspecified => {
+        v1::step::Kind::Unspecified | v1::step::Kind::RootV2 => {
             violations.add(format!("{field}.kind"), "must be a step kind that this version supports");
             return None;
         }
@@ -256,10 +256,15 @@ pub fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPl
     let thresholds = &pool_settings.spec.thresholds;
     let plan = spec.plan.for_attempt(run.attempt, run.cause);
     let plan = if run.stop_only.is_some() { plan.stop_only() } else { plan };
+    let mut steps = steps_to_proto(&plan.steps);
+    if plan.needs_images_level() {
+        let roots = steps.iter_mut().filter(|step| step.kind() == v1::step::Kind::Root);
+        roots.for_each(|step| step.set_kind(v1::step::Kind::RootV2));
+    }
     v1::CleaningPlan {
         version: 1,
         generation: pool_settings.generation,
-        steps: steps_to_proto(&plan.steps),
+        steps,
         stop_grace: Some(duration(spec.cleaning.stop_grace)),
         folders: plan.folders.clone(),
         probes: probes_to_proto(&plan.probes),

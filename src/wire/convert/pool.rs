@@ -101,15 +101,13 @@ pub fn merged(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<Poo
     } else {
         let mut shown = spec_out(current);
         default_plan::clear_derived_settings(current, &mut shown, mask.contains("cleaning.steps"));
-        let default_policy = if current.placement.cache_bytes.is_some() { Policy::Warm } else { Policy::default() };
+        let keeps_data = current.placement.cache_bytes.is_some() || current.plan.allows_job_images();
+        let default_policy = if keeps_data { Policy::Warm } else { Policy::default() };
         if current.placement.policy == default_policy {
             // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
             shown.choice = v1::Choice::Unspecified.into();
         }
-        if mask.contains("root.from") && given.root.as_ref().is_none_or(|root| root.from.is_empty()) {
-            // Clearing `root.from` also clears the other root settings.
-            shown.root = None;
-        }
+        root::clear_replaced_source(&mut shown.root, &given.root.clone().unwrap_or_default(), &mask);
         if current.failure_options.never_suspend_probes && current.breaker == BreakerRules::default() {
             // The pool was configured without `breaker`. Setting one of its fields opts in to suspending probes, as in
             // `CreatePool`.
@@ -136,8 +134,9 @@ fn pool_spec_from_proto(violations: &mut Violations, field: &str, spec: &v1::Poo
     let mut part = Violations::default();
     made.description = part.text("description", &spec.description, limits::DESCRIPTION_MAX).to_string();
     made.placement.cache_bytes = Some(spec.cache_bytes).filter(|bytes| *bytes > 0);
+    let allows_images = spec.root.as_ref().is_some_and(|root| !root.allowed_images.is_empty());
     match v1::Choice::try_from(spec.choice) {
-        Ok(v1::Choice::Unspecified) if spec.cache_bytes > 0 => made.placement.policy = Policy::Warm,
+        Ok(v1::Choice::Unspecified) if spec.cache_bytes > 0 || allows_images => made.placement.policy = Policy::Warm,
         Ok(v1::Choice::Unspecified | v1::Choice::LeastRecentlyUsed) => {
             made.placement.policy = Policy::LeastRecentlyUsed
         }

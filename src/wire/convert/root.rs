@@ -5,13 +5,14 @@
 //! # Invariants
 //! * Settings survive a round trip unchanged, except that defaults are filled in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
 
 use super::step_parameters::{is_normalized_absolute_path, to_json_list, validate_command};
 use super::{Violations, duration, limits};
+use crate::image::{self, ImageName};
 use crate::v1;
 use crate::v1::root_settings::Network;
 
@@ -38,6 +39,13 @@ const MIN_ROOTFS_DISK_BYTES: u64 = 16 << 20;
 const MAX_ROOTFS_DISK_BYTES: u64 = 15 << 40;
 /// The directories that a job's root file system provides itself, so host directories cannot be mounted in them.
 const RESERVED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
+/// The maximum number of entries in `root.allowed_images`, which are sent to the agent with every lease.
+const MAX_ALLOWED_IMAGES: usize = 64;
+
+/// Returns the source of a pool's fresh roots, which is `root.from` or `root.image`. It is empty if there are none.
+pub fn source(settings: &v1::RootSettings) -> &str {
+    if settings.image.is_empty() { &settings.from } else { &settings.image }
+}
 
 /// Returns the timeout for building the template of jobs' root file systems, or the default if it is unset or out of
 /// range.
@@ -54,18 +62,21 @@ pub(super) fn root_parameters_from_proto(
     violations: &mut Violations,
     settings: &v1::RootSettings,
 ) -> Option<BTreeMap<String, String>> {
-    if settings.from.is_empty() {
-        violations.require(*settings == v1::RootSettings::default(), "root.from", "must be `host` or an absolute path");
+    if source(settings).is_empty() {
+        let message = "must be `host` or an absolute path, unless `root.image` is set";
+        violations.require(*settings == v1::RootSettings::default(), "root.from", message);
         return None;
     }
     let is_host = settings.from == HOST;
     let message = match settings.from.as_str() {
         "/" => "must not be /, which would expose the host's secrets; use `host` for its world-readable files",
-        _ => "must be `host`, or an absolute path without empty, `.` or `..` components; use `fetch` to pull an image",
+        _ => "must be `host`, or an absolute path without empty, `.` or `..` components; use `root.image` for an image",
     };
-    violations.require(is_host || is_normalized_absolute_path(&settings.from), "root.from", message);
+    let is_valid = is_host || settings.from.is_empty() || is_normalized_absolute_path(&settings.from);
+    violations.require(is_valid, "root.from", message);
     violations.require(!is_host || settings.fetch.is_empty(), "root.fetch", "requires `from` to be a path, not `host`");
     let mut parameters = BTreeMap::from([("from".to_owned(), settings.from.clone())]);
+    add_image_parameters(violations, settings, &mut parameters);
     for (name, command) in [("fetch", &settings.fetch), ("prepare", &settings.prepare), ("start", &settings.start)] {
         if !command.is_empty() {
             validate_command(violations, &format!("root.{name}"), command);
@@ -85,7 +96,12 @@ pub(super) fn root_parameters_from_proto(
     parameters.insert("show".to_owned(), to_json_list(&settings.show));
     let network = Network::try_from(settings.network);
     violations.require(network.is_ok(), "root.network", "must be a network mode that this version supports");
-    parameters.insert("network".to_owned(), if network == Ok(Network::Host) { "host" } else { "own" }.to_owned());
+    let network = match network {
+        Ok(Network::Host) => "host",
+        Ok(Network::None) => "none",
+        _ => "own",
+    };
+    parameters.insert("network".to_owned(), network.to_owned());
     let fits =
         settings.size_bytes == 0 || (MIN_ROOTFS_DISK_BYTES..=MAX_ROOTFS_DISK_BYTES).contains(&settings.size_bytes);
     violations.require(fits, "root.size_bytes", "must be from 16 MiB to 15 TiB");
@@ -99,6 +115,49 @@ pub(super) fn root_parameters_from_proto(
     parameters.insert("timeout_ms".to_owned(), template_build_timeout(settings).0.to_string());
     parameters.insert("on_demand".to_owned(), settings.on_demand.to_string());
     Some(parameters)
+}
+
+/// Validates `root.image` and `root.allowed_images`, and adds those that are set to `parameters`. Pools without them keep
+/// the parameters that earlier releases store.
+fn add_image_parameters(
+    violations: &mut Violations,
+    settings: &v1::RootSettings,
+    parameters: &mut BTreeMap<String, String>,
+) {
+    if !settings.image.is_empty() {
+        violations.take("root.image", settings.image.parse::<ImageName>());
+        violations.require(settings.from.is_empty(), "root.image", "cannot be combined with `root.from`");
+        violations.require(settings.fetch.is_empty(), "root.fetch", "cannot be combined with `root.image`");
+        parameters.insert("image".to_owned(), settings.image.clone());
+    }
+    let allowed = &settings.allowed_images;
+    if !allowed.is_empty() {
+        let field = "root.allowed_images";
+        violations.require(allowed.len() <= MAX_ALLOWED_IMAGES, field, "must have at most 64 entries");
+        let message = "must hold `*`, registries such as ghcr.io, or paths such as docker.io/library, without tags";
+        violations.require(allowed.iter().all(|entry| image::is_allowlist_entry(entry)), field, message);
+        parameters.insert("allowed_images".to_owned(), to_json_list(allowed));
+    }
+}
+
+/// Prepares a pool's `current` root settings for an update of the fields in `mask`. Setting one of `root.from` and
+/// `root.image` replaces the other, and clearing the one that is in use clears all root settings.
+pub(super) fn clear_replaced_source(
+    current: &mut Option<v1::RootSettings>,
+    given: &v1::RootSettings,
+    mask: &BTreeSet<String>,
+) {
+    let Some(root) = current else { return };
+    let has_from = mask.contains("root.from");
+    let has_image = mask.contains("root.image");
+    if has_image && !given.image.is_empty() {
+        root.from.clear();
+        root.fetch.clear();
+    } else if has_from && !given.from.is_empty() {
+        root.image.clear();
+    } else if has_from || (has_image && !root.image.is_empty()) {
+        *current = None;
+    }
 }
 
 /// Stores `parameters` in the cleaning step that resets the job's root file system. If there are parameters, the plan
@@ -125,15 +184,50 @@ pub(super) fn root_settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSett
     let parameters = plan.root()?;
     let text = |name: &str| parameters.get(name).map_or("", String::as_str);
     let list = |name: &str| serde_json::from_str(text(name)).unwrap_or_default();
+    let network = match text("network") {
+        "host" => Network::Host,
+        "none" => Network::None,
+        _ => Network::Own,
+    };
     Some(v1::RootSettings {
         from: text("from").to_owned(),
         fetch: list("fetch"),
         prepare: list("prepare"),
         start: list("start"),
         show: list("show"),
-        network: if text("network") == "host" { Network::Host } else { Network::Own }.into(),
+        network: network.into(),
         size_bytes: text("size_bytes").parse().unwrap_or(0),
         timeout: Some(duration(text("timeout_ms").parse().map_or(DEFAULT_TEMPLATE_BUILD_TIMEOUT, Millis))),
         on_demand: text("on_demand") == "true",
+        image: text("image").to_owned(),
+        allowed_images: list("allowed_images"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_source_replaces_the_other_and_clearing_it_clears_everything() {
+        let root = |from: &str, image: &str| v1::RootSettings {
+            from: from.to_owned(),
+            image: image.to_owned(),
+            on_demand: true,
+            ..Default::default()
+        };
+        for (current, path, given, expected) in [
+            (root(HOST, ""), "root.image", root("", "ci:1"), Some(root("", ""))),
+            (root("", "ci:1"), "root.from", root(HOST, ""), Some(root("", ""))),
+            (root(HOST, ""), "root.image", root("", ""), Some(root(HOST, ""))),
+            (root("", "ci:1"), "root.start", root("", ""), Some(root("", "ci:1"))),
+            (root("", "ci:1"), "root.image", root("", ""), None),
+            (root("", "ci:1"), "root.from", root("", ""), None),
+            (root(HOST, ""), "root.from", root("", ""), None),
+        ] {
+            let mut settings = Some(current.clone());
+            clear_replaced_source(&mut settings, &given, &BTreeSet::from([path.to_owned()]));
+            assert_eq!(settings, expected, "{path} of {current:?}");
+        }
+    }
 }

@@ -56,9 +56,9 @@ fn template_can_be_a_directory_an_archive_or_an_image() -> Result<()> {
             "what is no root says why, and jobs keep theirs",
             "mkdir ~/saved; touch ~/saved/manifest.json; tar -C ~/saved -cf ~/saved.tar .; echo text > ~/text
             for from in saved.tar saved/.. text missing; do set_root root.from=$(realpath -m ~/$from); fact root | sed 's/.*new one has failed: //' | cut -c 1-200; done; job 'echo works'
-            remuda pool update default --set root.from=debian:12 2>&1 | grep -o 'fetch. to pull an image'; set_root root.from=$HOME/system",
+            remuda pool update default --set root.from=debian:12 2>&1 | grep -o 'root.image. for an image'; set_root root.from=$HOME/system",
             "root.from: {}saved.tar has layers, as `docker save` writes them: use `docker export`\nroot.from: {} overlaps the agent's state_dir{}\n\
-             {}unpacking root.from has failed{}\nroot.from: {}missing: No such file{}\nworks\nfetch` to pull an image\n",
+             {}unpacking root.from has failed{}\nroot.from: {}missing: No such file{}\nworks\nroot.image` for an image\n",
         ),
         (
             "templates that nothing uses are deleted",

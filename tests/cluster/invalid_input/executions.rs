@@ -75,6 +75,13 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .bad("size.rows", [0.into(), 65_536.into()])
             .bad("size.columns", [0.into(), u32::MAX.into()]),
         named("RemoveOutput", json!({})),
+        method("remuda.agent.v1.ExecutionService/PrepareRoot", json!({"lease": proof, "no_network": true}))
+            .to(Target::Agent)
+            .proof("lease", world)
+            .bad("image", ["Python".into(), "a/../b".into(), "a\u{0}".into(), long_string(300)])
+            .invalid_alone("login.username", &["login"], [long_string(17_000)])
+            .invalid_alone("login.password", &["login"], [long_string(17_000)])
+            .any("no_network", "any job may do without a network"),
     ]
 }
 

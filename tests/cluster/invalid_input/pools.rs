@@ -174,7 +174,9 @@ impl Method {
 
     fn root(mut self, at: &str) -> Self {
         let parent = format!("{at}.root");
-        let rows: [(&str, Vec<Value>); 8] = [
+        let rows: [(&str, Vec<Value>); 10] = [
+            ("image", ["Python", "ci:", "a/../b", "ci:1"].map(Value::from).into()),
+            ("allowed_images", vec![json!(["python"]), json!(["a.io/ci:1"]), many("a.io".into(), 65)]),
             ("from", ["/", "debian:12", "/a/../b", "/a/", "/a\u{0}"].map(Value::from).into()),
             ("fetch", vec![json!([""]), many("a".into(), 65)]),
             ("prepare", vec![json!([""]), json!([long_string(4_097)])]),

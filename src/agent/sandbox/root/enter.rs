@@ -26,6 +26,7 @@ use rustix::thread::{LinkNameSpaceType, ThreadNameSpaceType, UnshareFlags};
 use serde::{Deserialize, Serialize};
 
 use super::layers::{attach_mount, clone_mount, mount_overlay};
+use super::mount_points::open_mount_point;
 use super::{
     ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, OUTCOME_FILE_FOR_SEPARATE_DISK, RootCreationResult, RootSpec,
     WORK_DIRECTORY, cached_home, ids, resource_limits,
@@ -110,10 +111,12 @@ impl LeaseRootFs {
         };
         if has_own_disk {
             as_job(&|| File::create(OUTCOME_FILE_FOR_SEPARATE_DISK).map(drop))?;
+            attach_mount(&work, OUTCOME_FILE_FOR_SEPARATE_DISK).context(WORK_DIRECTORY)?;
+        } else {
+            enter_mount_point(WORK_DIRECTORY).and_then(|()| attach_mount(&work, ".")).context(WORK_DIRECTORY)?;
         }
-        attach_mount(&work, if has_own_disk { OUTCOME_FILE_FOR_SEPARATE_DISK } else { WORK_DIRECTORY })
-            .context(WORK_DIRECTORY)?;
         let Some(lease) = lease else { return Ok(()) };
+        enter_mount_point(HOME_DIRECTORY).context(HOME_DIRECTORY)?;
         as_job(&|| fs::create_dir(LEASE_MOUNT_POINT))?;
         attach_mount(&lease, LEASE_MOUNT_POINT)?;
         let home = self.mount_home_overlay().context(HOME_DIRECTORY);
@@ -122,23 +125,19 @@ impl LeaseRootFs {
     }
 
     /// Overlays the lease's `home` directory on the home directory in the root file system, which may contain tools
-    /// from the template.
+    /// from the template. That must be the current directory.
     fn mount_home_overlay(&self) -> io::Result<()> {
         let mut below: Vec<_> =
             self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME_DIRECTORY)).collect();
         below.sort();
         let below =
             below.into_iter().map(|point| Ok((point, clone_mount(point, true)?))).collect::<io::Result<Vec<_>>>()?;
-        cached_home::remove_overrides(Path::new(LEASE_MOUNT_POINT), Path::new(HOME_DIRECTORY))?;
+        cached_home::remove_overrides(Path::new(LEASE_MOUNT_POINT), Path::new("."))?;
         let work = format!("{LEASE_MOUNT_POINT}/overlay-{}", std::process::id());
         fs::create_dir(&work)?;
         // Copy whole files up (no metacopy), because caches outlive the template.
         let options = "redirect_dir=on,metacopy=off,index=off,volatile";
-        mount_overlay(
-            HOME_DIRECTORY,
-            &format!("{LEASE_MOUNT_POINT}/home"),
-            &format!("lowerdir={HOME_DIRECTORY},workdir={work},{options}"),
-        )?;
+        mount_overlay(".", &format!("{LEASE_MOUNT_POINT}/home"), &format!("lowerdir=.,workdir={work},{options}"))?;
         below.iter().try_for_each(|(point, mount)| attach_mount(mount, point))
     }
 
@@ -182,6 +181,11 @@ impl LeaseRootFs {
         // Changing the user resets the dumpable flag to the host's default, so clear it again.
         Ok(make_undumpable()?)
     }
+}
+
+/// Makes a mount point the current directory, so that its path is resolved only once.
+fn enter_mount_point(path: &str) -> io::Result<()> {
+    Ok(rustix::process::fchdir(open_mount_point(Path::new(path))?)?)
 }
 
 /// Returns `true` if the root in this directory has been given to a job, which may have changed anything in it.

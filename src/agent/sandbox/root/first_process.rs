@@ -21,6 +21,7 @@ use rustix::thread::{CapabilitySet, UnshareFlags};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::layers::{OVERLAY_MOUNT_NAME, attach_mount, clone_mount, mount_points};
+use super::mount_points::{open_mount_point, remove_non_directory};
 use super::{
     ErrorContext as _, HOME_DIRECTORY, JOB_CGROUP_SYMLINK, MAPPED_UID_COUNT, RootSpec, SPEC_FILE, WORK_DIRECTORY, ids,
     resource_limits,
@@ -128,6 +129,9 @@ fn switch_root(spec: &RootSpec) -> io::Result<()> {
     let in_run: Vec<_> = in_run.collect();
     mounts.sort_by(|(one, _), (other, _)| one.cmp(other));
     for (point, mount) in &mounts {
+        if spec.image.is_some() {
+            remove_non_directory(point).context(point.display())?;
+        }
         create_directory(point).and_then(|()| attach_mount(mount, point)).context(point.display())?;
     }
     for (directory, metadata) in in_run.iter().filter(|(directory, _)| !directory.exists()) {
@@ -163,6 +167,11 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 /// Sets the host name inside the fresh root file system, and creates the files and directories that programs expect.
 fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     rustix::system::sethostname(spec.host_name.as_bytes())?;
+    for point in [HOME_DIRECTORY, WORK_DIRECTORY].map(Path::new) {
+        if spec.image.is_some() || open_mount_point(point).is_err() {
+            remove_non_directory(point).context(point.display())?;
+        }
+    }
     for directory in ["/etc", "/var/log", "/run/lock", HOME_DIRECTORY, WORK_DIRECTORY] {
         create_directory(Path::new(directory)).context(directory)?;
     }

@@ -24,15 +24,15 @@ pub(crate) const MAPPED_UID_COUNT: u32 = 1 << 20;
 const NAMESPACES_ENTERED_MESSAGE: &str = "entered";
 
 /// A user namespace and, optionally, a network namespace that it owns.
-pub(super) struct Namespaces {
-    pub(super) user: File,
+pub(crate) struct Namespaces {
+    pub(crate) user: File,
     pub(super) network: Option<File>,
 }
 
 impl Namespaces {
     /// Creates a user namespace in which the host IDs of the root in `spec` appear as those starting at
     /// `first_inner_uid`.
-    pub(super) fn create(first_inner_uid: u32, spec: &RootSpec, network: bool) -> io::Result<Self> {
+    pub(crate) fn create(first_inner_uid: u32, spec: &RootSpec, network: bool) -> io::Result<Self> {
         let first_host_uid = spec.ids;
         let task = HelperTask::HoldNamespaces { owner: first_host_uid, processes: spec.processes, network };
         let mut command = Launcher::reexecuting_current_process().command(&task)?;
@@ -87,7 +87,7 @@ fn become_owner(owner: u32) -> io::Result<()> {
 }
 
 /// Makes this process the root user of its user namespace, dropping the groups and keyring that it had on the host.
-pub(super) fn become_root() -> io::Result<()> {
+pub(crate) fn become_root() -> io::Result<()> {
     rustix::thread::set_thread_groups(&[])
         .and_then(|()| rustix::thread::set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT))
         .and_then(|()| rustix::thread::set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT))

@@ -2,7 +2,7 @@
 //! stages them side by side in its own mount namespace, and the root's first process moves them into place.
 //!
 //! ```text
-//!   base, prepared   the template, with its owners mapped to the root's IDs ─┐
+//!   l0, l1, ...      the layers, with their owners mapped to the root's IDs ──┐
 //!   disk             the root's directory, or a file system image in it ─────┴─> root: the overlay
 //!   0, 1, ...        one for each of `points`
 //! ```
@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::ids::Namespaces;
-use super::{BASE_LAYER, ErrorContext as _, PREPARED_LAYER_DIRECTORY, RootSpec, WORK_DIRECTORY, devices};
+use super::{ErrorContext as _, RootSpec, WORK_DIRECTORY, devices};
 use crate::os::syscalls::mount_setattr;
 
 /// The name of the mount point at which the overlay is prepared before it becomes the job's `/`.
@@ -69,14 +69,7 @@ pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
 /// Prepares all mounts of a fresh root file system side by side in the current directory, which must be empty and
 /// inside the root's `directory`.
 pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namespace: &File) -> io::Result<()> {
-    mount_id_mapped_layer(&spec.template.join(BASE_LAYER), BASE_LAYER, user_namespace)?;
-    if let Some(owner) = spec.prepared_by {
-        mount_id_mapped_layer(
-            &spec.template.join(PREPARED_LAYER_DIRECTORY),
-            PREPARED_LAYER_DIRECTORY,
-            &Namespaces::create(owner, spec, false)?.user,
-        )?;
-    }
+    let lower = mount_lower_layers(spec, user_namespace)?;
     mount_writable_disk(directory, spec.size_bytes)?;
     let create_owned = |name: &str, mode: u32| {
         fs::create_dir(name)?;
@@ -85,11 +78,6 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
     };
     create_owned(super::UPPER_LAYER, 0o755)?;
     ["disk/overlay", OVERLAY_MOUNT_NAME].into_iter().try_for_each(fs::create_dir)?;
-    let lower = if spec.prepared_by.is_some() {
-        format!("{PREPARED_LAYER_DIRECTORY}:{BASE_LAYER}")
-    } else {
-        BASE_LAYER.to_owned()
-    };
     let options = format!("lowerdir={lower},workdir=disk/overlay,{OVERLAY_OPTIONS}");
     mount_overlay(OVERLAY_MOUNT_NAME, super::UPPER_LAYER, &options).map_err(|error| {
         match Errno::from_io_error(&error) {
@@ -121,8 +109,24 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
     Ok(())
 }
 
+/// Mounts the layers of the template or image, and returns the overlay's list of lower directories.
+fn mount_lower_layers(spec: &RootSpec, user_namespace: &File) -> io::Result<String> {
+    // The files of a base layer have the IDs that they get in the root. The others belong to a range of host IDs.
+    let map_owners = |owner: u32| Namespaces::create(owner, spec, false).map(|namespaces| namespaces.user);
+    let image = spec.image.as_ref().map(|image| map_owners(image.owner)).transpose()?;
+    let prepared = spec.prepared_by.map(map_owners).transpose()?;
+    let mut names = Vec::new();
+    for (number, layer) in spec.layer_directories().iter().rev().enumerate() {
+        let owners = prepared.as_ref().filter(|_| number == 0).or(image.as_ref()).unwrap_or(user_namespace);
+        let name = format!("l{number}");
+        mount_id_mapped_layer(layer, &name, owners)?;
+        names.push(name);
+    }
+    Ok(names.join(":"))
+}
+
 /// Mounts a volatile overlay whose upper layer is the directory `upper`.
-pub(super) fn mount_overlay(point: &str, upper: &str, options: &str) -> io::Result<()> {
+pub(crate) fn mount_overlay(point: &str, upper: &str, options: &str) -> io::Result<()> {
     let options = std::ffi::CString::new(format!("upperdir={upper},{options}"))?;
     let mount = || rustix::mount::mount("overlay", point, "overlay", MountFlags::NODEV, options.as_c_str());
     match mount() {

@@ -47,13 +47,15 @@ mod hosts;
 mod ids;
 mod layers;
 mod make;
+mod mount_points;
 mod network;
 mod resource_limits;
 
 pub(crate) use devices::Device;
 pub(crate) use enter::{LeaseRootFs, is_root_in_use};
 pub(crate) use first_process::root_init_main;
-pub(crate) use ids::{MAPPED_UID_COUNT, hold_namespaces};
+pub(crate) use ids::{MAPPED_UID_COUNT, Namespaces, become_root, hold_namespaces};
+pub(crate) use layers::mount_overlay;
 pub(crate) use make::create_root_main;
 pub(crate) use network::{NetworkConfig, find_pasta};
 
@@ -74,6 +76,8 @@ pub(crate) const UPPER_LAYER: &str = "disk/upper";
 pub(crate) const BASE_LAYER: &str = "base";
 /// The subdirectory of a template that holds the files written by the pool's `root.prepare` command.
 pub(crate) const PREPARED_LAYER_DIRECTORY: &str = "prepared";
+/// The subdirectory of a container image's layer that holds its files.
+pub(crate) const IMAGE_LAYER_FILES: &str = "files";
 
 /// The job's working directory in a fresh root file system.
 pub(crate) const WORK_DIRECTORY: &str = "/work";
@@ -85,8 +89,14 @@ pub(crate) const OUTCOME_FILE_FOR_SEPARATE_DISK: &str = "/run/remuda-outcome";
 /// only given to a job if the specifications are equal.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootSpec {
-    /// The directory of the template from which the root file system is created.
+    /// The directory of the template from which the root file system is created. It is empty for a job's own image.
     pub(crate) template: PathBuf,
+    /// The container image that takes the place of the template's base layer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) image: Option<Image>,
+    /// Whether the lease's holder requested this root in place of the pool's.
+    #[serde(default)]
+    pub(crate) is_requested: bool,
     /// The first user ID of the range that owns the files written by the pool's `root.prepare` command, if the template
     /// has such files.
     pub(crate) prepared_by: Option<u32>,
@@ -109,6 +119,38 @@ pub struct RootSpec {
     /// Whether this root file system is for running the pool's `root.prepare` command, whose directories in /run must
     /// be kept.
     pub(crate) is_to_prepare: bool,
+}
+
+impl RootSpec {
+    /// Returns the directories that hold the files with which the root starts.
+    pub(crate) fn layer_directories(&self) -> Vec<PathBuf> {
+        let mut directories = match &self.image {
+            Some(image) => image.layers.iter().map(|layer| layer.join(IMAGE_LAYER_FILES)).collect(),
+            None => vec![self.template.join(BASE_LAYER)],
+        };
+        directories.extend(self.prepared_by.map(|_| self.template.join(PREPARED_LAYER_DIRECTORY)));
+        directories
+    }
+}
+
+/// A container image whose layers are on this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Image {
+    /// The normalized name by which the image was pulled.
+    pub(crate) name: String,
+    pub(crate) digest: String,
+    pub(crate) env: BTreeMap<String, String>,
+    /// The directories of the layers, from the bottom up.
+    pub(crate) layers: Vec<PathBuf>,
+    /// The first user ID of the range that owns the layers' files.
+    pub(crate) owner: u32,
+}
+
+impl Image {
+    /// Returns the name with the digest, which refers to exactly this image even after its tag has moved.
+    pub(crate) fn pinned_name(&self) -> String {
+        format!("{}@{}", self.name.split('@').next().unwrap_or_default(), self.digest)
+    }
 }
 
 /// The result of creating a fresh root file system, as stored in `made.json`.

@@ -74,6 +74,11 @@ impl NetworkConfig {
         }
     }
 
+    /// Returns the configuration of a root with this host name that has only a loopback interface.
+    pub(crate) fn loopback_only(name: &str) -> Self {
+        Self { is_own: true, hosts: hosts_file("::1 localhost", name, None), ..Self::default() }
+    }
+
     /// Returns `true` if the job has a private network with outside access, which requires pasta.
     pub(super) fn needs_pasta(&self) -> bool {
         self.is_own && (self.interface.is_some() || self.has_ipv6)

@@ -74,8 +74,9 @@ impl OutputService for Executions {
     ) -> Result<Response<ListCommandsResponse>, Status> {
         let proof = check::validate_execution_ref(request.get_ref().lease.as_ref(), None)?.proof;
         let (_, job, over) = self.look_up_job(proof, self.verify_visitor_access(proof).await?.is_some()).await?;
+        let image = job.as_ref().and_then(|job| job.image.clone()).unwrap_or_default();
         let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
-        Ok(Response::new(ListCommandsResponse { commands, over }))
+        Ok(Response::new(ListCommandsResponse { commands, over, image }))
     }
 
     async fn read_output(&self, request: Request<ReadOutputRequest>) -> Result<Response<ReadOutputResponse>, Status> {

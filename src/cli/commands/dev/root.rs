@@ -8,7 +8,7 @@
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 
-use remuda_wire::convert::root::HOST;
+use remuda_wire::convert::root::{HOST, source};
 use remuda_wire::v1::{RootSettings, root_settings::Network};
 
 use super::FreshRootChoice;
@@ -37,18 +37,21 @@ pub(super) fn choose_fresh_root(requested: Option<&str>, directory: &Path) -> Fr
     Ok(RootSettings {
         from,
         network: if has_pasta { Network::Own } else { Network::Host }.into(),
+        allowed_images: vec![remuda_wire::image::ANY_IMAGE.to_owned()],
         ..Default::default()
     })
 }
 
-/// Makes the agents share the directory of templates from which the jobs' root file systems are created, so that each
-/// template is built only once.
+/// Makes the agents share the directories of templates and images from which the jobs' root file systems are created,
+/// so that each is built or pulled only once.
 pub(super) fn share_root_templates(directory: &Path, agents: u16) -> std::io::Result<()> {
-    remuda_daemon::files::make_private_folder(&directory.join("templates"))?;
-    for state in (1..=agents).map(|id| directory.join(format!("agent-{id}"))) {
-        remuda_daemon::files::make_private_folder(&state)?;
-        if !state.join("templates").exists() {
-            symlink("../templates", state.join("templates"))?;
+    for shared in ["templates", "images"] {
+        remuda_daemon::files::make_private_folder(&directory.join(shared))?;
+        for state in (1..=agents).map(|id| directory.join(format!("agent-{id}"))) {
+            remuda_daemon::files::make_private_folder(&state)?;
+            if !state.join(shared).exists() {
+                symlink(Path::new("..").join(shared), state.join(shared))?;
+            }
         }
     }
     Ok(())
@@ -65,7 +68,7 @@ pub(super) fn is_template_being_built(directory: &Path) -> bool {
 pub(super) fn describe_fresh_root(root: &FreshRootChoice) -> String {
     match root {
         Ok(root) => {
-            let source = if root.from == HOST { "this machine's system" } else { &root.from };
+            let source = if root.from == HOST { "this machine's system" } else { source(root) };
             let docker_hint =
                 if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
             format!("Each job is root in a throw-away copy of {source}.{docker_hint}")

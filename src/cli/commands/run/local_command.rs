@@ -38,6 +38,7 @@ use super::relayed_signals::RelayedSignals;
 use super::worker_return::{CleaningWaitMode, return_worker};
 use crate::args::{AcquireArgs, Context};
 use crate::commands::leases::{DEFAULT_WAIT_TIMEOUT, acquire_without_renewal, build_acquire_request};
+use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::os::{is_in_foreground, process_tree};
@@ -79,12 +80,10 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let mut signals = TerminationSignals::new()?;
     let acquired = async {
         let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT), args.ttl);
-        acquire_without_renewal(
-            client,
-            &build_acquire_request(client, &args.wanted, program_name(&args.command), times).await?,
-            args.count,
-        )
-        .await
+        let root = args.wanted.root.options()?;
+        let request = build_acquire_request(client, &args.wanted, program_name(&args.command), times).await?;
+        let held = acquire_without_renewal(client, &request, args.count).await?;
+        prepare_roots_or_return(client, &held, &root).await.map(|()| held)
     };
     let held = tokio::select! {
         held = acquired => held?,

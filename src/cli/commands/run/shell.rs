@@ -29,6 +29,7 @@ use super::worker_return::{CleaningWaitMode, return_worker};
 use super::{JobFiles, acquire_worker, terminal};
 use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::commands::leases;
+use crate::commands::root::prepare_root;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
@@ -56,9 +57,9 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
     if !rustix::termios::isatty(rustix::stdio::stdin()) || !rustix::termios::isatty(rustix::stdio::stdout()) {
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
-    let ShellArgs { place, git, pool, selector, wait, id, command } = args;
+    let ShellArgs { place, git, pool, selector, root, wait, id, command } = args;
     let (place, directory) = place.split();
-    let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some();
+    let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some() || root.is_set();
     if wants_new && place.worker.is_some() {
         return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
@@ -80,9 +81,11 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         }
     }
     let client = context.client()?.held_by(&user_at_host());
+    let root_options = root.options()?;
     let wanted = LeaseRequestArgs {
         pool,
         selector,
+        root,
         job: Some(names::generate_job_name("shell".as_ref())),
         ..LeaseRequestArgs::default()
     };
@@ -94,11 +97,19 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         }
     };
     let stored = LeaseFileGuard::new(lease.key());
-    let ended = run_remote_shell(&client, lease.clone(), shell, &mut signals).await;
-    drop(stored);
+    let early_end = tokio::select! {
+        biased;
+        prepared = prepare_root(&client, &lease, &root_options) => prepared.err().map(Err),
+        signal = signals.next() => Some(Ok(exit_status_for_signal(signal))),
+    };
     // The status of a shell's last command says nothing about the worker, so always report success.
-    let returned =
-        return_worker(&client, &lease, (JobOutcome::Success, None), CleaningWaitMode::No, &mut signals).await;
+    let result = early_end.is_none().then_some((JobOutcome::Success, None));
+    let ended = match early_end {
+        Some(ended) => ended,
+        None => run_remote_shell(&client, lease.clone(), shell, &mut signals).await,
+    };
+    drop(stored);
+    let returned = return_worker(&client, &lease, result, CleaningWaitMode::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (ended, _) => ended,

@@ -241,7 +241,7 @@ fn acquire(args: &mut Args<'_>) -> Parsed<Command> {
         selector: selector(args.key("select")),
         name: args.key("name").map(Into::into),
         job: job.into(),
-        job_labels: [("job-key", "key"), ("team", "team")]
+        job_labels: [("job-key", "key"), ("team", "team"), ("image", "image")]
             .into_iter()
             .filter_map(|(label, positional)| Some((label.into(), args.key(positional)?.into())))
             .collect(),

@@ -63,6 +63,9 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
     spec.placement.cache_bytes = args.parsed("cache_bytes")?.or(spec.placement.cache_bytes);
     if let Some(from) = args.key("root") {
         use remuda_registry::plan::{PlanStep, PostCondition, StepKind};
+        let further =
+            ["image", "allowed_images", "network"].map(|key| Some((key.to_owned(), args.key(key)?.to_owned())));
+        let further = further.into_iter().flatten();
         spec.plan.steps.retain(|step| step.kind != StepKind::Root);
         spec.plan.steps.extend((from != "none").then(|| PlanStep {
             name: "root".into(),
@@ -71,7 +74,7 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
             retries: 0,
             from_attempt: 0,
             post_condition: PostCondition::RootMade,
-            parameters: [("from".to_owned(), from.to_owned())].into(),
+            parameters: [("from".to_owned(), from.to_owned())].into_iter().chain(further).collect(),
         }));
     }
     if let Some(probe) = args.key("probe") {

@@ -1,0 +1,419 @@
+//! Pulls an image for a lease: asks its registry what the name refers to, and fetches the layers that the store lacks.
+//!
+//! Dropping a pull kills its processes. The layers that it completed stay in the store for the next attempt.
+
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, PipeReader};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use remuda_client::execution::RegistryLogin;
+use remuda_wire::image::{DOCKER_HUB, ImageName};
+use remuda_wire::v1::CleaningPlan;
+use serde::Serialize;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::Child;
+use tokio::sync::{Notify, watch};
+
+use super::PullError;
+use super::PullErrorKind::{AccessDenied, DiskFull, Failed, Invalid, NotFound, TooLarge, Unavailable};
+use super::download::{Blob, DOWNLOADER_ARGUMENT, Reply, Request, ResolvedImage, Setup};
+use super::extract::{ExtractLimits, Extracted};
+use super::store::{self, Layer};
+use super::unpack::{self, UnpackResult, UnpackSpec};
+use crate::directories::aside;
+use crate::host::{LeasePaths, MARK};
+use crate::os::cgroup::Cgroup;
+use crate::os::{orphans, record};
+use crate::sandbox::root::Image;
+use crate::sandbox::{HIDDEN, HelperTask, Launcher};
+
+/// The name of the subdirectory of a lease that pins its layers and holds the unfinished one, and of the cgroup of the
+/// helper processes.
+const PULL_DIRECTORY: &str = "pull";
+
+mod limits {
+    use std::time::Duration;
+
+    /// How long access to an image that is named by its digest is granted without asking the registry again.
+    pub(super) const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
+    /// How long to wait for a registry before using its last response instead.
+    pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+    /// The maximum age of a response that is used during an outage.
+    pub(super) const MAX_RESPONSE_AGE: Duration = Duration::from_secs(24 * 3600);
+    /// The number of responses that are remembered, which bounds the agent's memory.
+    pub(super) const MAX_RESPONSES: usize = 256;
+    /// The interval for polling a layer that another job is pulling, and the deletion of evicted layers.
+    pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
+    /// How long a pull that ran out of disk space waits for evicted layers to be deleted.
+    pub(super) const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
+    /// The size of the pipe between the two processes, which lets them work concurrently.
+    pub(super) const PIPE_BYTES: usize = 1 << 20;
+    /// The default minimums of a pool's health check, as free bytes and thousandths of free space and of free inodes.
+    /// They apply until the agent has seen a cleaning plan.
+    pub(super) const DEFAULT_MIN_FREE: [u64; 3] = [256 << 20, 20, 20];
+}
+
+/// The progress of a pull.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PullProgress {
+    pub(crate) downloaded_bytes: u64,
+    /// The size of the blobs that the store lacked.
+    pub(crate) total_bytes: u64,
+    pub(crate) warning: Option<String>,
+}
+
+/// Pulls images for all of an agent's workers.
+pub(crate) struct ImagePuller {
+    /// The registries' last responses and their times, by a hash of the image's name and the login.
+    responses: Mutex<HashMap<blake3::Hash, (Instant, ResolvedImage)>>,
+    /// Each pool's minimums of free disk space, in the form of [`limits::DEFAULT_MIN_FREE`].
+    min_free: Mutex<HashMap<String, [u64; 3]>>,
+    /// A signal that wakes the background task that syncs new layers and deletes evicted ones.
+    maintenance: Arc<Notify>,
+}
+
+impl ImagePuller {
+    pub(crate) fn new(maintenance: &Arc<Notify>) -> Self {
+        Self { responses: Mutex::default(), min_free: Mutex::default(), maintenance: Arc::clone(maintenance) }
+    }
+
+    /// Notes how much disk space a pool's health check requires. Pulls leave twice as much free.
+    pub(crate) fn note_plan(&self, pool: &str, plan: &CleaningPlan) {
+        let min_free = [plan.disk_free_bytes, plan.disk_free_permille, plan.inodes_free_permille];
+        self.min_free.lock().insert(pool.to_owned(), min_free);
+    }
+
+    /// Pulls an image, whose layers then stay in the store for as long as the lease's directory exists.
+    pub(crate) async fn pull(
+        &self,
+        lease: &LeasePaths,
+        name: &ImageName,
+        login: Option<RegistryLogin>,
+        progress: &watch::Sender<PullProgress>,
+    ) -> Result<Image, PullError> {
+        let mirror = lease.roots().host().job_defaults().images.docker_hub_mirror.as_deref();
+        if let Some(mirror) = mirror.filter(|_| name.registry() == DOCKER_HUB) {
+            // A login is meant for Docker Hub itself, where it is only used for images that the mirror does not offer.
+            match self.pull_from(mirror, lease, (name, None), progress).await {
+                Err(error) if login.is_some() && matches!(error.kind, NotFound | AccessDenied) => {}
+                pulled => return pulled,
+            }
+        }
+        self.pull_from(name.registry(), lease, (name, login), progress).await
+    }
+
+    async fn pull_from(
+        &self,
+        registry: &str,
+        lease: &LeasePaths,
+        (name, login): (&ImageName, Option<RegistryLogin>),
+        progress: &watch::Sender<PullProgress>,
+    ) -> Result<Image, PullError> {
+        let cgroup = lease.group().ok_or_else(|| io::Error::other("no cgroup"))?.child(PULL_DIRECTORY);
+        let setup = Setup {
+            cgroup: cgroup.path().to_owned(),
+            uid: lease.roots().claim_fresh_root_uid_range()?,
+            registry: registry.to_owned(),
+            repository: name.repository().to_owned(),
+            tag: name.tag().map(str::to_owned),
+            digest: name.digest().map(str::to_owned),
+            login: login.map(|login| (login.username, login.password)),
+        };
+        let directory = lease.folder().join(PULL_DIRECTORY);
+        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        let mut pull = Pull { puller: self, lease, directory, cgroup, setup, downloader: None, progress };
+        let resolved = pull.resolve(name).await?;
+        let mut pulled = pull.fetch_layers(name, &resolved).await;
+        if pulled.as_ref().is_err_and(|error| error.kind == DiskFull) && self.make_room(lease).await? {
+            pull.downloader = None;
+            pulled = pull.fetch_layers(name, &resolved).await;
+        }
+        if progress.borrow().total_bytes > 0 {
+            self.maintenance.notify_one();
+        }
+        pulled
+    }
+
+    /// Evicts all unused layers and waits until they have been deleted. Returns `false` if there were none.
+    async fn make_room(&self, lease: &LeasePaths) -> io::Result<bool> {
+        let worker = lease.roots().clone();
+        let evict_all = move || {
+            let evicted = std::iter::from_fn(|| store::evict_oldest_layer(&worker).transpose());
+            evicted.collect::<io::Result<Vec<_>>>()
+        };
+        if tokio::task::spawn_blocking(evict_all).await??.is_empty() {
+            return Ok(false);
+        }
+        self.maintenance.notify_one();
+        let started_at = Instant::now();
+        while aside::has_pending_deletions(lease.roots().host())? && started_at.elapsed() < limits::DELETION_TIMEOUT {
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
+        }
+        Ok(true)
+    }
+
+    /// Returns the bytes and inodes that a pull must leave free on the disk of this directory.
+    fn disk_reserve(&self, directory: &Path) -> io::Result<(u64, u64)> {
+        let strictest = |one: [u64; 3], other: [u64; 3]| std::array::from_fn(|index| one[index].max(other[index]));
+        let min_free = self.min_free.lock().values().copied().reduce(strictest);
+        let [bytes, permille, inodes_permille] = min_free.unwrap_or(limits::DEFAULT_MIN_FREE);
+        let disk = rustix::fs::statvfs(directory)?;
+        let share = |all: u64, permille: u64| (all / 1000).saturating_mul(permille);
+        let bytes = bytes.max(share(disk.f_blocks.saturating_mul(disk.f_frsize), permille));
+        Ok((bytes.saturating_mul(2), share(disk.f_files, inodes_permille).saturating_mul(2)))
+    }
+}
+
+/// One pull of an image from one registry.
+struct Pull<'a> {
+    puller: &'a ImagePuller,
+    lease: &'a LeasePaths,
+    directory: PathBuf,
+    cgroup: Cgroup,
+    setup: Setup,
+    /// The downloader, which is started when it is first needed.
+    downloader: Option<Downloader>,
+    progress: &'a watch::Sender<PullProgress>,
+}
+
+impl Drop for Pull<'_> {
+    fn drop(&mut self) {
+        // If this fails, cleaning kills the processes.
+        let _ = self.cgroup.kill(true);
+    }
+}
+
+impl Pull<'_> {
+    /// Looks up what an image's name refers to, for this pull's login.
+    async fn resolve(&mut self, name: &ImageName) -> Result<ResolvedImage, PullError> {
+        let key = serde_json::json!([self.setup.registry, name.to_string(), self.setup.login]);
+        let key = blake3::hash(key.to_string().as_bytes());
+        let last = self.puller.responses.lock().get(&key).cloned();
+        let last = match last.filter(|(at, _)| at.elapsed() < limits::MAX_RESPONSE_AGE) {
+            Some((at, last)) if name.digest().is_some() && at.elapsed() < limits::ACCESS_RECHECK_INTERVAL => {
+                return Ok(last);
+            }
+            last => last.map(|(_, last)| last),
+        };
+        let request = Request::Resolve { known: last.as_ref().map(|last| last.digest.clone()) };
+        let timeout = if last.is_some() { limits::OUTAGE_TIMEOUT } else { Duration::MAX };
+        let reply = tokio::time::timeout(timeout, self.ask(&request)).await;
+        let reply = reply.unwrap_or_else(|_| Err(Unavailable.because("the registry did not respond within 5 seconds")));
+        let resolved = match (reply, last) {
+            (Ok(Reply::Resolved(resolved)), _) | (Ok(Reply::Done), Some(resolved)) => resolved,
+            (Ok(reply), _) => return Err(Failed.because(format_args!("the downloader replied with {reply:?}"))),
+            (Err(error), Some(last)) if error.kind == Unavailable => {
+                let warning = format!("{error}; using {name} as it was last seen, {}", last.digest);
+                self.progress.send_modify(|progress| progress.warning = Some(warning));
+                self.downloader = None;
+                return Ok(last);
+            }
+            (Err(error), _) => {
+                self.puller.responses.lock().remove(&key);
+                return Err(error);
+            }
+        };
+        let mut responses = self.puller.responses.lock();
+        responses.insert(key, (Instant::now(), resolved.clone()));
+        if responses.len() > limits::MAX_RESPONSES
+            && let Some(oldest) = responses.iter().min_by_key(|(_, (at, _))| *at).map(|(key, _)| *key)
+        {
+            responses.remove(&oldest);
+        }
+        Ok(resolved)
+    }
+
+    /// Pins all layers of an image, first fetching those that the store lacks.
+    async fn fetch_layers(&mut self, name: &ImageName, resolved: &ResolvedImage) -> Result<Image, PullError> {
+        let host = self.lease.roots().host();
+        let store = store::directory(host)?;
+        let owner = host.claim_uid_range(&store.join("ids"))?;
+        let mut layers: Vec<Layer> = Vec::new();
+        for blob in &resolved.layers {
+            layers.push(Layer::new(&store, &self.setup.registry, layers.last(), &blob.digest));
+        }
+        let missing: Vec<_> = layers.iter().map(|layer| layer.size().is_none()).collect();
+        let sizes = resolved.layers.iter().zip(&missing).filter(|(_, is_missing)| **is_missing);
+        let total_bytes = sizes.map(|(blob, _)| blob.size).fold(0, u64::saturating_add);
+        let mut room = store::capacity(host)?;
+        if total_bytes > room {
+            return Err(TooLarge.because(format_args!("it is larger than the agent's image_bytes of {room}")));
+        }
+        self.progress.send_modify(|progress| (progress.downloaded_bytes, progress.total_bytes) = (0, total_bytes));
+        for (index, blob) in resolved.layers.iter().enumerate() {
+            let before = self.progress.borrow().downloaded_bytes;
+            room = room.saturating_sub(self.fetch_layer(&layers[index], &layers[..index], blob, (owner, room)).await?);
+            let downloaded = if missing[index] { before.saturating_add(blob.size) } else { before };
+            self.progress.send_modify(|progress| progress.downloaded_bytes = downloaded);
+        }
+        let ResolvedImage { digest, env, .. } = resolved.clone();
+        Ok(Image { name: name.to_string(), digest, env, layers: layers.into_iter().map(|it| it.0).collect(), owner })
+    }
+
+    /// Pins one layer, and returns its size. If the store lacks it, fetches it or waits for the job that is doing so.
+    async fn fetch_layer(
+        &mut self,
+        layer: &Layer,
+        parents: &[Layer],
+        blob: &Blob,
+        (owner, max_bytes): (u32, u64),
+    ) -> Result<u64, PullError> {
+        let marker = layer.repository_marker(&self.setup.repository);
+        let mut lock = None;
+        loop {
+            if let Some(bytes) = layer.pin(&self.directory)? {
+                // Anyone can push a manifest that lists the digests of someone else's private layers.
+                if !marker.exists() {
+                    self.ask(&Request::Confirm(blob.clone())).await?;
+                    File::create(marker)?;
+                }
+                return Ok(bytes);
+            }
+            if lock.is_some() {
+                break;
+            }
+            lock = layer.try_lock()?;
+            if lock.is_none() {
+                tokio::time::sleep(limits::POLL_INTERVAL).await;
+            }
+        }
+        let (reserved_bytes, reserved_inodes) = self.puller.disk_reserve(&self.directory)?;
+        let spec = UnpackSpec {
+            cgroup: self.setup.cgroup.clone(),
+            owner,
+            parents: parents.iter().map(|parent| parent.0.clone()).collect(),
+            limits: ExtractLimits { blob_bytes: blob.size, max_bytes, reserved_bytes, reserved_inodes },
+        };
+        let staging = self.directory.join(uuid::Uuid::new_v4().simple().to_string());
+        let inserted =
+            self.download_and_unpack(blob, &spec, &staging).await.and_then(|Extracted { bytes, warning }| {
+                self.progress.send_modify(|progress| progress.warning = progress.warning.take().or(warning));
+                let holder = (self.directory.as_path(), self.lease.roots());
+                layer.insert(&staging.join(unpack::LAYER_DIRECTORY), bytes, parents.last(), holder)?;
+                File::create(marker)?;
+                Ok(bytes)
+            });
+        // If this fails, the directory is removed with the lease.
+        let _ = aside::set_aside_for_deletion(&staging, self.lease.roots());
+        inserted
+    }
+
+    /// Streams a blob from the downloader to a new unpacker. Succeeds only if both do.
+    async fn download_and_unpack(
+        &mut self,
+        blob: &Blob,
+        spec: &UnpackSpec,
+        staging: &Path,
+    ) -> Result<Extracted, PullError> {
+        DirBuilder::new().mode(0o700).create(staging)?;
+        fs::create_dir(staging.join(unpack::LAYER_DIRECTORY))?;
+        record::write_unsynced(&staging.join(unpack::SPEC_FILE), spec)?;
+        let task = HelperTask::UnpackLayer { directory: staging.to_owned() };
+        let mut command = self.lease.roots().host().launcher().command(&task)?;
+        command.stdin(self.downloader().await?.output.try_clone()?).stdout(Stdio::piped());
+        let unpacker = spawn_helper(command, self.lease)?;
+        let unpacked = async {
+            let output = unpacker.wait_with_output().await?.stdout;
+            let crashed = |_| Invalid.because("the unpacker was killed or ran out of memory on one of its layers");
+            serde_json::from_slice::<UnpackResult>(&output).map_err(crashed)?
+        };
+        let request = Request::Download(blob.clone());
+        let mut downloaded = std::pin::pin!(self.ask(&request));
+        let mut unpacked = std::pin::pin!(unpacked);
+        tokio::select! {
+            biased;
+            result = &mut downloaded => {
+                result?;
+                unpacked.await
+            }
+            result = &mut unpacked => match result {
+                Ok(extracted) => downloaded.await.map(|_| extracted),
+                // A broken download also makes the unpacker fail, and is the better explanation.
+                Err(error) => match tokio::time::timeout(limits::POLL_INTERVAL * 10, downloaded).await {
+                    Ok(Err(cause)) if error.kind == Invalid => Err(cause),
+                    _ => Err(error),
+                },
+            },
+        }
+    }
+
+    async fn downloader(&mut self) -> io::Result<&mut Downloader> {
+        let downloader = match self.downloader.take() {
+            Some(downloader) => downloader,
+            None => {
+                self.cgroup.create()?;
+                Downloader::start(&self.setup, self.lease).await?
+            }
+        };
+        Ok(self.downloader.insert(downloader))
+    }
+
+    /// Sends a request to the downloader and returns its final reply, publishing its progress in the meantime.
+    async fn ask(&mut self, request: &Request) -> Result<Reply, PullError> {
+        let progress = self.progress;
+        let before = progress.borrow().downloaded_bytes;
+        let downloader = self.downloader().await?;
+        // If the downloader has already failed, its reply says why.
+        let _ = downloader.send(request).await;
+        loop {
+            let mut line = String::new();
+            let _ = downloader.socket.read_line(&mut line).await;
+            match serde_json::from_str(&line) {
+                Ok(Reply::Progress(bytes)) => progress.send_modify(|it| it.downloaded_bytes = before + bytes),
+                Ok(Reply::Failed(error)) => return Err(error),
+                Ok(reply) => return Ok(reply),
+                Err(_) => return Err(Failed.because("the downloader was killed or ran out of memory on a response")),
+            }
+        }
+    }
+}
+
+/// The agent's side of a downloader process, which is killed when this is dropped.
+struct Downloader {
+    _process: Child,
+    socket: BufReader<UnixStream>,
+    /// The pipe to which the process writes blobs.
+    output: PipeReader,
+}
+
+impl Downloader {
+    async fn start(setup: &Setup, lease: &LeasePaths) -> io::Result<Self> {
+        let (socket, theirs) = std::os::unix::net::UnixStream::pair()?;
+        socket.set_nonblocking(true)?;
+        let (output, writer) = io::pipe()?;
+        // A smaller pipe is only slower.
+        let _ = rustix::pipe::fcntl_setpipe_size(&writer, limits::PIPE_BYTES);
+        // The supervisor executable has no HTTP client, which keeps it quick to start.
+        let mut command = Launcher::new("/proc/self/exe", [HIDDEN, DOWNLOADER_ARGUMENT]).bare_command();
+        command.stdin(OwnedFd::from(theirs)).stdout(writer);
+        if setup.is_local() {
+            // A proxy would receive the login in plain text.
+            for name in ["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"] {
+                command.env_remove(name);
+            }
+        }
+        let socket = BufReader::new(UnixStream::from_std(socket)?);
+        let mut downloader = Self { _process: spawn_helper(command, lease)?, socket, output };
+        downloader.send(setup).await?;
+        Ok(downloader)
+    }
+
+    async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let line = serde_json::to_string(message)? + "\n";
+        self.socket.write_all(line.as_bytes()).await
+    }
+}
+
+fn spawn_helper(command: Command, lease: &LeasePaths) -> io::Result<Child> {
+    let mut command = tokio::process::Command::from(command);
+    command.env(MARK, lease.mark()).current_dir("/").stderr(Stdio::null()).process_group(0).kill_on_drop(true);
+    orphans::spawn_tracked_child(|| command.spawn(), |child| child.id())
+}

@@ -1,0 +1,133 @@
+//! Provides the fresh root that a lease's holder has requested in place of the pool's: one from an image, or one
+//! without a network.
+//!
+//! ```text
+//!   leases/<epoch>/root-request.json     what was requested; synced, and written before anything else
+//!                  root-ready.json       the root, once it has been created
+//! ```
+//!
+//! # Invariants
+//!
+//! * Once a root has been requested, the lease's commands run in that root or not at all, even after a reboot or under
+//!   an agent of an earlier release.
+//! * A requested root that fails says nothing about the worker or the pool's template.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use remuda_client::execution::RegistryLogin;
+use remuda_wire::image::ImageName;
+use remuda_wire::v1::RootSettings;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::builder::{self, run_blocking};
+use super::{TemplateManager, lease};
+use crate::host::LeasePaths;
+use crate::images::{PullError, PullErrorKind, PullProgress};
+use crate::os::{process, record};
+use crate::processes::{self, StepControl, StepError};
+use crate::sandbox::RootSpec;
+use crate::sandbox::root::NetworkConfig;
+
+const REQUEST_FILE: &str = "root-request.json";
+const READY_FILE: &str = "root-ready.json";
+/// The timeout for a pull if the lease's settings have none.
+const DEFAULT_PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+/// The root that a lease's holder has requested.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RootRequest {
+    /// The normalized name of the image, or `None` for the pool's own root.
+    pub(crate) image: Option<String>,
+    pub(crate) no_network: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ReadyRoot {
+    boot_id: String,
+    spec: RootSpec,
+}
+
+/// The reason why a requested root cannot be provided.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RootRequestError {
+    #[error(transparent)]
+    Image(#[from] PullError),
+    #[error(transparent)]
+    Root(#[from] StepError),
+}
+
+impl From<io::Error> for RootRequestError {
+    fn from(error: io::Error) -> Self {
+        Self::Root(error.into())
+    }
+}
+
+impl RootRequest {
+    /// Returns the request that was recorded for a lease, or `None` if its commands run in the pool's root.
+    pub(crate) fn read(lease: &LeasePaths) -> io::Result<Option<Self>> {
+        record::read(&lease.folder().join(REQUEST_FILE))
+    }
+
+    /// Records the request for a lease that has no command yet.
+    pub(crate) fn record(&self, lease: &LeasePaths) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(lease.folder())?;
+        // An agent of an earlier release ignores the record, but cannot start a job whose home directory is a file.
+        File::create(lease.home())?;
+        record::write(&lease.folder().join(REQUEST_FILE), self)
+    }
+}
+
+/// Returns the requested root of a lease, or `None` if it is not ready. Its layers may not have survived a reboot.
+pub(crate) fn ready_root(lease: &LeasePaths) -> Option<RootSpec> {
+    let ready: ReadyRoot = record::read(&lease.folder().join(READY_FILE)).ok()??;
+    process::boot_id().is_ok_and(|now| now == ready.boot_id).then_some(ready.spec)
+}
+
+/// Removes the file that keeps earlier releases from starting a lease's first command.
+pub(crate) fn unblock_first_command(lease: &LeasePaths) {
+    // This fails on a retry, when it is already the job's directory.
+    let _ = fs::remove_file(lease.home());
+}
+
+impl TemplateManager {
+    /// Pulls the image for a lease's requested root, if it has one, and creates that root. `settings` and `folders` come
+    /// from the lease.
+    pub(crate) async fn prepare_requested_root(
+        self: &Arc<Self>,
+        lease: &LeasePaths,
+        (settings, folders): (&RootSettings, &[String]),
+        (image, login): (Option<ImageName>, Option<RegistryLogin>),
+        no_network: bool,
+        progress: &watch::Sender<PullProgress>,
+    ) -> Result<(), RootRequestError> {
+        let worker = lease.roots();
+        worker.host().retry_inconclusive_detection()?;
+        lease::check_host_supports_fresh_roots(worker)?;
+        let spec = match image {
+            Some(name) => {
+                let timeout = processes::duration_or(settings.timeout.as_ref(), DEFAULT_PULL_TIMEOUT);
+                let pulled = tokio::time::timeout(timeout, self.images.pull(lease, &name, login, progress)).await;
+                let image =
+                    pulled.map_err(|_| PullErrorKind::Unavailable.because("it takes longer than root.timeout"))??;
+                lease::build_image_root_spec(worker, settings, image)?
+            }
+            None => self.root_for_job(worker, settings)?,
+        };
+        let further = lease::existing_extra_directories(worker, folders)?;
+        let network = if no_network { NetworkConfig::loopback_only(&spec.host_name) } else { spec.network };
+        let spec = RootSpec { is_requested: true, further, network, ..spec };
+        // An earlier attempt may have left a root.
+        let discarded = lease.clone();
+        run_blocking(move || Ok(lease::discard_unused_root(&discarded)?)).await?;
+        let directory = lease::start_root_creation(lease, &spec)?;
+        let control = StepControl::new(builder::ROOT_CREATION_TIMEOUT, &CancellationToken::new());
+        builder::wait_for_root(&directory, &control).await??;
+        Ok(record::write_unsynced(&lease.folder().join(READY_FILE), &ReadyRoot { boot_id: process::boot_id()?, spec })?)
+    }
+}

@@ -1,0 +1,204 @@
+//! Serves `PrepareRoot`, through which a lease's holder chooses the image or the network of its fresh root.
+//!
+//! The first call starts a task, and each call waits briefly for that task and reports its progress. The task holds the
+//! worker's gate, so cleaning starts only after it has stopped, which it does as soon as the lease ends.
+//!
+//! # Invariants
+//!
+//! * The allowlist and the network come from the lease, never from the pool's current template, whose settings may be
+//!   out of date.
+//! * A registry login stays in memory, and only until the task ends.
+
+use std::time::Duration;
+
+use remuda_client::execution::RegistryLogin;
+use remuda_wire::agent::v1::{LeaseProof, PrepareRootRequest, PrepareRootResponse};
+use remuda_wire::image::ImageName;
+use remuda_wire::reasons::{self, Reason};
+use remuda_wire::v1::RootSettings;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::refusal::{agent_stopping_error, internal_error, invalid_request_error, refusal_error};
+use super::{Executions, check, check_secret, grant};
+use crate::host::LeasePaths;
+use crate::images::{PullErrorKind, PullProgress};
+use crate::rootfs::requested::{self, RootRequest, RootRequestError};
+use crate::sandbox::RootSpec;
+use crate::sandbox::root::Image;
+use crate::supervisor;
+use crate::worker::WorkerHandle;
+use crate::worker::state::AssignedLease;
+
+/// How long a call waits for the root before it reports the progress so far.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum length of a registry's user name or password. Some clouds use tokens of several kilobytes.
+const MAX_LOGIN_BYTES: usize = 16 << 10;
+
+/// The task that prepares the requested root of a worker's lease.
+#[derive(Clone)]
+pub(crate) struct RootPreparation {
+    epoch: u64,
+    request: RootRequest,
+    progress: watch::Receiver<PullProgress>,
+    result: watch::Receiver<Option<Result<(), Status>>>,
+}
+
+fn refuse(reason: &Reason, message: &str) -> Status {
+    refusal_error(reason.code, reason.name, message, &[])
+}
+
+fn already_chosen_error() -> Status {
+    refuse(reasons::ROOT_UNAVAILABLE, "the root of this lease was already chosen by an earlier command or request")
+}
+
+/// Returns the root that was requested for a lease's first command, or `None` if there is no such request or command.
+/// Fails if that root is not ready.
+pub(super) fn requested_root(lease: &LeasePaths) -> Result<Option<RootSpec>, Status> {
+    let is_requested = RootRequest::read(lease).map_err(|error| internal_error(&error))?.is_some();
+    if !is_requested || supervisor::has_prepared_execution(lease).map_err(|error| internal_error(&error))? {
+        return Ok(None);
+    }
+    let message = "the root that was requested for this lease is still being prepared, or has failed";
+    requested::ready_root(lease).map(Some).ok_or_else(|| refuse(reasons::ROOT_NOT_READY, message))
+}
+
+/// Validates a request, and returns its image.
+fn validate(request: &PrepareRootRequest) -> Result<Option<ImageName>, Status> {
+    let mut violations = Vec::new();
+    let image = (!request.image.is_empty()).then(|| request.image.parse::<ImageName>()).transpose();
+    violations.extend(image.as_ref().err().map(|error| ("image", error.to_string())));
+    if request.login.as_ref().is_some_and(|login| login.username.len().max(login.password.len()) > MAX_LOGIN_BYTES) {
+        violations.push(("login", "must have a user name and a password of at most 16 KiB each".to_owned()));
+    }
+    if violations.is_empty() { Ok(image.unwrap_or_default()) } else { Err(invalid_request_error(&violations)) }
+}
+
+/// Returns the lease's root settings if they allow this image.
+fn check_allowed<'a>(
+    assigned: &'a AssignedLease,
+    image: Option<&ImageName>,
+    pool: &str,
+) -> Result<&'a RootSettings, Status> {
+    let Some(settings) = assigned.root.as_deref() else {
+        let message = format!("pool {pool} has no fresh roots, so its jobs cannot choose an image or a network");
+        return Err(refuse(reasons::ROOT_UNAVAILABLE, &message));
+    };
+    let Some(image) = image.filter(|image| !image.is_allowed_by(&settings.allowed_images)) else { return Ok(settings) };
+    let mut allowed = settings.allowed_images.clone();
+    allowed.push(format!("{}/{}", image.registry(), image.repository()));
+    let command = format!("remuda pool update {pool} --set 'root.allowed_images={allowed:?}'");
+    let message = format!("pool {pool} does not allow the image {image}. An operator can allow it with:\n{command}");
+    Err(refuse(reasons::IMAGE_NOT_ALLOWED, &message))
+}
+
+fn preparation_error(error: &RootRequestError, request: &RootRequest) -> Status {
+    let RootRequestError::Image(error) = error else {
+        return refuse(reasons::ROOT_UNAVAILABLE, &format!("cannot create the job's root: {error}"));
+    };
+    let reason = match error.kind {
+        PullErrorKind::NotFound => reasons::IMAGE_NOT_FOUND,
+        PullErrorKind::AccessDenied => reasons::IMAGE_ACCESS_DENIED,
+        PullErrorKind::Invalid => reasons::IMAGE_INVALID,
+        PullErrorKind::TooLarge | PullErrorKind::DiskFull => reasons::IMAGE_TOO_LARGE,
+        PullErrorKind::Unavailable | PullErrorKind::Failed => reasons::IMAGE_PULL_FAILED,
+    };
+    refuse(reason, &format!("cannot pull {}: {error}", request.image.as_deref().unwrap_or_default()))
+}
+
+impl Executions {
+    pub(super) async fn serve_prepare_root(&self, message: PrepareRootRequest) -> Result<PrepareRootResponse, Status> {
+        let proof = check::validate_execution_ref(message.lease.as_ref(), None)?.proof;
+        let image = validate(&message)?;
+        let handle = self.handle(proof)?;
+        let assigned = grant::wait_for_lease(&self.workers, handle, proof).await?;
+        check_secret(proof, &assigned.secret_sha256)?;
+        let lease = self.lease(&proof.worker, proof.epoch, None)?;
+        let request = RootRequest { image: image.as_ref().map(ImageName::to_string), no_network: message.no_network };
+        let mut preparation = {
+            let mut current = handle.root_preparation.lock();
+            match current.as_ref().filter(|current| current.epoch == proof.epoch) {
+                Some(current) if current.request == request => current.clone(),
+                Some(_) => return Err(already_chosen_error()),
+                None => {
+                    let login = message.login.clone();
+                    let login = login.map(|it| RegistryLogin { username: it.username, password: it.password });
+                    current.insert(self.start_preparation(proof, assigned, request, (image, login))).clone()
+                }
+            }
+        };
+        let _ = tokio::time::timeout(PROGRESS_INTERVAL, preparation.result.wait_for(Option::is_some)).await;
+        let result = preparation.result.borrow().clone();
+        if result.is_some() {
+            // The lease's directory has the rest, and the next call after a failure tries again.
+            handle.root_preparation.lock().take_if(|current| current.result.same_channel(&preparation.result));
+        }
+        let ready = result.transpose()?.is_some();
+        let image = ready.then(|| requested::ready_root(&lease)?.image).flatten();
+        let image = image.as_ref().map(Image::pinned_name).unwrap_or_default();
+        let PullProgress { downloaded_bytes, total_bytes, warning } = preparation.progress.borrow().clone();
+        Ok(PrepareRootResponse { ready, image, downloaded_bytes, total_bytes, warning: warning.unwrap_or_default() })
+    }
+
+    fn start_preparation(
+        &self,
+        proof: &LeaseProof,
+        assigned: AssignedLease,
+        request: RootRequest,
+        source: (Option<ImageName>, Option<RegistryLogin>),
+    ) -> RootPreparation {
+        let (progress_sender, progress) = watch::channel(PullProgress::default());
+        let (result_sender, result) = watch::channel(None);
+        let preparation = RootPreparation { epoch: proof.epoch, request: request.clone(), progress, result };
+        let service = self.clone();
+        let proof = proof.clone();
+        self.workers.context().tasks.spawn(async move {
+            let prepared = async {
+                let handle = service.handle(&proof)?;
+                let _gate = handle.gate().await;
+                let mut status = handle.status();
+                let lease_ended = async {
+                    let is_open = |lease: &AssignedLease| lease.epoch == proof.epoch;
+                    let ended = status.wait_for(|status| !status.lease.as_ref().is_some_and(is_open)).await;
+                    ended.map_or(0, |status| status.facts.seen)
+                };
+                tokio::select! {
+                    biased;
+                    () = service.closing.cancelled() => Err(agent_stopping_error()),
+                    seen = lease_ended => Err(grant::stale_epoch_error(&proof, seen)),
+                    prepared = service.prepare(handle, &assigned, &request, source, &progress_sender) => prepared,
+                }
+            };
+            result_sender.send_replace(Some(prepared.await));
+        });
+        preparation
+    }
+
+    /// Records a request and prepares its root. The caller must hold the worker's gate.
+    async fn prepare(
+        &self,
+        handle: &WorkerHandle,
+        assigned: &AssignedLease,
+        request: &RootRequest,
+        source: (Option<ImageName>, Option<RegistryLogin>),
+        progress: &watch::Sender<PullProgress>,
+    ) -> Result<(), Status> {
+        let lease = self.lease(&handle.name, assigned.epoch, None)?;
+        let has_command = supervisor::has_prepared_execution(&lease).map_err(|error| internal_error(&error))?;
+        match RootRequest::read(&lease).map_err(|error| internal_error(&error))? {
+            Some(recorded) if recorded != *request => return Err(already_chosen_error()),
+            Some(_) if requested::ready_root(&lease).is_some() => return Ok(()),
+            _ if has_command => return Err(already_chosen_error()),
+            Some(_) => {}
+            None => request.record(&lease).map_err(|error| internal_error(&error))?,
+        }
+        let settings = check_allowed(assigned, source.0.as_ref(), lease.roots().pool())?;
+        let templates = self.workers.context().cleaner.templates().ok_or_else(|| Status::unimplemented(""))?;
+        let pool = (settings, assigned.folders.as_slice());
+        let prepared = templates.prepare_requested_root(&lease, pool, source, request.no_network, progress).await;
+        prepared.map_err(|error| {
+            tracing::info!(worker = handle.name, image = request.image, error = ?error.to_string(), "cannot prepare a job's root");
+            preparation_error(&error, request)
+        })
+    }
+}
