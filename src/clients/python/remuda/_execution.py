@@ -22,7 +22,7 @@ from remuda._output import Output, Source
 from remuda._signals import SIGKILL, SIGTERM
 from remuda._token import is_private
 from remuda.agent.v1 import execution_pb2
-from remuda.errors import UNREACHABLE, Error, LeaseLost, Unavailable
+from remuda.errors import UNREACHABLE, Error, LeaseLost, Unavailable, invalid
 from remuda.v1 import lease_pb2
 
 M = TypeVar("M", bound=Message)
@@ -127,6 +127,10 @@ class Execution:
         except Error as failed:
             return not failed.is_passing
         return True
+
+    async def prepare_root(self, request: execution_pb2.PrepareRootRequest) -> execution_pb2.PrepareRootResponse:
+        """Ask once for the lease's root, and return the progress of its preparation."""
+        return await self._call(request, execution_pb2.PrepareRootResponse, is_secret=request.HasField("login"))
 
     async def start(self, request: execution_pb2.ExecuteRequest) -> execution_pb2.ExecuteResponse:
         """Start a command."""
@@ -248,10 +252,14 @@ class Execution:
         request = execution_pb2.WriteInputRequest(**self._subject, offset=self._given, data=piece, end=end)
         return (await self._call(request, execution_pb2.WriteInputResponse)).accepted
 
-    async def _call(self, request: Message, answer: type[M]) -> M:
+    async def _call(self, request: Message, answer: type[M], *, is_secret: bool = False) -> M:
         """Repeat a call until the agent answers. Every call may be repeated."""
         outage, pause = Outage(OUT_OF_REACH), PAUSE_MIN
         while True:
+            endpoint = self._lease.execution_endpoint
+            if is_secret and endpoint.startswith("http://") and not is_private(agent_address(endpoint)):
+                message = f"the agent of {self._lease.worker} has no TLS, so it gets no registry login"
+                raise invalid(message)
             try:
                 response = await _rpc.send(await self._agent(), request, answer, CALL)
             except Error as failed:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from datetime import timedelta
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
 from google.protobuf.message import Message
 
@@ -20,12 +20,14 @@ from remuda._acquire import acquire
 from remuda._cluster import Cluster, Patience
 from remuda._endpoints import split
 from remuda._events import Events
+from remuda._image import IMAGE_LABEL, RegistryAuth, label_value, prepare_roots, root_request
 from remuda._lease import Lease
 from remuda._login import select_login
 from remuda._process import Process
 from remuda._reach import exchange_silent, return_unused
 from remuda._token import Token
 from remuda._worker import Worker, Workers
+from remuda.agent.v1.execution_pb2 import PrepareRootRequest
 from remuda.errors import Error, invalid
 from remuda.v1 import lease_pb2, worker_pb2
 from remuda.v1.event_pb2 import WatchEventsRequest
@@ -143,6 +145,9 @@ class Client:
         job: str | None = None,
         job_labels: Mapping[str, str] | None = None,
         priority: int = 0,
+        image: str | None = None,
+        registry_auth: RegistryAuth = False,
+        network: Literal["none"] | None = None,
     ) -> Worker:
         """Lease a worker of a pool to a job, and renew the lease until the worker is returned.
 
@@ -150,9 +155,14 @@ class Client:
         `NoAvailableWorker`. `selector` names labels that the worker must have, as in `os=linux,!gpu` or `{"os": "linux"}`; the
         pool `ci/w-1` stands for this very worker. `ttl` is how many seconds the lease lasts without renewal. `job` is an id of
         your choice. Both times may be a `timedelta`.
+
+        In a pool with fresh roots, `image` runs the commands in that container image, and the call returns once it has been
+        pulled. `registry_auth` is a user name and password for its registry, or True for those that `docker login` has stored.
+        `network="none"` gives the commands only a loopback interface.
         """
+        root = await root_request(image, registry_auth, network)
         request = self._request(pool, selector, ttl, job, job_labels, priority)
-        return (await self._lease(request, _seconds("wait", wait)))[0]
+        return (await self._lease(request, _seconds("wait", wait), root))[0]
 
     @_leasing
     async def lease_all(  # noqa: PLR0913
@@ -166,14 +176,18 @@ class Client:
         job: str | None = None,
         job_labels: Mapping[str, str] | None = None,
         priority: int = 0,
+        image: str | None = None,
+        registry_auth: RegistryAuth = False,
+        network: Literal["none"] | None = None,
     ) -> Workers:
         """Lease several workers, at most 64: all at once, or none. The rest is as with `lease`."""
         if not count:
             # In a request it stands for one.
             return Workers()
+        root = await root_request(image, registry_auth, network)
         request = self._request(pool, selector, ttl, job, job_labels, priority)
         request.count = count
-        return Workers(await self._lease(request, _seconds("wait", wait)))
+        return Workers(await self._lease(request, _seconds("wait", wait), root))
 
     def _request(  # noqa: PLR0913, PLR0917
         self,
@@ -196,11 +210,17 @@ class Client:
             request.ttl.FromNanoseconds(int(_seconds("ttl", ttl) * 1e9))
         return request
 
-    async def _lease(self, request: lease_pb2.AcquireWorkerRequest, wait: float) -> list[Worker]:
+    async def _lease(
+        self, request: lease_pb2.AcquireWorkerRequest, wait: float, root: PrepareRootRequest | None
+    ) -> list[Worker]:
+        if root is not None and root.image:
+            request.job_labels.setdefault(IMAGE_LABEL, label_value(root.image))
         until = time.monotonic() + wait
         granted = await acquire(self._cluster, request, wait)
         try:
             await exchange_silent(self._cluster, request, until, granted)
+            if root is not None:
+                await prepare_roots([lease for lease, _ in granted], root)
             return [await self._worker(*each) for each in granted]
         except BaseException:
             for lease, _ in granted:

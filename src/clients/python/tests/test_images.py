@@ -1,0 +1,115 @@
+"""Container images and jobs without a network, against Debian's docker-registry on the loopback interface."""
+
+import base64
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import remuda
+from remuda._image import label_value, stored_login
+
+PUSH = Path(__file__).parents[4] / "tests/cli/images/push.py"
+# The bcrypt hash of the password `ann-secret-1`.
+HTPASSWD = "ann:$2b$04$C.4RXvwvy0h9gCsx/Mp1zOBvdar7mucjCFbX2A0Gm3TqNDsri8f5G"
+
+
+def start(stack: ExitStack, command: list[str | Path], log: Path, ready: str) -> str:
+    """Start a server that stops with `stack`, and return its output once that contains `ready`."""
+    output = stack.enter_context(log.open("w"))
+    process = stack.enter_context(subprocess.Popen(command, stdout=output, stderr=output))
+    stack.callback(process.terminate)
+    deadline = time.monotonic() + 60
+    while ready not in log.read_text():
+        assert process.poll() is None, log.read_text()
+        assert time.monotonic() < deadline, log.read_text()
+        time.sleep(0.05)
+    return log.read_text()
+
+
+def start_registry(stack: ExitStack, directory: Path, name: str, settings: dict[str, object]) -> str:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    storage = {"filesystem": {"rootdirectory": str(directory / "storage")}}
+    config = directory / f"{name}.yml"
+    config.write_text(
+        json.dumps({"version": 0.1, "storage": storage, "http": {"addr": f"127.0.0.1:{port}"}} | settings)
+    )
+    start(stack, ["docker-registry", "serve", config], directory / f"{name}.log", "listening on")
+    return f"localhost:{port}"
+
+
+@pytest.fixture
+def images(tmp_path: Path) -> Iterator[tuple[remuda.Client, str, str]]:
+    """Give a client of a cluster with fresh roots, and the names of a public and a private image."""
+    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
+    if not executable or os.geteuid() != 0:
+        pytest.skip("images need root and REMUDA_TEST_EXECUTABLE")
+    if not all(map(shutil.which, ["docker-registry", "busybox"])):
+        assert not os.environ.get("CI"), "docker-registry or busybox is missing"
+        pytest.skip("docker-registry or busybox is missing")
+    with ExitStack() as stack:
+        (tmp_path / "htpasswd").write_text(HTPASSWD)
+        login = {"htpasswd": {"realm": "test", "path": str(tmp_path / "htpasswd")}}
+        public = start_registry(stack, tmp_path, "public", {})
+        private = start_registry(stack, tmp_path, "private", {"auth": login})
+        push = [sys.executable, PUSH, "--registry", public, "--env", "A=image", "ci:1", "base", "file version one"]
+        subprocess.run(push, check=True, capture_output=True)
+        (tmp_path / "system/bin").mkdir(parents=True)
+        dev = ["dev", "--base-port", "0", "--replicas", "1", "--workers", "2", "--data-dir", tmp_path / "dev"]
+        output = start(stack, [executable, *dev, "--root", tmp_path / "system"], tmp_path / "dev.log", "ready\n")
+        endpoints = [line for line in output.splitlines() if line.startswith("127.0.0.1:")]
+        yield stack.enter_context(remuda.connect(endpoints)), f"{public}/ci:1", f"{private}/ci:1"
+
+
+def test_commands_run_in_the_image(
+    images: tuple[remuda.Client, str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, public, private = images
+    with client.lease_all(2, image=public, network="none", wait=60) as workers:
+        for worker in workers:
+            script = "echo $A $(cat /version; ls /sys/class/net)"
+            assert worker.run(script, shell=True, capture_output=True, text=True).stdout == "image one lo\n"
+
+    refusals = {public + "x": "IMAGE_NOT_FOUND", private: "IMAGE_ACCESS_DENIED", "localhost/Ü": "INVALID_FIELD"}
+    for image, reason in refusals.items():
+        with pytest.raises(remuda.Error) as failed:
+            client.lease(image=image, wait=60)
+        assert failed.value.reason == reason
+
+    auths = {private.partition("/")[0]: {"auth": base64.b64encode(b"ann:ann-secret-1").decode()}}
+    (tmp_path / "auth.json").write_text(json.dumps({"auths": auths}))
+    monkeypatch.setenv("REGISTRY_AUTH_FILE", str(tmp_path / "auth.json"))
+    for auth in (True, ("ann", "ann-secret-1")):
+        # Both workers are needed, so the failures above must have returned theirs.
+        with client.lease_all(2, image=private, registry_auth=auth, wait=10) as workers:
+            assert workers[0].run(["cat", "/version"], capture_output=True).stdout == b"one\n"
+
+
+def test_label_is_the_same_as_the_command_lines() -> None:
+    for name in ("python:3.12", "docker.io/library/python:3.12", "index.docker.io/python:3.12"):
+        assert label_value(name) == "python-3.12-9f39de"
+
+
+def test_stored_login_can_come_from_a_credential_helper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    helper = tmp_path / "docker-credential-test"
+    helper.write_text("""#!/bin/sh
+        [ "$(cat)" = https://index.docker.io/v1/ ] || { echo credentials not found; exit 1; }
+        echo '{"Username": "ann", "Secret": "hub"}'""")
+    helper.chmod(0o755)
+    (tmp_path / "config.json").write_text('{"auths": {"https://index.docker.io/v1/": {}}, "credsStore": "test"}')
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    for name in ("REGISTRY_AUTH_FILE", "XDG_RUNTIME_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    assert stored_login("acme/ci") == ("ann", "hub")
+    with pytest.raises(remuda.Error, match="docker login localhost"):
+        stored_login("localhost/ci")
