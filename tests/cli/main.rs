@@ -22,6 +22,7 @@ mod first_steps;
 mod fixture;
 mod grpcurl;
 mod hosts;
+mod images;
 mod install_guide;
 mod job_host_failures;
 mod job_permissions;
