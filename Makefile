@@ -113,6 +113,7 @@ test-roots:
 	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cli roots:: -- --ignored
 	cargo build --release --bin remuda --bin remuda-supervisor
 	cluster/bench/roots "$(TARGET)/release"
+	cluster/bench/images "$(TARGET)/release"
 
 ## Run the release workflow on a local Gitea; as root
 test-release:
