@@ -52,6 +52,10 @@ pub mod limits {
     pub const IMAGE_BYTES_MIN: u64 = 1 << 20;
     /// The maximum of `image_bytes`, which exceeds the disk of any real host.
     pub const IMAGE_BYTES_MAX: u64 = 1 << 50;
+    /// The maximum of `job_cpus`, which is the size of the C library's CPU sets.
+    pub const JOB_CPUS_MAX: u64 = 1_024;
+    /// The maximum number of paths in a `devices` setting. Each one costs the jobs of other workers a mount.
+    pub const DEVICES_MAX: usize = 256;
     /// The maximum number of supplementary groups in a `groups` setting.
     pub const GROUPS_MAX: usize = 64;
     /// The maximum number of directories in `tools`. Each one costs every job a mount.
@@ -99,6 +103,15 @@ const ON_STOP_CHOICES: Form = Form::Word(&["leave", "finish"]);
 const FINISH_SECONDS_RANGE: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
 const PROCESS_LIMIT_RANGE: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
 const MEMORY_LIMIT_RANGE: Form = Form::Number { min: limits::JOB_MEMORY_MIN, max: limits::JOB_MEMORY_MAX };
+const CPU_COUNT_RANGE: Form = Form::Number { min: 1, max: limits::JOB_CPUS_MAX };
+const DEVICES_VALUE_FORMAT: Form = Form::List {
+    between: &[','],
+    check: |list| match list.iter().find(|path| !is_device_path(path)) {
+        Some(invalid) => Err(format!("must hold paths below /dev without `..`, commas or wildcards, not {invalid:?}")),
+        None if list.len() > limits::DEVICES_MAX => Err(format!("must list at most {} devices", limits::DEVICES_MAX)),
+        None => Ok(()),
+    },
+};
 const GROUP_NAMES_VALUE_FORMAT: Form = Form::List {
     between: &[',', ' '],
     check: |list| match list.iter().find(|name| name.is_empty() || !name.chars().all(is_group_name_char)) {
@@ -189,6 +202,10 @@ remuda_daemon::settings! {
         /// job's largest process and other jobs are unaffected. If unset, a job can use all of the host's memory.
         #[serde(skip_serializing_if = "Option::is_none")]
         job_memory_bytes: Option<u64> = MEMORY_LIMIT_RANGE, Unset::Allowed;
+        /// Number of CPUs for each worker. The agent divides its CPUs among the workers in order, and a job runs only on
+        /// those of its worker. If unset, jobs run on all CPUs.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        job_cpus: Option<u32> = CPU_COUNT_RANGE, Unset::Allowed;
         /// Environment variables for all jobs, such as HTTPS_PROXY = "http://proxy:3128". Variables set by the client
         /// that starts a job take precedence.
         #[serde(default)]
@@ -249,6 +266,16 @@ remuda_daemon::settings! {
         /// Environment variables for this worker's jobs. They take precedence over the agent's `env`.
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
+        /// Memory limit for this worker's jobs in bytes. Defaults to the agent's `job_memory_bytes`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        job_memory_bytes: Option<u64> = MEMORY_LIMIT_RANGE, Unset::Allowed;
+        /// Number of CPUs for this worker. Defaults to the agent's `job_cpus`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        job_cpus: Option<u32> = CPU_COUNT_RANGE, Unset::Allowed;
+        /// Paths of this worker's devices, such as /dev/nvidia0. The agent's other workers cannot open them, and this
+        /// worker goes to Maintenance if one is missing.
+        #[serde(default)]
+        devices: Vec<String> = DEVICES_VALUE_FORMAT, Unset::Allowed;
     }
 }
 
@@ -418,6 +445,12 @@ fn find_env_error(env: &BTreeMap<String, String>) -> Option<String> {
 /// Returns `true` if the character is allowed in a group name.
 fn is_group_name_char(character: char) -> bool {
     !(character == ':' || character.is_whitespace() || character.is_control())
+}
+
+/// Returns `true` if the text is allowed as a path in `devices`.
+fn is_device_path(path: &str) -> bool {
+    let is_below_dev = |rest: &str| rest.split('/').all(|part| !matches!(part, "" | ".."));
+    path.strip_prefix("/dev/").is_some_and(is_below_dev) && !path.contains([',', '*', '?', '\0'])
 }
 
 /// Converts an endpoint to a URL, adding `http://` if it has no scheme.

@@ -119,7 +119,7 @@ impl Agent {
         let records =
             config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
-        let labels = worker_configs_by_full_name(config, &records);
+        let labels = worker_configs_by_full_name(config, &records, &host);
         let context = Arc::new(AgentContext {
             link: create_cluster_link(config, &identity)?,
             agent: identity.id.clone(),
@@ -160,12 +160,17 @@ impl Agent {
         executions.resume().await;
         let serving = serve_grpc_services(listener, door, executions, live.subscribe(), stop.clone())?;
         let capabilities = host.capabilities();
+        let mut missing_capabilities = capabilities.missing();
+        if host.lacks_cpuset() {
+            missing_capabilities.push("cpuset".to_owned());
+            missing_capabilities.sort();
+        }
         let description = HostDescription {
             machine_id: machine,
             boot_id: boot_id.clone(),
             execution_endpoint: ExecutionEndpoint { address: endpoint, certificate }.to_string(),
             capabilities: capabilities.present(),
-            missing_capabilities: capabilities.missing(),
+            missing_capabilities,
         };
         let agent = &identity.id;
         let endpoint = &description.execution_endpoint;
@@ -331,15 +336,16 @@ fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow:
     Ok(record)
 }
 
-/// Returns each worker's configuration, keyed by its full resource name.
+/// Returns each worker's configuration with the annotations for its share, keyed by its full resource name.
 fn worker_configs_by_full_name(
     config: &AgentConfig,
     records: &[(String, WorkerRecord)],
+    host: &Host,
 ) -> BTreeMap<String, WorkerConfig> {
     let full_name =
         |record: &WorkerRecord, worker: &WorkerConfig| format!("pools/{}/workers/{}", record.pool, worker.name);
     let both = records.iter().zip(&config.workers);
-    both.map(|((_, record), worker)| (full_name(record, worker), worker.clone())).collect()
+    both.map(|((_, record), worker)| (full_name(record, worker), host.job_defaults().shares.annotate(worker))).collect()
 }
 
 /// Returns a callback that describes the current state of each worker, for the request that opens a session with the

@@ -8,6 +8,7 @@ pub(crate) mod fleet_tables;
 pub(crate) mod formatting;
 pub(crate) mod pool_stats;
 pub(crate) mod receipt_table;
+pub(crate) mod resources;
 pub(crate) mod roots;
 pub(crate) mod streams;
 pub(crate) mod tables;
@@ -79,6 +80,10 @@ named! {
     GetClusterStatusResponse, TransferLeaderResponse, FinishUpgradeResponse, AddReplicaResponse, RemoveReplicaResponse,
     WhoAmIResponse, RemoveAccountResponse,
     ListAccountsResponse = "accounts",
+}
+
+impl NamedMessage for remuda_wire::agent::v1::JobUsage {
+    const NAME: &'static str = "remuda.agent.v1.JobUsage";
 }
 
 /// The protobuf descriptors of the public API.

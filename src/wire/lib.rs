@@ -18,6 +18,7 @@ pub mod mask;
 pub mod name;
 pub mod reasons;
 pub mod selector;
+pub mod share;
 pub mod state_reasons;
 pub mod token;
 pub mod variables;

@@ -15,7 +15,7 @@ fn finished_job_is_listed_with_its_status_and_output() -> Result<()> {
             "at a terminal",
             &format!("{failed}; typed 'remuda jobs; remuda jobs make-k3f9; remuda logs'"),
             "JOB        STATE       WORKER       SINCE  TOOK  BY{}\nmake-k3f9  failed (2)  default/w-1  {}s{}s  {}\n\
-             make-k3f9 failed with status 2 after {}s.\n  command  sh -c 'echo 40 passed; exit 2'\n  worker   default/w-1 on {}\n  \
+             make-k3f9 failed with status 2 after {}s.\n  command  sh -c 'echo 40 passed; exit 2'\n  used     CPU {}\n  worker   default/w-1 on {}\n  \
              waited   {}\n  since    20{}\n  until    20{}\n  return   the worker was clean again\n  output   10 B: remuda logs make-k3f9\n  by       {}@{}\n\
              $ sh -c 'echo 40 passed; exit 2'\n40 passed\nremuda: make-k3f9 failed with status 2 after {}s\n",
         ),

@@ -42,6 +42,7 @@ mod pipes;
 mod project_git;
 mod projects;
 mod replicas;
+mod resources;
 mod roots;
 mod run_from_programs;
 mod run_in_shell;

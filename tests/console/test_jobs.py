@@ -47,6 +47,13 @@ def detach(cluster, account, job, script):
     cluster.run("--token-file", cluster.folder / account, "run", "-d", "--job", job, "--", "sh", "-c", script)
 
 
+def test_job_page_shows_cpu_time_and_peak_memory(secure, signed_in):
+    detach(secure, "ci-bot", "holds", "dd if=/dev/zero bs=30M count=1 | sleep 600")
+    console = signed_in("alice")
+    console.click("main a", "holds")
+    console.until(r"/Used .+ of CPU time\. Peak memory: \d+ MiB\./.test(document.querySelector('main').textContent)")
+
+
 def test_errors_are_shown_between_the_steps_that_caused_them(secure, signed_in):
     wait = "next() { until [ -e $1 ]; do sleep 0.05; done; }"
     detach(secure, "ci-bot", "steps", f"{wait}; echo one; next one; echo two >&2; next two; echo three; sleep 600")

@@ -25,6 +25,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, CleaningReceipt, ProbeResult, StepResult};
 use tokio::runtime::Handle;
@@ -181,6 +182,7 @@ async fn run_plan_blocking(
         if cancel.is_cancelled() {
             return Err(CleaningError::Cancelled);
         }
+        check_devices(plan, target, &mut steps);
     }
     // Report missing measurements as `None`, because the registry would treat zeros as real values.
     let measures = check.measures().await;
@@ -306,11 +308,26 @@ fn compare_with_baseline(
         }
         Err(error) => (format!("cannot compare the worker with its recorded clean state ({error})"), false),
     };
-    last.outcome = Outcome::Failed.into();
-    last.observed = false;
-    let room = MAX_EVIDENCE_BYTES.saturating_sub(text.len() + 2);
-    last.evidence = format!("{}; {text}", truncate(&last.evidence, room)).trim_start_matches("; ").to_owned();
+    fail_step(last, &text);
     shared
+}
+
+/// Fails the last step if one of the worker's devices is missing. Call this after the hooks and probes, which may
+/// create device nodes. A plan that only stops the job does not return the worker to service, and is not affected.
+fn check_devices(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult]) {
+    if let (Err(error), Some(last)) = (target.roots.share().check_devices(), steps.last_mut())
+        && plan.steps.iter().any(|step| step.kind() != Kind::Stop)
+    {
+        fail_step(last, truncate(&error.to_string(), MAX_EVIDENCE_BYTES));
+    }
+}
+
+/// Marks a finished step as failed, and appends `reason` to its evidence.
+fn fail_step(step: &mut StepResult, reason: &str) {
+    step.outcome = Outcome::Failed.into();
+    step.observed = false;
+    let room = MAX_EVIDENCE_BYTES.saturating_sub(reason.len() + 2);
+    step.evidence = format!("{}; {reason}", truncate(&step.evidence, room)).trim_start_matches("; ").to_owned();
 }
 
 /// Returns a "skipped" result for each probe, for use after the step named `failed_step` has failed.

@@ -34,9 +34,8 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use crate::os::cgroup::Cgroup;
-use crate::os::memory_limit::MemoryLimit;
 use crate::os::mounts::Stacks;
-use crate::os::{cgroup, memory_limit, record};
+use crate::os::{cgroup, record};
 use crate::sandbox::{JobDefaults, Launcher};
 
 pub(crate) mod archive;
@@ -49,6 +48,7 @@ pub(crate) mod job_access;
 pub mod oom;
 mod oom_log;
 mod root_ids;
+mod share;
 mod short_paths;
 mod user_ids;
 
@@ -56,6 +56,7 @@ use archive::Archive;
 use capability::{Capabilities, Switches};
 use covering_mounts::lock_ignoring_poison;
 use detection::DetectedCapabilities;
+use share::Enforcement;
 
 pub use distance::Distance;
 pub(crate) use short_paths::{CACHE_LINK_PREFIX, ShortPaths};
@@ -89,8 +90,7 @@ pub struct Host {
     operator_mounts: Mutex<Stacks>,
     /// The full names of the workers that this process serves.
     served_workers: Mutex<BTreeSet<Arc<str>>>,
-    /// The directory of the workers' cgroup v1 groups, if those are used to limit memory.
-    memory_groups: Option<PathBuf>,
+    enforcement: Enforcement,
     /// The round-trip time and clock skew to the replicas, estimated from heartbeats.
     distance: Arc<Distance>,
     archive: Archive,
@@ -127,14 +127,8 @@ impl Host {
             record.groups = Some(groups);
         }
         let cgroup_dir = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
-        let mut memory_groups = None;
-        if switches.job_defaults().memory.is_some() && !cgroup_dir.is_some_and(cgroup::supports_memory_limits) {
-            let own = memory_limit::own_v1_memory_cgroup().filter(|_| detection.capabilities.root);
-            let message =
-                "job_memory_bytes needs cgroups with the memory controller, which requires systemd 254 or later";
-            let own = own.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, message))?;
-            memory_groups = Some(own.join(format!("remuda-{}", record.instance)));
-        }
+        let shares = &switches.job_defaults().shares;
+        let enforcement = Enforcement::prepare(shares, &detection.capabilities, cgroup_dir, &record.instance)?;
         // Write only if something changed. The agent must be able to start on a full disk, so that its cleaning can
         // free space.
         if before.as_ref() != Some(&record) {
@@ -154,7 +148,7 @@ impl Host {
             state_fd,
             operator_mounts,
             served_workers,
-            memory_groups,
+            enforcement,
             distance: Arc::default(),
         };
         host.record_operator_mounts(&host.state.join("workers"))?;
@@ -208,7 +202,7 @@ impl Host {
 
     /// Removes the agent's empty cgroups at shutdown, ignoring errors.
     pub fn dissolve(&self) {
-        if let Some(groups) = &self.memory_groups {
+        if let Some(groups) = &self.enforcement.memory_groups {
             let _ = Cgroup::at(groups.clone()).remove();
         }
         let Some(groups) = &self.record.groups else { return };
@@ -242,6 +236,11 @@ impl Host {
     /// the `own-uid` capability, which gives each worker a dedicated user.
     pub(crate) fn restricts_privileges(&self) -> bool {
         self.switches.allows("own-uid")
+    }
+
+    /// Returns `true` if workers have their own CPUs, but jobs can leave them because the `cpuset` controller is missing.
+    pub(crate) fn lacks_cpuset(&self) -> bool {
+        self.enforcement.lacks_cpuset
     }
 
     /// Returns the defaults that the operator has configured for jobs.
@@ -282,12 +281,6 @@ impl Roots {
     /// Returns the dedicated user ID of the worker's jobs, or `None` if they run as the agent's user.
     pub(crate) fn uid(&self) -> Option<u32> {
         self.uid
-    }
-
-    /// Returns the memory limit of the worker's job, or `None` if there is none.
-    pub(crate) fn memory_limit(&self) -> Option<MemoryLimit> {
-        let v1 = self.host.memory_groups.as_ref().map(|groups| groups.join(&*self.name));
-        self.host.job_defaults().memory.map(|bytes| MemoryLimit { bytes, v1 })
     }
 
     /// Returns the environment variables that describe the worker to hooks and probes: its name, user ID, labels and

@@ -85,7 +85,7 @@ pub(crate) fn enable_controller(group: &Path, controller: &str) {
 
 /// Enables a controller for the cgroups created in `groups`, first enabling it on the enclosing systemd unit if needed.
 /// That is only done if the unit's processes are in a subgroup, because systemd could not restart them otherwise.
-fn enable_controller_below(groups: &Path, controller: &str) {
+pub(crate) fn enable_controller_below(groups: &Path, controller: &str) {
     let around = |base: &Path| {
         let own = own_cgroup()?;
         let around = own.parent().filter(|around| !around.as_os_str().is_empty())?;
@@ -96,10 +96,10 @@ fn enable_controller_below(groups: &Path, controller: &str) {
     }
 }
 
-/// Returns `true` if cgroups created in `groups` support memory limits.
-pub(crate) fn supports_memory_limits(groups: &Path) -> bool {
+/// Returns `true` if cgroups created in `groups` have the controller with this name.
+pub(crate) fn has_controller(groups: &Path, name: &str) -> bool {
     kernel::read_text(groups.join("cgroup.subtree_control"))
-        .is_ok_and(|names| names.split_whitespace().any(|it| it == "memory"))
+        .is_ok_and(|names| names.split_whitespace().any(|it| it == name))
 }
 
 /// Returns `true` if cgroups in `base` support `cgroup.kill`.

@@ -3,6 +3,7 @@
 //! This layer knows nothing about workers or leases, which belong in `host`.
 
 pub mod cgroup;
+pub(crate) mod cpus;
 pub(crate) mod file_lock;
 pub(crate) mod inherited;
 pub(crate) mod inotify;

@@ -20,7 +20,7 @@ pub(super) fn describe_host_limits(worker_paths: &Roots, settings: &RootSettings
         text += "; passt is old, so some connections hang";
     }
     let group = worker_paths.lease(0).group();
-    if !group.as_ref().and_then(|group| group.path().parent()).is_some_and(cgroup::supports_memory_limits) {
+    if !group.as_ref().and_then(|group| group.path().parent()).is_some_and(|it| cgroup::has_controller(it, "memory")) {
         text += "; containers get no CPU or memory limits, which need cgroup v2 and systemd 254";
     }
     text

@@ -28,7 +28,7 @@ use crate::host::{LeasePaths, MARK, Roots, outcome_file};
 use crate::os::{orphans, record};
 use crate::processes::Target;
 use crate::sandbox::root::{
-    Device, HOME_DIRECTORY, Image, LOCK_FILE, LeaseRootFs, NetworkConfig, ROOT_DIRECTORY, RootCreationResult, RootSpec,
+    HOME_DIRECTORY, Image, LOCK_FILE, LeaseRootFs, NetworkConfig, ROOT_DIRECTORY, RootCreationResult, RootSpec,
     SPEC_FILE, check_network_and_files,
 };
 use crate::sandbox::{HelperTask, user_names};
@@ -133,10 +133,11 @@ fn build_common_spec(
         },
         host_name,
         show,
-        devices: Device::list_accessible(Path::new("/dev"), &host.job_defaults().groups(worker)),
+        devices: worker_paths.visible_devices(),
         size_bytes: settings.size_bytes,
         processes: host.job_defaults().process_limit(),
         memory: worker_paths.memory_limit(),
+        cpus: worker_paths.cpu_limit(),
         env,
         ..RootSpec::default()
     })

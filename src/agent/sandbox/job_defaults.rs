@@ -1,5 +1,5 @@
-//! The settings that the operator gives a host's jobs apart from containment: environment variables, tools, groups
-//! and process and memory limits.
+//! The settings that the operator gives a host's jobs apart from containment: environment variables, tools, groups,
+//! process limits and shares of the host.
 //!
 //! # Invariants
 //!
@@ -14,6 +14,7 @@ use std::{fs, io};
 
 use remuda_wire::variables::{annotation_variable, label_variable};
 
+use super::Shares;
 use crate::config::{AgentConfig, WorkerConfig};
 
 mod limits {
@@ -29,8 +30,8 @@ mod limits {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct JobDefaults {
     processes: Option<u64>,
-    /// The memory limit for one worker's jobs, in bytes, or `None` for no limit.
-    pub(crate) memory: Option<u64>,
+    /// The CPUs, memory and devices of each worker.
+    pub(crate) shares: Shares,
     /// How long a job's commands and output are kept after it ends.
     pub(crate) output_kept: Duration,
     pub(crate) images: ImageSettings,
@@ -61,9 +62,11 @@ impl JobDefaults {
             let own = (worker.env.clone(), groups(&worker.groups)?);
             Ok((worker.name.clone(), own))
         });
+        let shares = Shares::from_config(config)?;
+        let about =
+            config.workers.iter().map(|worker| (worker.name.clone(), metadata_variables(&shares.annotate(worker))));
         Ok(Self {
             processes: config.job_processes,
-            memory: config.job_memory_bytes,
             output_kept: Duration::from_secs(config.keep_output_seconds),
             images: ImageSettings {
                 max_bytes: config.image_bytes,
@@ -74,7 +77,8 @@ impl JobDefaults {
             tools: config.tools.iter().map(|tool| check_tool(tool, &config.state_dir)).collect::<io::Result<_>>()?,
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,
-            about: config.workers.iter().map(|worker| (worker.name.clone(), metadata_variables(worker))).collect(),
+            about: about.collect(),
+            shares,
         })
     }
 
@@ -148,7 +152,7 @@ fn metadata_variables(worker: &WorkerConfig) -> BTreeMap<String, String> {
     labels.chain(worker.annotations.iter().map(|(key, value)| (annotation_variable(key), value.clone()))).collect()
 }
 
-fn worker_short_name(worker: &str) -> &str {
+pub(super) fn worker_short_name(worker: &str) -> &str {
     worker.rsplit('/').next().unwrap_or(worker)
 }
 

@@ -47,6 +47,7 @@ mod launcher;
 pub(crate) mod privileges;
 pub(crate) mod root;
 mod shared;
+mod shares;
 #[cfg(test)]
 mod tests;
 pub(crate) mod trial;
@@ -64,6 +65,7 @@ pub(crate) use launcher::{
 };
 pub use launcher::{HIDDEN, Launcher};
 pub use root::RootSpec;
+pub(crate) use shares::{Share, Shares};
 pub(crate) use view::FilesystemView;
 
 /// A handle to a job that has started.
@@ -133,8 +135,11 @@ impl ProcessSpec {
 /// Starts a job. Call this only once, from a process that does nothing else.
 pub(crate) fn start_job_process(spec: &ProcessSpec, pipes: JobPipes) -> Result<SpawnedJob, SpawnError> {
     let containment = &spec.containment;
+    let group = containment.root.as_ref().map(|root| &root.group).or(spec.group.as_ref());
+    if let Some(limit) = &containment.cpus {
+        limit.apply(group.cloned().map(Cgroup::at).as_ref()).map_err(SpawnError::Containment)?;
+    }
     if let Some(limit) = &containment.memory {
-        let group = containment.root.as_ref().map(|root| &root.group).or(spec.group.as_ref());
         limit.set(group.map(|group| Cgroup::at(group.join("job"))).as_ref()).map_err(SpawnError::Containment)?;
     }
     if let Some(root) = &containment.root {

@@ -14,6 +14,7 @@
 //!   <lease>/work, home, run, $TMPDIR, extra directories ──> their own paths
 //!   <lease>/home, run, $TMPDIR ──> short paths too
 //!   the directories in the `tools` setting ──> their own paths, read-only
+//!   the devices of other workers ──> their own paths, on a mount that forbids opening devices
 //! ```
 //!
 //! # Invariants
@@ -66,6 +67,9 @@ pub(crate) struct FilesystemView {
     /// The directories to expose read-only at their own paths.
     #[serde(default)]
     pub(crate) tools: Vec<PathBuf>,
+    /// The device nodes that the job must not open.
+    #[serde(default)]
+    pub(crate) hidden_devices: Vec<PathBuf>,
 }
 
 /// Enters new mount and IPC namespaces and builds the job's view of the file system in them. `uid` is the job's user,
@@ -80,6 +84,8 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
     rustix::mount::mount_change("/", flags)
         .map_err(|error| path_error("no propagation", Path::new("/"), error.into()))?;
 
+    // Do this first, so that it also applies to any exposed directory that contains such a node.
+    view.hidden_devices.iter().try_for_each(|node| disable_device(node))?;
     let mut shown = Vec::new();
     let short_paths = view.short_paths.iter().map(|(short, directory)| (short, directory));
     for (point, directory) in view.shown.iter().map(|directory| (directory, directory)).chain(short_paths) {
@@ -160,6 +166,16 @@ fn directories_to_hide(view: &FilesystemView, runs_as_other_user: bool) -> io::R
     let all = directories_to_hide.clone();
     directories_to_hide.retain(|cover| !all.iter().any(|other| other != cover && cover.starts_with(other)));
     Ok(directories_to_hide)
+}
+
+/// Makes every attempt to open a device node fail. Mounting /dev/null over it would let writes appear to succeed.
+fn disable_device(node: &Path) -> io::Result<()> {
+    let flags = MountFlags::BIND | MountFlags::NODEV | MountFlags::NOSUID;
+    match rustix::mount::mount_bind(node, node).and_then(|()| rustix::mount::mount_remount(node, flags, "")) {
+        // The device has been unplugged.
+        Ok(()) | Err(Errno::NOENT) => Ok(()),
+        Err(error) => Err(path_error("hide", node, error.into())),
+    }
 }
 
 /// Resolves a host directory that may be a symlink. Returns `None` if it does not exist.

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::order::{self, ORDER_STREAM, Switch};
 use super::spec::ExecutionSpec;
+use super::usage::Usage;
 use super::{Chunk, ExecutionState, Exit, HelperWork, Stream, execution_state, executions, spool, supervisor_record};
 use crate::host::archive::{self, RECORD_FILE, RetentionInfo};
 use crate::host::{LeasePaths, Roots};
@@ -72,6 +73,9 @@ pub(crate) struct JobRecord {
     /// The name and digest of the job's container image, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) image: Option<String>,
+    /// The resources that the job has used. Records from older releases have no measurements.
+    #[serde(default)]
+    pub(crate) usage: Usage,
     #[serde(flatten)]
     weight: RetentionInfo,
     /// Whether this record was read from the archive.
@@ -122,12 +126,15 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
     // Keep the lease's main command first.
     all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
     let mut job: Option<JobRecord> = None;
+    let mut has_cgroup = false;
     for one in &all {
         let Some(spec) = record::read::<ExecutionSpec>(&one.records().join("spec.json")).ok().flatten() else {
             continue;
         };
         let Some(command) = command_record(one, &spec)? else { continue };
+        has_cgroup |= spec.group.is_some();
         let job = job.get_or_insert_with(|| JobRecord {
+            usage: Usage::read(&lease.folder(), &spec.containment),
             worker: spec.worker,
             job: spec.job,
             secret_sha256: spec.secret_sha256,
@@ -141,7 +148,10 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             break;
         }
     }
-    job.iter_mut().for_each(|job| job.commands.sort_by_key(|command| command.started_unix_ms));
+    if let Some(job) = &mut job {
+        job.commands.sort_by_key(|command| command.started_unix_ms);
+        job.usage.include_exits(job.commands.iter().filter_map(|command| command.exit.as_ref()?.cpu_time), has_cgroup);
+    }
     Ok(job)
 }
 

@@ -18,6 +18,7 @@
 //!                  out, err, in    streams (see spool)      work, home, run, tmp, var-tmp    the job's directories
 //!                  order       a stream that says how out and err were interleaved
 //!                  detached.json   the lease's secret, if the agent renews and returns the lease
+//!                  usage.json  the job's CPU time and peak memory, once a command has run for a second
 //!                  rooms.json, namespaces      what later executions share with the first
 //! ```
 //!
@@ -74,6 +75,7 @@ mod spec;
 mod spool;
 mod streams;
 mod terminal;
+pub(crate) mod usage;
 
 use spec::ExecutionSpec;
 
@@ -214,6 +216,9 @@ pub struct Exit {
     /// The job's processes that the kernel killed for lack of memory while the command ran, if any.
     #[serde(default)]
     pub out_of_memory: Option<OutOfMemory>,
+    /// The CPU time of the whole job when the command ended, or of the command alone if the job has no cgroup.
+    #[serde(default)]
+    pub cpu_time: Option<Duration>,
 }
 
 /// The record of the supervisor process that is responsible for a command, stored as `lease.json`.

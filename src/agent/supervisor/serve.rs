@@ -28,6 +28,7 @@ use super::pumps::OutputPump;
 use super::spec::ExecutionSpec;
 use super::streams::{CLOSE_STDERR_BYTE, CLOSE_STDOUT_BYTE};
 use super::terminal::RESIZE_CONTROL_BYTE;
+use super::usage::{SAMPLE_INTERVAL, UsageMeter};
 use super::{Exit, SupervisorRecord, finished, terminal};
 use crate::os::process;
 use crate::os::record::ReservedRecord;
@@ -87,6 +88,7 @@ struct Supervisor {
     input: JobInput,
     /// The counter of the job's out-of-memory kills, once the job's sandbox is ready.
     oom_watch: Option<OomWatch>,
+    usage: UsageMeter,
     slot: ReservedRecord,
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
@@ -112,6 +114,7 @@ impl Supervisor {
             err,
             input: JobInput::new(directory),
             oom_watch: None,
+            usage: UsageMeter::new(lease, spec.group.as_ref().filter(|_| record.grouped), &spec.containment),
             slot: slots.exit,
             pending_exit: None,
             exited: false,
@@ -189,6 +192,8 @@ impl Supervisor {
         let mut poll_timer = tokio::time::interval(limits::INPUT_POLL_INTERVAL);
         // Do not catch up on ticks that were missed while the timer was not needed.
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut sample_timer = tokio::time::interval_at(tokio::time::Instant::now() + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
+        sample_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             if self.reap()? && self.pending_exit.is_none() {
                 // A background process may have written something just before it exited.
@@ -214,6 +219,7 @@ impl Supervisor {
                 },
                 number = signals.next() => self.forward_signal(number),
                 message = next_message(self.init.as_ref()) => self.handle_init_message(&message),
+                _ = sample_timer.tick() => self.usage.sample(),
                 _ = poll_timer.tick(), if is_output_blocked || self.input.is_open() || self.pending_exit.is_some() => {
                     self.record_exit();
                     self.input.poll();
@@ -299,8 +305,18 @@ impl Supervisor {
         let stderr_bytes = self.err.spool.end();
         let stdin_bytes = Some(self.input.bytes_read());
         let out_of_memory = self.oom_watch.as_ref().and_then(OomWatch::kills);
-        self.pending_exit =
-            Some(Exit { code, signal, failure, took, stdout_bytes, stderr_bytes, stdin_bytes, out_of_memory });
+        let cpu_time = self.usage.cpu_time();
+        self.pending_exit = Some(Exit {
+            code,
+            signal,
+            failure,
+            took,
+            stdout_bytes,
+            stderr_bytes,
+            stdin_bytes,
+            out_of_memory,
+            cpu_time,
+        });
     }
 
     /// Writes the exit status to disk. A failed write is retried later, and the supervisor keeps reaping in the

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers, terminal,
+    usage,
 };
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, ShortPaths, job_access, outcome_file};
@@ -386,6 +387,7 @@ pub(super) fn create_job_directories(
         home: paths.home,
         short_paths: paths.ends,
         tools: host.job_defaults().tools(),
+        hidden_devices: lease.roots().hidden_devices(),
     });
     if view.is_some() {
         for (_, name) in PRIVATE_DIRECTORIES {
@@ -403,7 +405,8 @@ pub(super) fn create_job_directories(
         groups: host.job_defaults().groups(lease.roots().worker()),
         processes: Some(host.job_defaults().process_limit()),
         memory: lease.roots().memory_limit(),
-        root: None,
+        cpus: lease.roots().cpu_limit(),
+        ..Containment::default()
     })
 }
 
@@ -419,7 +422,9 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRootFs) -> io:
     rustix::fs::chmod(lease.work(), Mode::from_raw_mode(0o755))?;
     let uid = lease.roots().uid();
     let memory = root.spec.memory.clone();
-    Ok(Containment { uid, memory, root: Some(Box::new(root)), ..Containment::default() })
+    let cpus = root.spec.cpus.clone();
+    let cpu_time_before = usage::cgroup_cpu_time(&root.group.join("job")).unwrap_or_default();
+    Ok(Containment { uid, memory, cpus, cpu_time_before, root: Some(Box::new(root)), ..Containment::default() })
 }
 
 /// Makes a job's user the owner of the extra directories that its pool configures, and returns those that exist.

@@ -27,6 +27,7 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
     let is_first_command = !supervisor::has_prepared_execution(lease)?;
     let lease = &lease.with_current_uid(is_first_command, &directories)?;
     if is_first_command {
+        lease.roots().share().check_devices()?;
         baseline::update_baseline_before_job(lease.roots(), &directories)?;
         links::record_real_paths(lease.roots(), &job.folders, &directories)?;
     }

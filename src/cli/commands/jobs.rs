@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use remuda_client::Client;
 use remuda_runners::ci_origin;
@@ -16,7 +16,7 @@ use crate::error::Failure;
 use crate::names;
 use crate::output::formatting::{self, format_table, key_value_list, short_name};
 use crate::output::{self, Format};
-use crate::output::{tables, terminal, waiting};
+use crate::output::{resources, tables, terminal, waiting};
 use find::{JobEntry, JobQuery};
 
 pub(crate) mod find;
@@ -46,8 +46,16 @@ pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Resul
         }
     };
     if context.output != Format::Table {
-        let jobs: Vec<Value> = jobs.iter().map(job_to_json).collect();
-        return output::print_value(context.output, &json!({ "jobs": jobs }), Some("jobs"));
+        let mut values: Vec<Value> = jobs.iter().map(job_to_json).collect();
+        let detailed = if args.job.is_some() { count_detailed_jobs(&jobs) } else { 0 };
+        for (entry, value) in jobs.iter().zip(&mut values).take(detailed) {
+            if let JobEntry::Leased(job, _) = entry
+                && let Some(usage) = list_commands_if_holder(&client, job).await.and_then(|listed| listed.usage)
+            {
+                value["usage"] = output::to_json(&usage);
+            }
+        }
+        return output::print_value(context.output, &json!({ "jobs": values }), Some("jobs"));
     }
     if args.job.is_some() {
         return output::print_line(&describe_jobs(&client, &jobs).await);
@@ -84,13 +92,15 @@ fn describe_stop(job: &Job) -> String {
     if job.stop_reason.is_empty() { format!("by {by}") } else { format!("by {by}: {}", job.stop_reason) }
 }
 
-/// Formats a job's duration in whole seconds, or in tenths of a second if it is under ten seconds.
+/// Formats a job's duration, or returns an empty string if it is unknown.
 fn format_elapsed(job: &Job) -> String {
-    match job.took.and_then(|took| Duration::try_from(took).ok()) {
-        Some(took) if took < Duration::from_secs(10) => format!("{:.1}s", took.as_secs_f64()),
-        Some(took) => humantime::format_duration(Duration::from_secs(took.as_secs())).to_string().replace(' ', ""),
-        None => String::new(),
-    }
+    job.took.and_then(|took| Duration::try_from(took).ok()).map(formatting::format_elapsed_time).unwrap_or_default()
+}
+
+/// Returns how long a job has held its worker.
+fn time_on_worker(job: &Job) -> Duration {
+    let so_far = || SystemTime::try_from(job.began_at?).ok()?.elapsed().ok();
+    job.ended_at.and(job.took).and_then(|took| took.try_into().ok()).or_else(so_far).unwrap_or_default()
 }
 
 fn job_row(entry: &JobEntry) -> Vec<String> {
@@ -136,9 +146,14 @@ pub(crate) fn describe_out_of_memory(oom: &OutOfMemory) -> String {
     format!("out of memory: the kernel killed {processes} of the job. {cause}")
 }
 
+/// Returns how many of the jobs with one name are shown in detail: all that wait or run, or else the latest one.
+fn count_detailed_jobs(jobs: &[JobEntry]) -> usize {
+    jobs.iter().filter(|job| job.is_live()).count().max(1)
+}
+
 /// Describes every waiting or running job in `jobs`, or else the latest one, and lists earlier jobs with the same name.
 async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
-    let (shown_jobs, earlier) = jobs.split_at(jobs.iter().filter(|job| job.is_live()).count().max(1));
+    let (shown_jobs, earlier) = jobs.split_at(count_detailed_jobs(jobs));
     let mut parts = Vec::new();
     for job in shown_jobs {
         let (sentence, mut details) = match job {
@@ -198,18 +213,15 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
-    let ListCommandsResponse { commands, image, .. } =
-        tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, list_commands_if_holder(client, job))
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or_default();
+    let ListCommandsResponse { commands, usage, image, .. } =
+        list_commands_if_holder(client, job).await.unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
     let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED_ITEMS));
     let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
     // Commands that ran concurrently report the same kills, so show only the one that saw the most.
     let oom = commands.iter().filter_map(|command| command.exit.as_ref()?.out_of_memory).max_by_key(|oom| oom.kills);
     details.extend(oom.map(|oom| ("  problem", describe_out_of_memory(&oom))));
+    details.extend(usage.map(|usage| ("  used", resources::describe_usage(&usage, time_on_worker(job)))));
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
     details.extend([
         ("  image", image),
@@ -237,7 +249,8 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
 /// Lists a job's commands if this user holds its lease, and returns `None` otherwise. Access without the lease is
 /// audited, so it is not requested just for this listing.
 async fn list_commands_if_holder(client: &Client, job: &Job) -> Option<ListCommandsResponse> {
-    client.logs(&keys::find_stored_lease(job)?).ok()?.commands().await.ok()
+    let logs = client.logs(&keys::find_stored_lease(job)?).ok()?;
+    tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, logs.commands()).await.ok()?.ok()
 }
 
 async fn describe_return(client: &Client, job: &Job) -> String {

@@ -95,6 +95,7 @@ const AGENT: Daemon = Daemon {
         ("workers.name", &["\"\"", "\"W\"", "\"1w\"", "\"w_1\"", "\"w-\""]),
         ("workers.labels", &["{ a = 1 }", "{ a = [\"b\"] }", "{ \"a b\" = \"c\" }", "{ a = \"b c\" }"]),
         ("workers.annotations", &["{ a = 1 }", "{ a = { b = \"c\" } }", "{ \"a b\" = \"c\" }"]),
+        ("workers.devices", &["[\"nvidia0\"]", "[\"/dev/\"]", "[\"/dev/../etc/passwd\"]", "[\"/dev/nvidia*\"]"]),
         ("workers.groups", &["[\"\"]", "[\"a b\"]"]),
         ("workers.env", &["{ A = 1 }", "{ \"A=B\" = \"c\" }", "{ TMPDIR = \"/x\" }"]),
     ],

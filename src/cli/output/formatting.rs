@@ -89,6 +89,14 @@ pub(crate) fn format_seconds(duration: Duration) -> String {
     format!("{:.*} s", if duration.as_millis() < 100 { 2 } else { 1 }, duration.as_secs_f64())
 }
 
+/// Formats a duration in whole seconds, or in tenths of a second if it is under ten seconds.
+pub(crate) fn format_elapsed_time(duration: Duration) -> String {
+    if duration < Duration::from_secs(10) {
+        return format!("{:.1}s", duration.as_secs_f64());
+    }
+    humantime::format_duration(Duration::from_secs(duration.as_secs())).to_string().replace(' ', "")
+}
+
 pub(crate) fn format_size(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().si().to_string()
 }

@@ -122,6 +122,8 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
     let is_root =
         has(&w.capabilities, "root") && has(&w.missing_capabilities, "own-uid") && terminal::stdout_is_terminal();
     let maintenance = w.maintenance.as_ref();
+    let mut annotations = w.annotations.clone();
+    let share = super::resources::take_share(&mut annotations);
     key_value_list(vec![
         ("worker", w.name.clone()),
         ("state", format_worker_state(w.state())),
@@ -135,6 +137,7 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
         ("ordered by", maintenance.map(operator_and_reason).unwrap_or_default()),
         ("evidence", maintenance.map(|m| m.evidence.clone()).unwrap_or_default()),
         ("root", root),
+        ("share", share),
         ("jobs", if is_root { "are root of the host: packages, users and files stay" } else { "" }.to_owned()),
         ("recovering", w.recovering.join(" ")),
         ("probation", describe_probation(w.probation)),
@@ -145,7 +148,7 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
         ("held by", w.lease.as_ref().map(|l| l.holder.clone()).unwrap_or_default()),
         ("uses", w.uses.to_string()),
         ("labels", format_labels(&w.labels)),
-        ("annotations", format_labels(&w.annotations)),
+        ("annotations", format_labels(&annotations)),
         ("agent", w.agent.clone()),
         ("executions", w.execution_endpoint.clone()),
         ("capabilities", w.capabilities.join(" ")),

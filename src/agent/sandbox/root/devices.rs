@@ -36,6 +36,11 @@ pub(crate) struct Device {
 }
 
 impl Device {
+    /// Returns the path of the node on the host.
+    pub(crate) fn host_path(&self) -> PathBuf {
+        Path::new("/dev").join(&self.path)
+    }
+
     /// Returns a sorted list of the devices in a host's /dev that everyone, or one of these groups, can open.
     pub(crate) fn list_accessible(dev: &Path, groups: &[u32]) -> Vec<Self> {
         let mut found = Vec::new();

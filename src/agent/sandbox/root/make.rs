@@ -123,6 +123,7 @@ fn enter_cgroups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
     }
     // Without the pids controller, only the user namespace has this limit (see `resource_limits`).
     let _ = fs::write(job.path().join("pids.max"), spec.processes.to_string());
+    spec.cpus.iter().try_for_each(|limit| limit.apply(Some(group)))?;
     spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)).and_then(|()| limit.enter()))
 }
 

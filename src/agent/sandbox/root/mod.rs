@@ -34,6 +34,7 @@ use serde::{Deserialize, Serialize};
 
 use super::trial;
 use crate::os::cgroup::Cgroup;
+use crate::os::cpus::CpuLimit;
 use crate::os::memory_limit::MemoryLimit;
 use crate::os::process::Id;
 use crate::os::{process, record};
@@ -113,6 +114,7 @@ pub struct RootSpec {
     pub(crate) size_bytes: u64,
     pub(crate) processes: u64,
     pub(crate) memory: Option<MemoryLimit>,
+    pub(crate) cpus: Option<CpuLimit>,
     pub(crate) start: Vec<String>,
     /// The initial environment of the pool's `root.start` command and of every job.
     pub(crate) env: BTreeMap<String, String>,

@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 
 use remuda_wire::agent::v1::output_service_server::OutputService;
 use remuda_wire::agent::v1::{
-    JobCommand, LeaseProof, ListCommandsRequest, ListCommandsResponse, OutputChunk, OutputPiece, ReadOutputRequest,
-    ReadOutputResponse,
+    JobCommand, JobUsage, LeaseProof, ListCommandsRequest, ListCommandsResponse, OutputChunk, OutputPiece,
+    ReadOutputRequest, ReadOutputResponse,
 };
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
@@ -19,6 +19,7 @@ use super::refusal::refusal_error;
 use super::{Executions, check, check_secret, exit_to_proto, grant, run_blocking_io, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
+use crate::supervisor::usage::Usage;
 use crate::supervisor::{Changes, Chunk, ExecutionState, Stream, execution_state};
 use crate::{cleanup, transfer};
 
@@ -74,9 +75,10 @@ impl OutputService for Executions {
     ) -> Result<Response<ListCommandsResponse>, Status> {
         let proof = check::validate_execution_ref(request.get_ref().lease.as_ref(), None)?.proof;
         let (_, job, over) = self.look_up_job(proof, self.verify_visitor_access(proof).await?.is_some()).await?;
+        let usage = job.as_ref().and_then(|job| usage_to_proto(job.usage));
         let image = job.as_ref().and_then(|job| job.image.clone()).unwrap_or_default();
         let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
-        Ok(Response::new(ListCommandsResponse { commands, over, image }))
+        Ok(Response::new(ListCommandsResponse { commands, over, usage, image }))
     }
 
     async fn read_output(&self, request: Request<ReadOutputRequest>) -> Result<Response<ReadOutputResponse>, Status> {
@@ -160,6 +162,16 @@ fn command_to_proto(command: CommandRecord) -> JobCommand {
         readable: command.readable,
         results: paths.into_iter().map(path).collect(),
     }
+}
+
+/// Converts a job's usage to its protobuf form. Returns `None` if nothing has been measured.
+fn usage_to_proto(usage: Usage) -> Option<JobUsage> {
+    Some(JobUsage {
+        cpu_time: Some(usage.cpu_time?.try_into().ok()?),
+        peak_memory_bytes: usage.peak_memory_bytes,
+        cpus: usage.cpus.and_then(|count| count.try_into().ok()).unwrap_or(0),
+        memory_limit_bytes: usage.memory_limit_bytes.unwrap_or(0),
+    })
 }
 
 fn output_not_kept_error(archives_output: bool) -> Status {

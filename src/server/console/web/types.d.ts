@@ -369,6 +369,13 @@ export interface JobCommand {
   exit?: { outOfMemory?: OutOfMemory };
 }
 
+export interface JobUsage {
+  cpuTime?: string;
+  peakMemoryBytes?: string;
+  cpus?: number;
+  memoryLimitBytes?: string;
+}
+
 export interface OutOfMemory {
   kills?: string;
   limitBytes?: string;

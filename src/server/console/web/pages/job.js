@@ -2,7 +2,7 @@
 import { copyable } from "../actions.js";
 import { call, list, Refused, STALE } from "../api.js";
 import { h, refill, say } from "../dom.js";
-import { address, age, bytes, labelled, momentThen, seconds, shortName, span } from "../format.js";
+import { address, age, bytes, labelled, momentThen, plural, seconds, shortName, span } from "../format.js";
 import { ended, exactName, isLive, live, pageOf, stop, unstoppable, waiting } from "../jobs.js";
 import { quote } from "../orders.js";
 import { output, SHOWN } from "../output.js";
@@ -77,6 +77,13 @@ function describeOutOfMemory({ kills = "1", limitBytes }) {
   return `Out of memory: the kernel killed ${kills} ${kills === "1" ? "process" : "processes"} of the job. ${cause}`;
 }
 
+/** @param {import("../types.d.ts").JobUsage} usage */
+function describeUsage({ cpuTime, peakMemoryBytes, cpus, memoryLimitBytes }) {
+  const cpu = `Used ${span(seconds(cpuTime))} of CPU time${cpus ? ` on ${plural(cpus, "CPU")}` : ""}.`;
+  const limit = memoryLimitBytes ? ` of ${bytes(memoryLimitBytes)}` : "";
+  return peakMemoryBytes ? `${cpu} Peak memory: ${bytes(peakMemoryBytes)}${limit}.` : cpu;
+}
+
 /** Shows a job's commands in `place`, by a visit. Each call reads what is new. @param {Element} place @param {Job} job */
 function reader(place, job) {
   const { worker, epoch } = job;
@@ -103,8 +110,8 @@ function reader(place, job) {
     return { part, view, at: { stdout, stderr }, ended: !readable };
   };
   const read = async () => {
-    /** @type {{commands?: JobCommand[], over?: boolean}} */
-    const { commands: all = [], over = false } = (await ask({}, true)).commands;
+    /** @type {{commands?: JobCommand[], over?: boolean, usage?: import("../types.d.ts").JobUsage}} */
+    const { commands: all = [], over = false, usage } = (await ask({}, true)).commands;
     const last = all.filter((command) => !command.results?.length).slice(-COMMANDS);
     for (const [id, { part }] of shown) {
       if (!last.some((command) => (command.id ?? "") === id) && shown.delete(id)) part.remove();
@@ -138,6 +145,7 @@ function reader(place, job) {
       note,
       last.length ? null : h("p", { class: "dim" }, "It has started no command yet."),
       outOfMemory ? h("p", {}, describeOutOfMemory(outOfMemory)) : null,
+      usage ? h("p", { class: "dim" }, describeUsage(usage)) : null,
     );
     done = over && [...shown.values()].every(({ ended }) => ended);
   };
