@@ -134,6 +134,7 @@ const REGISTRY_VALUE_FORMAT: Form = Form::Text(|text| {
         .then_some(())
         .ok_or_else(|| format!("must be of the form host or host:port, without https://, not {text:?}"))
 });
+const WORKER_COUNT_RANGE: Form = Form::Number { min: 1, max: limits::WORKERS_MAX as u64 };
 const FIRST_UID_RANGE: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
 
 remuda_daemon::settings! {
@@ -161,7 +162,8 @@ remuda_daemon::settings! {
         /// Port 0 picks a free port.
         listen: SocketAddr = Form::Address, Unset::Default("127.0.0.1:0");
         /// The `[http[s]://]host:port` at which clients can reach `listen`. `https` enables TLS even on a loopback
-        /// address. Defaults to the address in `listen`.
+        /// address. Defaults to the address in `listen` or, if that is a wildcard such as 0.0.0.0, to the address from
+        /// which this host reaches the replicas.
         #[serde(skip_serializing_if = "Option::is_none")]
         advertise: Option<String> = URL_VALUE_FORMAT, Unset::Allowed;
         /// Address on which to serve /metrics, /livez and /readyz. If unset, they are not served.
@@ -240,18 +242,25 @@ remuda_daemon::settings! {
         /// to this executable if that is missing.
         #[serde(skip_serializing_if = "Option::is_none")]
         supervisor: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// The workers on this host, one table each. At least one is required.
+        /// The workers on this host. Each table declares one worker, or `count` identical ones. At least one is
+        /// required.
         #[serde(default)]
         workers: Vec<WorkerConfig> = Form::Tables, Unset::Allowed;
     }
 
-    /// The settings of one worker on this host.
+    /// The settings of one worker on this host, or of several identical ones.
     #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
     pub struct WorkerConfig in "workers." {
         /// ID of the worker's pool.
         pool: String = ID_VALUE_FORMAT, Unset::Refused;
-        /// Name of the worker, unique among this agent's workers.
-        name: String = ID_VALUE_FORMAT, Unset::Refused;
+        /// Name of the worker, unique among this agent's workers. If unset, the agent generates a name from the host
+        /// name, its own ID and a number, so that many hosts can use the same settings.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        name: String = ID_VALUE_FORMAT, Unset::Allowed;
+        /// Number of workers with these settings. If `name` is also set, they are called NAME-1, NAME-2 and so on. If
+        /// unset, the table declares one worker.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        count: Option<u32> = WORKER_COUNT_RANGE, Unset::Allowed;
         /// Labels by which clients can select this worker, such as gpu = "a100". The labels host, os and arch are set
         /// by default.
         #[serde(default)]
@@ -276,6 +285,22 @@ remuda_daemon::settings! {
         /// worker goes to Maintenance if one is missing.
         #[serde(default)]
         devices: Vec<String> = DEVICES_VALUE_FORMAT, Unset::Allowed;
+    }
+}
+
+impl WorkerConfig {
+    /// Returns the number of workers that this table declares.
+    pub(crate) fn worker_count(&self) -> usize {
+        self.count.map_or(1, |count| count as usize)
+    }
+
+    /// Returns the names of this table's workers, or nothing if the agent has to generate them.
+    pub(crate) fn fixed_names(&self) -> Vec<String> {
+        match self.count {
+            _ if self.name.is_empty() => Vec::new(),
+            None => vec![self.name.clone()],
+            Some(count) => (1..=count).map(|number| format!("{}-{number}", self.name)).collect(),
+        }
     }
 }
 
@@ -398,16 +423,14 @@ impl AgentConfig {
         if self.listen.port() != 0 && self.admin == Some(self.listen) {
             refuse("admin", format!("{} is already used by `listen`", self.listen));
         }
-        if self.advertise.is_none() && self.listen.ip().is_unspecified() {
-            refuse("advertise", "must be set when `listen` is a wildcard address".into());
-        }
-        if self.workers.is_empty() || self.workers.len() > limits::WORKERS_MAX {
-            refuse("workers", format!("must list 1 to {} workers", limits::WORKERS_MAX));
+        let total: usize = self.workers.iter().map(WorkerConfig::worker_count).sum();
+        if total == 0 || total > limits::WORKERS_MAX {
+            refuse("workers", format!("must list 1 to {} workers, not {total}", limits::WORKERS_MAX));
         }
         if let Some(reason) = find_env_error(&self.env) {
             refuse("env", reason);
         }
-        let mut names = std::collections::BTreeSet::new();
+        let mut names = std::collections::BTreeSet::<String>::new();
         for (i, worker) in self.workers.iter().enumerate() {
             for (field, map, max_len) in [("labels", &worker.labels, 63), ("annotations", &worker.annotations, 1_024)] {
                 let is_valid_value = |value: &str| field == "annotations" || is_value(value);
@@ -423,9 +446,15 @@ impl AgentConfig {
             if let Some(reason) = find_env_error(&worker.env) {
                 refuse(&format!("workers[{i}].env"), reason);
             }
-            if !names.insert(&worker.name) {
-                refuse(&format!("workers[{i}].name"), format!("must be unique, but `{}` is listed twice", worker.name));
+            let own = worker.fixed_names();
+            if let Some(name) = own.last().filter(|name| name.len() > limits::ID_MAX) {
+                let reason = format!("must leave room for a number: `{name}` has over {} characters", limits::ID_MAX);
+                refuse(&format!("workers[{i}].name"), reason);
             }
+            if let Some(name) = own.iter().find(|name| names.contains(*name)) {
+                refuse(&format!("workers[{i}].name"), format!("must be unique, but `{name}` is listed twice"));
+            }
+            names.extend(own);
         }
         found
     }

@@ -50,6 +50,7 @@ use crate::worker::{AgentContext, HostCleaner, Workers};
 #[cfg(all(test, debug_assertions))]
 mod crashes;
 mod finish;
+mod names;
 #[cfg(all(test, debug_assertions))]
 mod oom_kills;
 #[cfg(test)]
@@ -81,7 +82,7 @@ mod limits {
 /// Returns an error if the state directory is in use or damaged, the host cannot be used, or a listener cannot be
 /// bound.
 pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
-    config.add_default_worker_labels(&rustix::system::uname().nodename().to_string_lossy());
+    config.add_default_worker_labels(&host_name());
     let launcher = config.supervisor.as_ref().map_or_else(Launcher::own, |program| Launcher::new(program, [HIDDEN]));
     let agent = Agent::start(&config, launcher).await?;
     let orphaned = CancellationToken::new();
@@ -110,6 +111,8 @@ impl Agent {
     pub(crate) async fn start(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Agent> {
         let state_dir = Arc::new(StateFolder::open(&config.state_dir)?);
         let identity = state_dir.identity()?;
+        let workers = names::expand_workers(&config.workers, &state_dir, &host_name(), &identity.id)?;
+        let config = &AgentConfig { workers, ..config.clone() };
         let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
@@ -169,6 +172,7 @@ impl Agent {
             machine_id: machine,
             boot_id: boot_id.clone(),
             execution_endpoint: ExecutionEndpoint { address: endpoint, certificate }.to_string(),
+            replicas: config.endpoints.clone(),
             capabilities: capabilities.present(),
             missing_capabilities,
         };
@@ -470,5 +474,9 @@ fn machine_id() -> String {
     let written = ["/etc/machine-id", "/var/lib/dbus/machine-id"].iter();
     let written = written.filter_map(|path| std::fs::read_to_string(path).ok());
     let mut written = written.map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
-    written.next().unwrap_or_else(|| format!("host-{}", rustix::system::uname().nodename().to_string_lossy()))
+    written.next().unwrap_or_else(|| format!("host-{}", host_name()))
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

@@ -55,6 +55,15 @@ fn configuration_round_trips_through_toml() {
 }
 
 #[test]
+fn settings_for_a_fleet_need_no_names_and_no_advertised_address() {
+    let text = "endpoints = [\"a:1\"]\nstate_dir = \"s\"\nca = \"ca.pem\"\nlisten = \"0.0.0.0:7500\"\n\
+                [[workers]]\npool = \"ci\"\ncount = 4\n[[workers]]\npool = \"ci\"\n";
+    let config = parse(text).unwrap();
+    assert_eq!(config.workers.iter().map(WorkerConfig::worker_count).collect::<Vec<_>>(), [4, 1]);
+    assert_eq!(parse(&toml::to_string(&config).unwrap()).unwrap(), config);
+}
+
+#[test]
 fn the_environment_overrides_the_file_and_flags_override_both() {
     let environment =
         [("REMUDA_AGENT__MAX_PARALLEL_CLEANS", "7"), ("REMUDA_AGENT__ENDPOINTS", "a:1, http://b:2"), ("HOME", "/")];
@@ -96,13 +105,18 @@ fn invalid_values_are_reported_with_file_line_and_key() {
 #[test]
 fn enforces_rules_that_span_several_keys() {
     let twice = VALID_CONFIG.replace("w-2", "w-1");
+    let numbered = VALID_CONFIG.replace("w-2", "w") + "count = 2\n";
+    let too_many = format!("{VALID_CONFIG}count = 1000\n");
+    let too_long = VALID_CONFIG.replace("w-2", &"w".repeat(61)) + "count = 10\n";
     let odd = format!("{VALID_CONFIG}env = {{ \"A=B\" = \"c\" }}\n");
     let with_env = format!("env = {{ TMPDIR = \"/x\" }}\n{VALID_CONFIG}");
     let cases = [
         (twice.as_str(), None, "agent.toml:13: workers[1].name: must be unique, but `w-1` is listed twice"),
         ("endpoints = [\"a:1\"]\nstate_dir = \"s\"\n", None, "agent.toml: workers: must list 1 to"),
         (VALID_CONFIG, Some(("listen", "0.0.0.0:1")), "flag: listen: 0.0.0.0:1 is not a loopback address"),
-        (VALID_CONFIG, Some(("listen", "0.0.0.0:1")), "agent.toml: advertise: must be set when"),
+        (numbered.as_str(), None, "agent.toml:13: workers[1].name: must be unique, but `w-1` is listed twice"),
+        (too_many.as_str(), None, "agent.toml:6: workers: must list 1 to 1000 workers, not 1001"),
+        (too_long.as_str(), None, "agent.toml:13: workers[1].name: must leave room for a number"),
         (VALID_CONFIG, Some(("admin", "10.0.0.1:1")), "flag: admin: 10.0.0.1:1 is not"),
         (with_env.as_str(), None, "agent.toml:1: env: cannot set TMPDIR: it is reserved for the agent"),
         (odd.as_str(), None, "agent.toml:14: workers[1].env: must hold pairs of the form"),

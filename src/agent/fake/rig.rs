@@ -97,6 +97,7 @@ impl Rig {
             machine_id: "machine".into(),
             boot_id: "boot".into(),
             execution_endpoint: "http://127.0.0.1:1".into(),
+            replicas: endpoints,
             capabilities: Vec::new(),
             missing_capabilities: Vec::new(),
         };

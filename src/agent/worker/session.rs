@@ -40,6 +40,7 @@ pub use final_heartbeat::Farewell;
 pub use joining::Joining;
 use lag::WatchLag;
 
+mod address;
 mod final_heartbeat;
 mod joining;
 mod lag;
@@ -72,8 +73,10 @@ pub struct HostDescription {
     pub machine_id: String,
     /// The host's current boot ID.
     pub boot_id: String,
-    /// The endpoint of the agent's execution service.
+    /// The endpoint of the agent's execution service. A wildcard address in it is replaced for each session.
     pub execution_endpoint: String,
+    /// The URLs of the replicas. The route to them determines the address that replaces a wildcard.
+    pub replicas: Vec<String>,
     /// The sorted names of the capabilities that the host supports.
     pub capabilities: Vec<String>,
     /// The sorted names of the capabilities that the host lacks.
@@ -173,7 +176,8 @@ impl SessionManager {
         let mut floor = 0;
         let mut joined = false;
         loop {
-            let message = self.build_open_session_request(self.advance_incarnation(floor).await?);
+            let endpoint = self.advertised_endpoint().await;
+            let message = self.build_open_session_request(self.advance_incarnation(floor).await?, endpoint);
             failpoint::hit("agent.session.after_incarnation");
             // `ask` retries with the same incarnation, so a request whose response was lost gets the same session.
             let refusal = match self.workers.context().link.ask(&message).await {
@@ -216,6 +220,23 @@ impl SessionManager {
         }
     }
 
+    /// Returns the endpoint at which clients can reach this agent, waiting for a route to the replicas if it depends on
+    /// one.
+    async fn advertised_endpoint(&self) -> String {
+        let mut backoff = link::REFUSED;
+        loop {
+            match address::resolve_wildcard(&self.host.execution_endpoint, &self.host.replicas).await {
+                Ok(endpoint) => return endpoint,
+                Err(error) => {
+                    let problem =
+                        format!("cannot find this host's address: {error}; check `endpoints`, or set `advertise`");
+                    tracing::error!("{problem}");
+                }
+            }
+            tokio::time::sleep(backoff.pause()).await;
+        }
+    }
+
     /// Joins the cluster if `join_file` is configured. Returns `true` on success.
     async fn join(&self) -> bool {
         let Some(joining) = &self.joining else { return false };
@@ -246,7 +267,7 @@ impl SessionManager {
         counted.expect("writing a number does not panic")
     }
 
-    fn build_open_session_request(&self, incarnation: u64) -> v1::OpenSessionRequest {
+    fn build_open_session_request(&self, incarnation: u64, execution_endpoint: String) -> v1::OpenSessionRequest {
         let host = self.host.clone();
         v1::OpenSessionRequest {
             agent_id: self.identity.id.clone(),
@@ -254,7 +275,7 @@ impl SessionManager {
             incarnation,
             machine_id: host.machine_id,
             boot_id: host.boot_id,
-            execution_endpoint: host.execution_endpoint,
+            execution_endpoint,
             capabilities: host.capabilities,
             missing_capabilities: host.missing_capabilities,
             workers: (self.describe_workers)(),
@@ -295,6 +316,7 @@ impl SessionManager {
             incarnation,
             revision,
             term,
+            endpoint = request.execution_endpoint,
             workers = request.workers.len(),
             refused,
             "session opened"

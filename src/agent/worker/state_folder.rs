@@ -6,6 +6,7 @@
 //!   place.json        the directory's location when the registry last accepted the agent (see `place`)
 //!   incarnation.json  a counter that is incremented before each OpenSession
 //!   execution.json    the TLS certificate that is presented to lease holders, and its key
+//!   names.json        the worker names that the agent has generated
 //!   facts/W.json      the pool and persistent state of local worker W (see `state::Facts`)
 //! ```
 //!
@@ -22,6 +23,7 @@
 //! * At most one process has a [`StateFolder`] open for a given path.
 //! * Once a write has returned, it survives a power failure.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -146,6 +148,12 @@ struct Certificate {
     pem: String,
 }
 
+#[derive(Serialize, Deserialize)]
+struct NamesFile {
+    format: u32,
+    names: BTreeMap<String, Vec<String>>,
+}
+
 /// An open state directory. Its lock is held until this is dropped.
 #[derive(Debug)]
 pub struct StateFolder {
@@ -230,6 +238,20 @@ impl StateFolder {
             Err(error) if error.is_full() => Ok(incarnation + u64::from(rand::random::<u32>())),
             written => written.map(|()| incarnation),
         }
+    }
+
+    /// Returns the worker names that the agent has generated, grouped by the `[[workers]]` table that they belong to.
+    pub fn generated_names(&self) -> Result<BTreeMap<String, Vec<String>>, FolderError> {
+        let path = self.path.join("names.json");
+        match read::<NamesFile>(&path)? {
+            Some(found) => check_format(found.format, found.names, &path),
+            None => Ok(BTreeMap::new()),
+        }
+    }
+
+    /// Replaces the generated worker names and syncs them to disk.
+    pub fn save_generated_names(&self, names: BTreeMap<String, Vec<String>>) -> Result<(), FolderError> {
+        replace_atomically(&self.path.join("names.json"), &NamesFile { format: FORMAT_VERSION, names })
     }
 
     /// Reads a local worker's record. Returns `None` if this agent has never served the worker.

@@ -78,7 +78,6 @@ const AGENT: Daemon = Daemon {
         ("endpoints", "[\"127.0.0.1:7400\", \"http://127.0.0.1:7410\"]"),
         ("state_dir", "\"/var/lib/agent\""),
         ("workers.pool", "\"ci\""),
-        ("workers.name", "\"w-1\""),
     ],
     invalid_values: &[
         ("endpoints", &["[]", "[\"\"]", "[\"a\"]", "[\"ftp://a:1\"]", "[\"http://a:1/x\"]", "[\"a:1\", \"a:99999\"]"]),
@@ -103,7 +102,6 @@ const AGENT: Daemon = Daemon {
         (&[("listen", "\"10.0.0.1:1\"")], "listen"),
         (&[("admin", "\"[::]:1\"")], "admin"),
         (&[("endpoints", "[\"https://a:1\"]")], "ca"),
-        (&[("listen", "\"0.0.0.0:1\""), ("insecure", "true")], "advertise"),
         (&[("listen", "\"127.0.0.1:9\""), ("admin", "\"127.0.0.1:9\"")], "admin"),
     ],
 };
@@ -331,7 +329,7 @@ fn reports_conflicting_keys_once() {
         }
     }
     let twice = ["[[workers]]", "pool = \"ci\"", "name = \"w-1\""].map(str::to_owned);
-    let mut text = SettingsFile::with_changes(&AGENT, &[]);
+    let mut text = SettingsFile::with_changes(&AGENT, &[("workers.name", Some("\"w-1\""))]);
     text.lines.extend(twice);
     let (path, found) = problems(&AGENT, &text);
     let expected = format!("{}:{}: workers[1].name: ", path.display(), text.lines.len());
