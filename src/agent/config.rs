@@ -8,7 +8,7 @@
 //! * A port on a non-loopback address accepts only TLS, unless `insecure` is set.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use remuda_daemon::address::with_bracket_hint;
@@ -158,6 +158,9 @@ remuda_daemon::settings! {
         /// Directory for the agent's state and its workers' files. It must not be shared with another agent.
         #[serde(default)]
         state_dir: PathBuf = Form::Path, Unset::Refused;
+        /// Whether lease holders can run commands and copy files on this host. Set it to false for workers that stand for
+        /// something else, such as databases or devices. Hooks and probes still run.
+        commands: bool = Form::Flag, Unset::Default("true");
         /// Address of the gRPC service through which clients start jobs on this agent's workers and read their output.
         /// Port 0 picks a free port.
         listen: SocketAddr = Form::Address, Unset::Default("127.0.0.1:0");
@@ -173,7 +176,7 @@ remuda_daemon::settings! {
         /// use a certificate that the agent generates.
         insecure: bool = Form::Flag, Unset::Default("false");
         /// Maximum number of workers that are cleaned at the same time after their jobs. Additional workers wait their
-        /// turn.
+        /// turn. If the workers are in several pools, each pool leaves one of these slots to the others.
         max_parallel_cleans: u32 = PARALLEL_CLEANS_RANGE, Unset::Default("4");
         /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
         /// catch up. If there is no reader, the oldest output is dropped.
@@ -234,7 +237,8 @@ remuda_daemon::settings! {
         /// End all jobs when the agent stops. By default, jobs keep running and the restarted agent takes them over.
         drain: bool = Form::Flag, Unset::Default("false");
         /// The action to take on the workers when the agent stops. With `leave`, they wait for the agent to restart.
-        /// With `finish`, they accept no new jobs, finish their current jobs and are retired.
+        /// With `finish`, they accept no new jobs, finish their current jobs and are retired until the agent starts
+        /// again.
         on_stop: OnStop = ON_STOP_CHOICES, Unset::Default("leave");
         /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended.
         finish_seconds: u64 = FINISH_SECONDS_RANGE, Unset::Default("3600");
@@ -349,7 +353,7 @@ pub enum OnStop {
     /// The workers wait for the agent to restart.
     #[default]
     Leave,
-    /// The workers finish their jobs and are retired.
+    /// The workers finish their jobs and are retired until the agent starts again.
     Finish,
 }
 
@@ -404,6 +408,17 @@ impl AgentConfig {
     pub(crate) fn execution_address(&self, bound: SocketAddr) -> String {
         let advertised = self.advertise.as_deref().map(|url| url.split_once("://").map_or(url, |(_, address)| address));
         advertised.map_or_else(|| bound.to_string(), |address| address.trim_end_matches('/').to_owned())
+    }
+
+    /// Returns `true` if the agent accepts commands only on loopback, although it does not reach the replicas that way.
+    pub(crate) fn is_unreachable_for_remote_clients(&self) -> bool {
+        let is_loopback = |url: &String| {
+            let uri = url.parse::<http::Uri>().unwrap_or_default();
+            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        };
+        let is_hidden = self.listen.ip().is_loopback() && self.advertise.is_none();
+        self.commands && is_hidden && !self.endpoints.iter().all(is_loopback)
     }
 
     /// Checks the rules that the schema cannot express. Returns each violation as the offending key and a reason.

@@ -25,10 +25,11 @@ use remuda_daemon::parent;
 use remuda_transport::{CANCELLED_CALLS, Door, Fingerprint, Protocol, make};
 use remuda_wire::agent::v1::execution_service_server::ExecutionServiceServer;
 use remuda_wire::agent::v1::output_service_server::OutputServiceServer;
+use remuda_wire::convert::agent::COMMANDS_CAPABILITY;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -42,10 +43,10 @@ use crate::processes::stop_lease;
 use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
 use crate::worker::execution::{Executions, job_lost};
 use crate::worker::link::Link;
-use crate::worker::session::{Farewell, HostDescription, Joining, SessionManager};
+use crate::worker::session::{Farewell, HostDescription, Joining, SessionManager, SessionStatus};
 use crate::worker::state::Facts;
 use crate::worker::state_folder::{Identity, StateFolder, WorkerRecord};
-use crate::worker::{AgentContext, HostCleaner, Workers};
+use crate::worker::{AgentContext, CleaningSlots, HostCleaner, Workers};
 
 #[cfg(all(test, debug_assertions))]
 mod crashes;
@@ -83,6 +84,13 @@ mod limits {
 /// bound.
 pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
     config.add_default_worker_labels(&host_name());
+    if config.is_unreachable_for_remote_clients() {
+        tracing::warn!(
+            listen = %config.listen,
+            "the replicas are not on loopback but this agent is, so clients on other machines cannot run commands on \
+             its workers: set `listen = \"0.0.0.0:7500\"`, or `commands = false` if the workers are only leased"
+        );
+    }
     let launcher = config.supervisor.as_ref().map_or_else(Launcher::own, |program| Launcher::new(program, [HIDDEN]));
     let agent = Agent::start(&config, launcher).await?;
     let orphaned = CancellationToken::new();
@@ -98,6 +106,10 @@ pub(crate) struct Agent {
     host: Arc<Host>,
     workers: Arc<Workers>,
     pub(crate) sessions: SessionManager,
+    /// The workers that the agent served before and must give up, because its settings no longer list them.
+    removed: Vec<(String, WorkerRecord)>,
+    /// A token that is cancelled when the agent is asked to stop. From then on it is not ready.
+    leaving: CancellationToken,
     /// A token that is cancelled to make the agent reject new commands. Running commands continue.
     closing: CancellationToken,
     /// A token that is cancelled to stop all of the agent's tasks.
@@ -123,13 +135,15 @@ impl Agent {
             config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
         let labels = worker_configs_by_full_name(config, &records, &host);
+        let removed = finish::removed_workers(&state_dir, &records)?;
+        let active = records.iter().filter(|(_, record)| record.facts.retired.is_none());
+        let slots = CleaningSlots::new(config.max_parallel_cleans as usize, active.map(|(_, it)| it.pool.as_str()));
         let context = Arc::new(AgentContext {
             link: create_cluster_link(config, &identity)?,
             agent: identity.id.clone(),
             cleaner: HostCleaner::start(&host, &tasks, &stop),
             distance: host.distance(),
-            slots: Arc::new(Semaphore::new(config.max_parallel_cleans as usize)),
-            idle_check_slot: Arc::new(Semaphore::new(1)),
+            slots,
             metrics: Metrics::new(),
             ended_session: watch::Sender::new(0),
             watched_revision: watch::Sender::new(0),
@@ -137,21 +151,15 @@ impl Agent {
             stop: stop.clone(),
             folder: state_dir,
         });
-        let live = watch::Sender::new(false);
-        if let Some(address) = config.admin {
-            let seen = live.subscribe();
-            let ready = move || *seen.borrow();
-            let (door, _) = build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
-            let bound = metrics::serve(address, door, Arc::clone(&context.metrics), ready, stop.clone()).await;
-            let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;
-            tracing::info!(%bound, "metrics served");
-        }
         let listener = TcpListener::bind(config.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {} (setting `listen`)", config.listen))?;
         let (door, certificate) =
             build_connection_acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
         let endpoint = config.execution_address(listener.local_addr()?);
         let workers = Workers::start(records, context);
+        let status = watch::Sender::default();
+        let leaving = CancellationToken::new();
+        serve_admin_pages(config, &workers, status.subscribe(), leaving.clone()).await?;
         let executions = Executions {
             workers: Arc::clone(&workers),
             host: Arc::clone(&host),
@@ -159,15 +167,19 @@ impl Agent {
             closing: closing.clone(),
             stop: stop.clone(),
             visits: Arc::default(),
+            commands: config.commands,
         };
         executions.resume().await;
-        let serving = serve_grpc_services(listener, door, executions, live.subscribe(), stop.clone())?;
+        let serving = serve_grpc_services(listener, door, executions, status.subscribe(), stop.clone())?;
         let capabilities = host.capabilities();
         let mut missing_capabilities = capabilities.missing();
         if host.lacks_cpuset() {
             missing_capabilities.push("cpuset".to_owned());
-            missing_capabilities.sort();
         }
+        if !config.commands {
+            missing_capabilities.push(COMMANDS_CAPABILITY.to_owned());
+        }
+        missing_capabilities.sort();
         let description = HostDescription {
             machine_id: machine,
             boot_id: boot_id.clone(),
@@ -186,11 +198,11 @@ impl Agent {
             workers: Arc::clone(&workers),
             describe_workers,
             joining: Joining::of(config),
-            live,
+            status,
             farewell: Farewell::default(),
         };
         let finish_timeout = (config.on_stop == OnStop::Finish).then(|| Duration::from_secs(config.finish_seconds));
-        Ok(Agent { host, workers, sessions, closing, stop, serving, finish_timeout })
+        Ok(Agent { host, workers, sessions, removed, leaving, closing, stop, serving, finish_timeout })
     }
 
     /// Runs the agent until `shutdown` is cancelled or `orphaned` signals that its parent process is gone, and then
@@ -207,8 +219,13 @@ impl Agent {
             }
             std::future::pending().await
         };
+        let retire_removed_workers = async {
+            self.retire_removed_workers().await;
+            std::future::pending().await
+        };
         let ended = tokio::select! {
             never = reap_orphans => never,
+            never = retire_removed_workers => never,
             kept = self.sessions.keep(&self.stop) => {
                 kept.context("the agent cannot continue without its state directory")
             }
@@ -237,6 +254,7 @@ impl Agent {
             () = shutdown.cancelled() => tracing::info!(drain, "stopping: a signal asked for it"),
             () = orphaned.cancelled() => tracing::info!("stopping and ending all jobs: standard input was closed"),
         }
+        self.leaving.cancel();
         if let Some(timeout) = self.finish_timeout {
             tokio::select! {
                 () = self.retire_all_workers(timeout) => {}
@@ -316,10 +334,13 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
 }
 
 /// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
-/// there.
+/// there. A worker that an earlier agent process gave up returns.
 fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
     let record = match state_dir.worker(&worker.name)? {
+        Some(known) if known.pool == worker.pool && known.facts.retired.as_deref() == Some(finish::DEPARTED) => {
+            WorkerRecord::new(&known.pool, Facts { retired: None, ..known.facts })
+        }
         Some(known) if known.pool == worker.pool => return Ok(known),
         Some(known) if known.facts.retired.is_none() => {
             let name = &worker.name;
@@ -415,12 +436,34 @@ fn build_connection_acceptor(
     Ok((Door::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
 }
 
+/// Serves the metrics and the health checks at the `admin` address, if it is set.
+async fn serve_admin_pages(
+    config: &AgentConfig,
+    workers: &Arc<Workers>,
+    status: watch::Receiver<SessionStatus>,
+    leaving: CancellationToken,
+) -> anyhow::Result<()> {
+    let Some(address) = config.admin else { return Ok(()) };
+    let context = workers.context();
+    // Open connections must not keep the state directory locked after the agent has stopped.
+    let served = Arc::downgrade(workers);
+    let ready = move || match served.upgrade().filter(|_| !leaving.is_cancelled()) {
+        Some(workers) => status.borrow().check_ready(&workers),
+        None => Err("workers none: the agent is stopping".to_owned()),
+    };
+    let (door, _) = build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
+    let bound = metrics::serve(address, door, Arc::clone(&context.metrics), ready, context.stop.clone()).await;
+    let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;
+    tracing::info!(%bound, "metrics served");
+    Ok(())
+}
+
 /// Serves the execution, output, health and reflection services until `stop` is cancelled.
 fn serve_grpc_services(
     listener: TcpListener,
     door: Door,
     executions: Executions,
-    mut live: watch::Receiver<bool>,
+    mut session: watch::Receiver<SessionStatus>,
     stop: CancellationToken,
 ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -447,14 +490,14 @@ fn serve_grpc_services(
     tokio::spawn(async move {
         loop {
             // Without a session, running executions continue, but the agent is not ready to accept new ones.
-            let status = if *live.borrow_and_update() {
+            let status = if session.borrow_and_update().is_open() {
                 tonic_health::ServingStatus::Serving
             } else {
                 tonic_health::ServingStatus::NotServing
             };
             reporter.set_service_status("remuda.agent.v1.ExecutionService", status).await;
             tokio::select! {
-                changed = live.changed() => if changed.is_err() { return },
+                changed = session.changed() => if changed.is_err() { return },
                 () = stop.cancelled() => return,
             }
         }

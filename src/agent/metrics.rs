@@ -198,13 +198,13 @@ fn probe_label(probe: &v1::Probe) -> &'static str {
     }
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz` in the background, and returns the bound address. `ready` reports whether
-/// the agent has a live session.
+/// Serves `/metrics`, `/livez` and `/readyz` in the background, and returns the bound address. `ready` returns the
+/// failed check if the agent is not ready.
 pub async fn serve(
     address: SocketAddr,
     door: Door,
     metrics: Arc<Metrics>,
-    ready: impl Fn() -> bool + Clone + Send + Sync + 'static,
+    ready: impl Fn() -> Result<(), String> + Clone + Send + Sync + 'static,
     stop: CancellationToken,
 ) -> std::io::Result<SocketAddr> {
     let listener = tokio::net::TcpListener::bind(address).await?;
@@ -247,12 +247,18 @@ pub async fn serve(
     Ok(bound)
 }
 
-fn handle_request(request: &Request<Incoming>, metrics: &Metrics, ready: &impl Fn() -> bool) -> Response<String> {
+fn handle_request(
+    request: &Request<Incoming>,
+    metrics: &Metrics,
+    ready: &impl Fn() -> Result<(), String>,
+) -> Response<String> {
     let (status, text) = match request.uri().path() {
         "/metrics" => (StatusCode::OK, metrics.text()),
         "/livez" => (StatusCode::OK, "[+]agent ok\n".to_owned()),
-        "/readyz" if ready() => (StatusCode::OK, "[+]session ok\n".to_owned()),
-        "/readyz" => (StatusCode::SERVICE_UNAVAILABLE, "[-]session none\n".to_owned()),
+        "/readyz" => match ready() {
+            Ok(()) => (StatusCode::OK, "[+]session ok\n[+]workers ok\n".to_owned()),
+            Err(check) => (StatusCode::SERVICE_UNAVAILABLE, format!("[-]{check}\n")),
+        },
         _ => (StatusCode::NOT_FOUND, "not found\n".to_owned()),
     };
     let mut response = Response::new(text);

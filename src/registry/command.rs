@@ -344,7 +344,7 @@ impl Command {
             Self::BeginReturn { outcome: JobOutcome::NotStarted, .. } => limits::AVAILABILITY_LEVEL,
             Self::AcquireWorkers { .. } => limits::COUNT_LEVEL,
             Self::CreateAccount(_) | Self::RemoveAccount { .. } => limits::ACCOUNTS_LEVEL,
-            Self::Operate { operation: Operation::OfLease { .. }, .. } => limits::LEASE_ORDERS_LEVEL,
+            Self::Operate { operation, .. } => operation.feature_level(),
             _ => 0,
         }
     }
@@ -537,6 +537,24 @@ pub enum Operation {
         /// The operation to perform.
         operation: Box<Operation>,
     },
+    /// Retires the worker at its own agent's request, until that agent registers it again. Requires
+    /// [`DEPARTURES_LEVEL`](crate::limits::DEPARTURES_LEVEL).
+    Depart {
+        /// The agent's live session.
+        session: SessionId,
+        /// Whether to end the current lease immediately.
+        now: bool,
+    },
+}
+
+impl Operation {
+    fn feature_level(&self) -> u32 {
+        match self {
+            Self::OfLease { operation, .. } => limits::LEASE_ORDERS_LEVEL.max(operation.feature_level()),
+            Self::Depart { .. } => limits::DEPARTURES_LEVEL,
+            _ => 0,
+        }
+    }
 }
 
 /// The table that a `Trim` command deletes rows from.

@@ -143,6 +143,9 @@ pub const AVAILABILITY_LEVEL: u32 = 4;
 pub const SHARING_LABELS_LEVEL: u32 = 4;
 /// The feature level that introduces container images and fresh roots without a network.
 pub const IMAGES_LEVEL: u32 = 4;
+/// The feature level from which an agent can give up its workers and register them again later, and from which the name of a worker
+/// that was retired in its agent's absence can be released.
+pub const DEPARTURES_LEVEL: u32 = 4;
 /// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
 /// after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);

@@ -75,6 +75,8 @@ pub enum NeedKind {
     PoolOutage,
     /// Many jobs in a row have failed, and none has succeeded on any worker.
     AllJobsFailing,
+    /// An agent is refused when it registers workers. The replicas track this outside the replicated state.
+    WorkersRefused,
 }
 
 /// Additional details about a problem.
@@ -119,7 +121,7 @@ impl Need {
             NeedKind::PoolOutage => 8,
             NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
-            NeedKind::AgentSilent => 5,
+            NeedKind::AgentSilent | NeedKind::WorkersRefused => 5,
             NeedKind::ProbeSuspended => 4,
             NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
             NeedKind::WorkersOutOfService => 2,

@@ -31,6 +31,7 @@ pub mod open_acquires;
 pub mod pages;
 pub mod raft;
 mod raft_runtime;
+pub mod refused_agents;
 pub mod replica;
 pub mod serve;
 pub mod service;
@@ -293,6 +294,7 @@ impl StartupComponents {
             pages: Pages::new(node.cluster_id(), node.replica_id()),
             metrics: self.metrics.clone(),
             minutes: self.minutes.clone(),
+            refused_agents: self.publisher.refused_agents(),
             health: HealthMonitor::new(node.clone(), self.metrics.clone(), &settings),
             backups,
             settings,

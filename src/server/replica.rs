@@ -20,6 +20,7 @@ use crate::open_acquires::OpenAcquires;
 use crate::pages::{Page, PageToken, Pages};
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
+use crate::refused_agents::RefusedAgents;
 use crate::tasks::backups::Backups;
 use crate::tasks::liveness::Liveness;
 use crate::tasks::renewals::Renewals;
@@ -44,6 +45,8 @@ pub struct Replica {
     pub metrics: Arc<Metrics>,
     /// Per-minute statistics for the last hour of each pool.
     pub minutes: Arc<Minutes>,
+    /// The agents whose workers were recently refused.
+    pub refused_agents: Arc<RefusedAgents>,
     /// The backup scheduler, or `None` if scheduled backups are not configured.
     pub backups: Option<Arc<Backups>>,
     /// The health monitor for this replica and its cluster.

@@ -250,6 +250,9 @@ reasons! {
     ROOT_NOT_READY FailedPrecondition Absent 0
         "An image or network setting was requested for this lease, and that root is still being prepared or has failed."
         "Wait until the request for the root has succeeded, or return the worker."
+    COMMANDS_DISABLED FailedPrecondition Absent 0
+        "The worker can only be leased. Its agent has the setting `commands = false`, so it runs no commands and copies no files."
+        "Use `remuda acquire -- COMMAND` to run the command on your own machine while it holds the worker, or choose another pool."
     AGENT_TOO_OLD Unimplemented Absent 0
         "The worker's agent runs an earlier release, which does not support project uploads, stored output, images, or multiple commands per lease."
         "Upgrade the agent. Until then `remuda run` works without a directory and without --fetch, and only its caller gets the output."
@@ -315,7 +318,7 @@ reasons! {
         "No action is needed: it is proposed again when it is due."
     ALREADY_REGISTERED(AlreadyRegistered) AlreadyExists Absent 0
         "The worker's name belongs to another agent."
-        "Give the worker another name, or run `remuda worker release` if the other agent is permanently gone."
+        "`remuda needs` shows how to free the name, usually with `remuda worker release`. Or remove `name` from the agent's settings to get a generated one."
     WORKER_RETIRED(WorkerRetired) FailedPrecondition Absent 0
         "The worker has been retired, so it cannot be registered again."
         "Register it under a new name."

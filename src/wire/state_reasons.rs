@@ -139,10 +139,13 @@ state_reasons! {
             "Register a new worker under a new name, or raise the limit for future workers."
         Lost LOST
             "The worker's agent was unreachable for longer than the pool's retention.lost."
-            "If its host is back, register the worker under a new name."
+            "The worker returns if its agent reconnects. To give its name to a reinstalled host, run `remuda worker release`."
         DoNotReuse DO_NOT_REUSE
             "The worker was reported as not reusable, by the holder of the lease or by the exit status of the job."
             "Register a new worker under a new name."
+        Departed DEPARTED
+            "The worker's agent gave it up, because the agent stopped with `on_stop = \"finish\"` or its settings no longer list the worker."
+            "No action is needed. The worker returns if its agent registers it again, and is otherwise removed after the pool's retention.retired."
     }
     CAUSES cause Cause "of a cleaning" {
         Joined JOINED "The worker was registered." ""
@@ -225,7 +228,10 @@ state_reasons! {
             "`remuda jobs` lists the jobs, and `remuda jobs NAME` says why one waits. Correct what it asks for, or start an agent whose workers fit."
         AgentSilent AGENT_SILENT
             "An agent has stopped responding. Its workers are lost until it reconnects."
-            "Check the agent's host. If it is permanently gone, its workers are retired after the pool's retention.lost."
+            "Check the agent's host. If it is permanently gone, run `remuda worker retire` on its workers, or wait for the pool's retention.lost."
+        WorkersRefused WORKERS_REFUSED
+            "A host's agent is running, but the cluster refuses to register its workers, for example because the host was reinstalled and its worker names belong to its previous agent."
+            "Follow the advice in the DETAIL column of `remuda needs`. The agent tries again about every 30 seconds."
         ProbeSuspended PROBE_SUSPENDED
             "A health probe failed on so many workers that the probe itself may be faulty. Its results are ignored until it is resumed."
             "Correct the probe, then run `remuda pool resume-probe`."

@@ -155,6 +155,17 @@ fn non_loopback_ports_require_tls_unless_insecure() {
 }
 
 #[test]
+fn loopback_listener_is_suspicious_only_with_remote_replicas() {
+    let warns = |flags: &[(&str, &str)]| load(VALID_CONFIG, &[], flags).unwrap().is_unreachable_for_remote_clients();
+    let remote = ("endpoints", "127.0.0.1:7400,replica-2:7400");
+    assert!(warns(&[remote]));
+    assert!(!warns(&[("endpoints", "localhost:1,[::1]:2,127.0.0.9:3")]));
+    assert!(!warns(&[remote, ("advertise", "tunnel:7500")]));
+    assert!(!warns(&[remote, ("listen", "0.0.0.0:7500"), ("ca", "ca.pem")]));
+    assert!(!warns(&[remote, ("commands", "false")]));
+}
+
+#[test]
 fn every_key_rejects_a_wrong_type_and_reports_its_line() {
     for key in SCHEMA.keys {
         let bad = match key.form {

@@ -1,15 +1,25 @@
-//! Implements `on_stop = "finish"`, which lets jobs finish before the agent leaves the cluster permanently.
+//! Gives up workers: all of them when an agent with `on_stop = "finish"` stops, and those that were removed from the
+//! settings when an agent starts.
 //!
-//! The agent asks the registry to retire its workers. Idle workers are retired immediately, and leased ones after their
-//! job and its cleanup. No new jobs arrive, and the last ones leave nothing behind.
+//! The agent asks the registry to retire the workers. Idle workers are retired immediately, and leased ones after their
+//! job and its cleanup. No new jobs arrive, and the last ones leave nothing behind. The retirement has the reason
+//! `DEPARTED`, which lasts only until the agent registers the worker again. Below feature level 4 it is permanent.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use remuda_client::Error;
+use remuda_wire::reasons::SESSION_ENDED;
 use remuda_wire::v1;
 
 use super::Agent;
 use crate::worker::WorkerHandle;
+use crate::worker::session::SessionStatus;
+use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
+
+/// The reason for the retirement of a worker that its agent gave up.
+pub(super) const DEPARTED: &str = "DEPARTED";
 
 mod limits {
     use std::time::Duration;
@@ -20,6 +30,30 @@ mod limits {
     /// How long a departing agent waits for the cluster to confirm a heartbeat that acknowledges the retirement of its
     /// workers. This allows a few attempts.
     pub(super) const RETIREMENT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
+}
+
+/// Returns the workers that the agent has served before and that are missing from `configured`.
+///
+/// A worker that was removed during a lease is left out. Nothing cleans up after its job, so it must be reported as
+/// lost.
+pub(super) fn removed_workers(
+    state_dir: &StateFolder,
+    configured: &[(String, WorkerRecord)],
+) -> Result<Vec<(String, WorkerRecord)>, FolderError> {
+    let mut removed = Vec::new();
+    for name in state_dir.worker_names()? {
+        if configured.iter().any(|(known, _)| *known == name) {
+            continue;
+        }
+        match state_dir.worker(&name) {
+            Ok(record) => {
+                let idle = record.filter(|record| record.facts.retired.is_none() && record.facts.epoch == 0);
+                removed.extend(idle.map(|record| (name, record)));
+            }
+            Err(error) => tracing::warn!(%error, "cannot read the record of a worker that is no longer configured"),
+        }
+    }
+    Ok(removed)
 }
 
 impl Agent {
@@ -38,24 +72,77 @@ impl Agent {
     /// Asks the registry to retire a worker, and waits until it is retired. If `end_lease_now` is set, its lease is
     /// ended immediately.
     async fn retire(&self, worker: &WorkerHandle, end_lease_now: bool) {
+        let mut status = worker.status();
+        let mut sessions = self.sessions.status.subscribe();
+        // A new session registers the worker again, so the request is repeated in each one.
+        while status.borrow().facts.retired.is_none() {
+            let current = sessions.borrow_and_update().clone();
+            match current {
+                // The name may belong to another agent, whose worker must not be retired.
+                SessionStatus::Open { refused, .. } if refused.contains_key(&worker.name) => return,
+                SessionStatus::Open { session, .. } => {
+                    let asked = self.give_up(&worker.name, session, end_lease_now, "its agent is stopping").await;
+                    if let Some(error) = asked.err().filter(|error| !error.is(SESSION_ENDED.name)) {
+                        // The worker is already retired.
+                        tracing::info!(worker = worker.name, %error, "cannot retire the worker");
+                        return;
+                    }
+                }
+                SessionStatus::Failed(_) if status.borrow().facts.epoch == 0 => return,
+                SessionStatus::Failed(_) | SessionStatus::Connecting => {}
+            }
+            tokio::select! {
+                _ = status.wait_for(|status| status.facts.retired.is_some()) => return,
+                _ = sessions.changed() => {}
+            }
+        }
+    }
+
+    /// Retires the workers that were removed from the settings, so that they are not reported as lost. Waits for a
+    /// session with a cluster that would let them return.
+    pub(super) async fn retire_removed_workers(&self) {
+        let mut sessions = self.sessions.status.subscribe();
+        for (name, record) in &self.removed {
+            let worker = format!("pools/{}/workers/{name}", record.pool);
+            let result = loop {
+                let current = sessions.borrow_and_update().clone();
+                if let SessionStatus::Open { session, departures: true, .. } = current {
+                    match self.give_up(&worker, session, false, "removed from its agent's settings").await {
+                        Err(error) if error.is(SESSION_ENDED.name) => {}
+                        result => break result,
+                    }
+                }
+                drop(sessions.changed().await);
+            };
+            // Any other refusal means that the worker is retired, gone or owned by another agent.
+            tracing::info!(worker, retired = result.is_ok(), "gave up a worker that is no longer configured");
+            let state_dir = Arc::clone(&self.workers.context().folder);
+            let name = name.clone();
+            let mut record = record.clone();
+            record.facts.retired = Some(DEPARTED.to_owned());
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || state_dir.save_worker(&name, &record)).await {
+                tracing::warn!(worker, %error, "cannot write the worker's record");
+            }
+        }
+    }
+
+    async fn give_up(&self, worker: &str, session: u64, end_lease_now: bool, reason: &str) -> Result<(), Error> {
         let context = self.workers.context();
         let request = v1::RetireWorkerRequest {
-            name: worker.name.clone(),
+            name: worker.to_owned(),
             actor: context.agent.clone(),
-            reason: "its host leaves".to_owned(),
+            reason: reason.to_owned(),
             now: end_lease_now,
+            session,
             ..Default::default()
         };
-        if let Err(error) = context.link.ask(&request).await {
-            // The worker is already retired, or was never registered.
-            tracing::info!(worker = worker.name, %error, "cannot retire the worker");
-            return;
-        }
-        let mut status = worker.status();
-        drop(status.wait_for(|status| status.facts.retired.is_some()).await);
+        context.link.ask(&request).await.map(drop)
     }
 
     async fn acknowledge_retirements(&self) {
+        if !self.sessions.status.borrow().is_open() {
+            return;
+        }
         let retired = self.workers.retired();
         if tokio::time::timeout(
             limits::RETIREMENT_ACK_TIMEOUT,

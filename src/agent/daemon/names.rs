@@ -29,8 +29,10 @@ pub(super) fn expand_workers(
 ) -> Result<Vec<WorkerConfig>, FolderError> {
     let saved = state_dir.generated_names()?;
     let mut generated = saved.clone();
-    let fixed = tables.iter().flat_map(WorkerConfig::fixed_names);
-    let taken: BTreeSet<String> = fixed.chain(saved.values().flatten().cloned()).collect();
+    let mut taken: BTreeSet<String> = tables.iter().flat_map(WorkerConfig::fixed_names).collect();
+    // A generated name that was copied into the settings now belongs to that table.
+    generated.values_mut().for_each(|names| names.retain(|name| !taken.contains(name)));
+    taken.extend(saved.values().flatten().cloned());
     let prefix = name_prefix(host, agent_id);
     let mut unused = (1..).map(|number: u32| format!("{prefix}-{number}")).filter(|name| !taken.contains(name));
     let mut tables_per_pool = BTreeMap::<&str, usize>::new();

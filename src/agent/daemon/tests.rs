@@ -149,7 +149,9 @@ async fn metrics_are_served_and_count_runs_and_heartbeats() {
     let metrics = Metrics::new();
     let stop = CancellationToken::new();
     let any = ([127, 0, 0, 1], 0).into();
-    let bound = metrics::serve(any, Door::default(), Arc::clone(&metrics), || false, stop.clone()).await.unwrap();
+    let bound = metrics::serve(any, Door::default(), Arc::clone(&metrics), || Err("session none".into()), stop.clone())
+        .await
+        .unwrap();
     metrics.heartbeat_answered();
     metrics.run_began();
     let step = v1::Step { name: "stop".into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
@@ -188,6 +190,34 @@ async fn get(address: std::net::SocketAddr, path: &str) -> String {
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
     text
+}
+
+#[test]
+fn only_a_departed_worker_returns_after_a_restart() {
+    let home = tempfile::tempdir().unwrap();
+    let state_dir = StateFolder::open(home.path()).unwrap();
+    let worker = WorkerConfig { pool: "ci".into(), name: "w-1".into(), ..WorkerConfig::default() };
+    for (reason, returns) in [("DEPARTED", true), ("SPENT", false), ("OPERATOR", false), ("DO_NOT_REUSE", false)] {
+        let facts = Facts { seen: 9, retired: Some(reason.into()), ..Facts::default() };
+        state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts)).unwrap();
+        let loaded = load_worker_record(&state_dir, &worker).unwrap();
+        assert_eq!((loaded.facts.retired.is_none(), loaded.facts.seen), (returns, 9), "{reason}");
+        assert_eq!(state_dir.worker("w-1").unwrap(), Some(loaded), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn agent_whose_workers_are_all_retired_is_not_ready_and_opens_no_session() {
+    let rig = Rig::new(1).await;
+    let config = rig.config(&["w-1"]);
+    let facts = Facts { retired: Some("SPENT".into()), ..Facts::default() };
+    StateFolder::open(&config.state_dir).unwrap().save_worker("w-1", &WorkerRecord::new("ci", facts)).unwrap();
+    let mut agent = Agent::start(&config, launcher()).await.unwrap();
+    assert!(agent.sessions.keep(&agent.stop).now_or_never().is_none());
+    let reason = agent.sessions.status.borrow().check_ready(&agent.workers).unwrap_err();
+    assert!(reason.contains("all workers are retired"), "{reason}");
+    agent.stop_tasks().await;
+    assert!(rig.registry.memory.lock().opens.is_empty());
 }
 
 #[test]

@@ -301,7 +301,13 @@ impl AgentService for Service {
             });
             let workers = workers.collect();
             let heartbeat_interval = memory.heartbeat_interval();
-            Ok(v1::OpenSessionResponse { header: header(session), session, heartbeat_interval, workers })
+            Ok(v1::OpenSessionResponse {
+                header: header(session),
+                session,
+                heartbeat_interval,
+                workers,
+                departures: true,
+            })
         })?;
         if decrement_if_positive(&self.faults.lose_opens) {
             return Err(Status::unavailable("the answer was lost"));

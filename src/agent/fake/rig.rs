@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use remuda_wire::agent::v1::execution_service_client::ExecutionServiceClient;
 use remuda_wire::v1;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::Channel;
@@ -27,7 +27,7 @@ use crate::worker::link::Link;
 use crate::worker::session::{Farewell, HostDescription, Joining, SessionManager};
 use crate::worker::state::Facts;
 use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
-use crate::worker::{AgentContext, Cleaner, Workers};
+use crate::worker::{AgentContext, Cleaner, CleaningSlots, Workers};
 
 /// A fake registry with replicas, a state directory and a fake cleaner. Agents can be started on it one after another.
 pub(crate) struct Rig {
@@ -83,8 +83,7 @@ impl Rig {
             agent: identity.id.clone(),
             cleaner,
             distance: Arc::default(),
-            slots: Arc::new(Semaphore::new(slots)),
-            idle_check_slot: Arc::new(Semaphore::new(1)),
+            slots: CleaningSlots::new(slots, ["ci"]),
             metrics: Metrics::new(),
             ended_session: watch::Sender::new(0),
             watched_revision: watch::Sender::new(0),
@@ -110,12 +109,12 @@ impl Rig {
             };
             served.handles().map(described).collect()
         });
-        let live = watch::Sender::new(false);
+        let status = watch::Sender::default();
         let served = Arc::clone(&workers);
         let joining = self.joining.clone();
         let host = description;
         let farewell = Farewell::default();
-        let sessions = SessionManager { identity, host, workers: served, describe_workers, joining, live, farewell };
+        let sessions = SessionManager { identity, host, workers: served, describe_workers, joining, status, farewell };
         let until = stop.clone();
         let session_task = tokio::spawn(async move { sessions.keep(&until).await });
         SessionAgent { workers, stop, session_task }

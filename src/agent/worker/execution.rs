@@ -107,6 +107,8 @@ pub struct Executions {
     pub stop: CancellationToken,
     /// The visits that are currently in use. A visit lets an account access a job without holding its lease.
     pub visits: Arc<Visits>,
+    /// Whether commands may be started, which includes the helpers that copy files.
+    pub commands: bool,
 }
 
 /// An execution that the caller is authorized to access.
@@ -259,6 +261,9 @@ impl Executions {
         let ExecutionRef { proof, id } = check::validate_execute(&request)?;
         let proof = proof.clone();
         let id = id.map(str::to_owned);
+        if !self.commands {
+            return Err(refusal::commands_disabled_error(&proof.worker));
+        }
         if self.closing.is_cancelled() {
             return Err(refusal::agent_stopping_error());
         }

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use remuda_wire::v1;
-use tokio::sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -36,15 +36,18 @@ pub mod execution;
 pub mod link;
 mod report;
 pub mod session;
+mod slots;
 mod start;
 pub mod state;
 pub mod state_folder;
 mod task;
 
+use slots::CleaningSlot;
 use task::WorkerTask;
 
 pub use cleaner::Cleaner;
 pub(crate) use cleaner::HostCleaner;
+pub use slots::CleaningSlots;
 pub(crate) use start::start_job;
 
 /// A snapshot of a worker's state, which its task publishes for other tasks to read.
@@ -74,11 +77,8 @@ pub struct AgentContext {
     pub cleaner: Arc<dyn Cleaner>,
     /// The estimator of round-trip time and clock skew to the replicas.
     pub distance: Arc<Distance>,
-    /// The semaphore that limits the number of concurrent cleaning runs.
-    pub slots: Arc<Semaphore>,
-    /// An extra permit for the health checks of idle workers, so that they do not queue behind the cleaning of returned
-    /// workers.
-    pub idle_check_slot: Arc<Semaphore>,
+    /// The limits on concurrent cleaning runs.
+    pub slots: CleaningSlots,
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
     /// The highest session ID that is known to have ended.
@@ -113,7 +113,7 @@ enum WorkerMessage {
     Input(Input),
     SlotGranted {
         run: u64,
-        slot: OwnedSemaphorePermit,
+        slot: CleaningSlot,
     },
     /// A request to start a command, with a channel for the verdict.
     Admit {
@@ -168,7 +168,7 @@ impl Workers {
         self.handles().filter_map(progress_of).collect()
     }
 
-    /// Returns the names of the permanently retired workers, which every heartbeat acknowledges.
+    /// Returns the names of the retired workers, which every heartbeat acknowledges.
     pub fn retired(&self) -> Vec<String> {
         self.handles()
             .filter(|handle| handle.status.borrow().facts.retired.is_some())

@@ -19,6 +19,7 @@
 //! * An incarnation is never used for two different open requests.
 //! * A watch never delivers a revision below one that an earlier watch of the same session has passed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -39,11 +40,13 @@ use crate::worker::state_folder::{FolderError, Identity};
 pub use final_heartbeat::Farewell;
 pub use joining::Joining;
 use lag::WatchLag;
+pub use status::SessionStatus;
 
 mod address;
 mod final_heartbeat;
 mod joining;
 mod lag;
+mod status;
 #[cfg(test)]
 mod tests;
 
@@ -91,12 +94,12 @@ pub struct SessionManager {
     pub host: HostDescription,
     /// The agent's workers.
     pub workers: Arc<Workers>,
-    /// A callback that describes the current state of each worker, omitting permanently retired ones.
+    /// A callback that describes the current state of each worker, omitting retired ones.
     pub describe_workers: Arc<dyn Fn() -> Vec<v1::SessionWorker> + Send + Sync>,
     /// The credentials for joining a cluster that does not know the agent, if they are configured.
     pub joining: Option<Joining>,
-    /// Whether a session is open. `/readyz` and the gRPC health service report this.
-    pub live: tokio::sync::watch::Sender<bool>,
+    /// Whether a session is open, or why not. `/readyz` and the gRPC health service report this.
+    pub status: tokio::sync::watch::Sender<SessionStatus>,
     /// The tracker of which retired workers the agent has acknowledged to the cluster in heartbeats.
     pub farewell: Farewell,
 }
@@ -142,12 +145,13 @@ impl SessionManager {
             if opened.refused == 0 {
                 refusal_backoff.reset();
             }
-            self.live.send_replace(true);
             let end = tokio::select! {
                 end = self.keep_session_open(&opened, &mut refusal_backoff) => end,
                 () = stop.cancelled() => SessionEnd::Stopped,
             };
-            self.live.send_replace(false);
+            if end != SessionEnd::RetryRefusedWorkers {
+                self.status.send_replace(SessionStatus::Connecting);
+            }
             match end {
                 SessionEnd::Ended => tracing::warn!(
                     session = opened.session,
@@ -176,6 +180,11 @@ impl SessionManager {
         let mut floor = 0;
         let mut joined = false;
         loop {
+            if (self.describe_workers)().is_empty() {
+                // The cluster accepts no session without workers.
+                self.report_failure(status::ALL_RETIRED.to_owned());
+                return std::future::pending().await;
+            }
             let endpoint = self.advertised_endpoint().await;
             let message = self.build_open_session_request(self.advance_incarnation(floor).await?, endpoint);
             failpoint::hit("agent.session.after_incarnation");
@@ -196,13 +205,12 @@ impl SessionManager {
             }
             let pause = refusal_backoff.pause();
             if refusal.is(AGENT_DUPLICATED.name) {
-                tracing::error!(
-                    folder = %self.workers.context().folder.path().display(),
-                    ?pause,
-                    "another agent is running with this agent's identity: if this state directory was moved here, this \
-                     agent takes over some seconds after the other has stopped; if it is a copy, stop this agent, \
-                     empty the directory and start it again"
-                );
+                self.report_failure(format!(
+                    "another agent is running with this agent's identity: if {} is a copy, for example from a machine \
+                     image, stop this agent, empty the directory and start it again; if it was moved here, this agent \
+                     takes over some seconds after the other has stopped",
+                    self.workers.context().folder.path().display()
+                ));
                 tokio::time::sleep(pause).await;
                 continue;
             }
@@ -213,11 +221,18 @@ impl SessionManager {
                 ?pause,
                 "the cluster refuses this agent's session: trying again after a pause"
             );
+            self.status.send_replace(SessionStatus::Failed(format!("{}: {}", refusal.reason(), refusal.message())));
             // A state directory restored from a backup has an incarnation that is too low. The refusal includes the
             // registry's latest one.
             floor = refusal.fact("last_incarnation").and_then(|last| last.parse().ok()).unwrap_or(0);
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Logs why no session can be opened, and makes the reason available to `/readyz`.
+    fn report_failure(&self, reason: String) {
+        tracing::error!("{reason}");
+        self.status.send_replace(SessionStatus::Failed(reason));
     }
 
     /// Returns the endpoint at which clients can reach this agent, waiting for a route to the replicas if it depends on
@@ -227,11 +242,9 @@ impl SessionManager {
         loop {
             match address::resolve_wildcard(&self.host.execution_endpoint, &self.host.replicas).await {
                 Ok(endpoint) => return endpoint,
-                Err(error) => {
-                    let problem =
-                        format!("cannot find this host's address: {error}; check `endpoints`, or set `advertise`");
-                    tracing::error!("{problem}");
-                }
+                Err(error) => self.report_failure(format!(
+                    "cannot find this host's address: {error}; check `endpoints`, or set `advertise`"
+                )),
             }
             tokio::time::sleep(backoff.pause()).await;
         }
@@ -292,6 +305,7 @@ impl SessionManager {
         let (revision, term) = stood_at(response.header.as_ref());
         let session = response.session;
         let mut refused = 0;
+        let mut refusals = BTreeMap::new();
         for result in &response.workers {
             let worker = &result.name;
             let reason = &result.refused;
@@ -302,6 +316,7 @@ impl SessionManager {
             if !reason.is_empty() {
                 let remedy = reasons::find(reason).map(|known| known.remedy);
                 tracing::error!(worker, reason, detail, remedy, "the cluster refuses to register this worker");
+                refusals.insert(worker.clone(), format!("{reason}: {detail}"));
             }
             if !reason.is_empty() && !retired {
                 refused += 1;
@@ -309,6 +324,7 @@ impl SessionManager {
                 handle.send(Input::SessionOpened { session, revision });
             }
         }
+        self.status.send_replace(SessionStatus::Open { session, departures: response.departures, refused: refusals });
         self.workers.context().metrics.session_opened();
         let incarnation = request.incarnation;
         tracing::info!(

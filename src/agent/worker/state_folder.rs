@@ -263,6 +263,15 @@ impl StateFolder {
         }
     }
 
+    /// Returns the names of all workers that this agent has ever served.
+    pub fn worker_names(&self) -> Result<Vec<String>, FolderError> {
+        let path = self.path.join("facts");
+        let entries = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let entries = entries.map_err(|source| io_error(&path, source))?;
+        let name = |entry: &fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned());
+        Ok(entries.iter().filter_map(name).filter(|name| !name.is_empty()).collect())
+    }
+
     /// Writes a local worker's record and syncs it to disk.
     pub fn save_worker(&self, name: &str, record: &WorkerRecord) -> Result<(), FolderError> {
         replace_atomically(&self.worker_path(name), record)

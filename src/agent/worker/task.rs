@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use remuda_wire::v1;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{AgentContext, WorkerMessage, WorkerStatus, report};
+use super::{AgentContext, CleaningSlot, WorkerMessage, WorkerStatus, report};
 use crate::failpoint;
 use crate::worker::state::{Action, AssignedLease, CleaningRun, Facts, Input, JobVerdict, WorkerStateMachine};
 use crate::worker::state_folder::{FolderError, WorkerRecord};
@@ -48,7 +48,7 @@ pub(super) struct WorkerTask {
     /// A token that cancels the current wait for permission to start a cleaning run.
     slot_wait: Option<CancellationToken>,
     /// The permit for a cleaning run that was just granted, held until the run starts.
-    slot: Option<OwnedSemaphorePermit>,
+    slot: Option<CleaningSlot>,
     run: Option<(u64, CancellationToken)>,
     report: Option<(u64, CancellationToken)>,
     verdict_sender: Option<oneshot::Sender<JobVerdict>>,
@@ -239,19 +239,13 @@ impl WorkerTask {
     fn queue_cleaning_run(&mut self, run_token: u64) {
         let cancel = self.context.stop.child_token();
         self.slot_wait = Some(cancel.clone());
-        let slots = Arc::clone(&self.context.slots);
+        let context = Arc::clone(&self.context);
+        let pool = self.pool.clone();
         let inputs = self.inputs.clone();
-        let idle_check_slot = self.machine.is_idle_check(run_token).then(|| Arc::clone(&self.context.idle_check_slot));
+        let is_idle_check = self.machine.is_idle_check(run_token);
         self.context.tasks.spawn(async move {
-            let idle_check_slot = async {
-                match idle_check_slot {
-                    Some(slot) => slot.acquire_owned().await,
-                    None => std::future::pending().await,
-                }
-            };
             let slot = tokio::select! {
-                slot = slots.acquire_owned() => slot.expect("the slots are never closed"),
-                slot = idle_check_slot => slot.expect("the slot of idle checks is never closed"),
+                slot = context.slots.acquire(&pool, is_idle_check) => slot,
                 () = cancel.cancelled() => return,
             };
             if let Some(inputs) = inputs.upgrade() {

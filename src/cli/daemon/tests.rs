@@ -78,6 +78,7 @@ const AGENT: Daemon = Daemon {
         ("endpoints", "[\"127.0.0.1:7400\", \"http://127.0.0.1:7410\"]"),
         ("state_dir", "\"/var/lib/agent\""),
         ("workers.pool", "\"ci\""),
+        ("workers.name", "\"w-1\""),
     ],
     invalid_values: &[
         ("endpoints", &["[]", "[\"\"]", "[\"a\"]", "[\"ftp://a:1\"]", "[\"http://a:1/x\"]", "[\"a:1\", \"a:99999\"]"]),
@@ -267,8 +268,9 @@ fn reports_exactly_the_missing_required_key() {
         for key in daemon.schema.keys {
             let needed = key.unset == Unset::Refused;
             // `replica_id` is optional, but the valid file needs it because `cluster` does not list this replica's
-            // address.
-            let good = daemon.good.iter().any(|(path, _)| *path == key.path) && key.path != "replica_id";
+            // address. `workers.name` keeps the table from disappearing when `workers.pool` is removed.
+            let is_optional = ["replica_id", "workers.name"].contains(&key.path);
+            let good = daemon.good.iter().any(|(path, _)| *path == key.path) && !is_optional;
             assert_eq!(good, needed, "{}", key.path);
             if needed {
                 let (path, found) = problems(daemon, &SettingsFile::with_changes(daemon, &[(key.path, None)]));
@@ -329,7 +331,7 @@ fn reports_conflicting_keys_once() {
         }
     }
     let twice = ["[[workers]]", "pool = \"ci\"", "name = \"w-1\""].map(str::to_owned);
-    let mut text = SettingsFile::with_changes(&AGENT, &[("workers.name", Some("\"w-1\""))]);
+    let mut text = SettingsFile::with_changes(&AGENT, &[]);
     text.lines.extend(twice);
     let (path, found) = problems(&AGENT, &text);
     let expected = format!("{}:{}: workers[1].name: ", path.display(), text.lines.len());

@@ -17,7 +17,8 @@ use crate::limits;
 use crate::model::failure_policy::NoRetryReason;
 use crate::model::plan::Evidence;
 use crate::model::worker::{
-    AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, Then, Verdict, WorkerState,
+    AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, Then, Verdict, Worker,
+    WorkerState,
 };
 
 use super::cleaning::{CleaningExit, CleaningRunResult};
@@ -33,13 +34,13 @@ impl Entry<'_> {
             worker.record_recovery(&spec.maintenance, &spec.breaker, now);
             worker.pending_move.take()
         });
-        let exit = match next.map(|next| (next.then, next.audit)) {
-            None | Some((Then::Ready, _)) => self.state_after_cleaning(id, &mut run_result),
-            Some((then @ Then::Retired, audit)) => {
-                let to = self.retired_state(id, RetiredReason::Operator);
+        let exit = match next.map(|next| (next.then, next.by, next.audit)) {
+            None | Some((Then::Ready, ..)) => self.state_after_cleaning(id, &mut run_result),
+            Some((then @ Then::Retired, by, audit)) => {
+                let to = self.retired_state(id, self.requested_retirement_reason(id, by));
                 CleaningExit { step: Step::Retire, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
             }
-            Some((then @ (Then::Maintenance | Then::Held), audit)) => {
+            Some((then @ (Then::Maintenance | Then::Held), _, audit)) => {
                 let held = then == Then::Held;
                 let reason = if held { MaintenanceReason::Held } else { MaintenanceReason::Operator };
                 let (_, to) = self.maintenance_state_for(id, reason, Some(audit.clone()));
@@ -53,15 +54,12 @@ impl Entry<'_> {
     fn state_after_cleaning(&self, id: &WorkerId, run_result: &mut CleaningRunResult<'_>) -> CleaningExit {
         let exit = |step, to, result| CleaningExit { step, to, result, audit: None };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let reuse = &self.spec(id).reuse;
-        let reached_max_uses = reuse.max_uses.is_some_and(|limit| worker.uses >= limit);
-        let reached_max_age = reuse.max_age.is_some_and(|limit| self.now().since(worker.registered.at) >= limit);
         if worker.broken {
             let (reason, to) = self.maintenance_state_for(id, MaintenanceReason::DeclaredBroken, None);
             exit(Step::Fail, to, ReturnResult::Failed(reason))
         } else if worker.do_not_reuse {
             exit(Step::Spend, self.retired_state(id, RetiredReason::DoNotReuse), ReturnResult::NotReused)
-        } else if reached_max_uses || reached_max_age {
+        } else if self.has_reached_reuse_limit(worker) {
             exit(Step::Spend, self.retired_state(id, RetiredReason::Spent), ReturnResult::Spent)
         } else if worker.failures().quarantined {
             let jobs = worker.failures().failed_jobs.causes();
@@ -71,6 +69,13 @@ impl Entry<'_> {
         } else {
             exit(Step::Pass, WorkerState::Ready { cleaned_at: self.now() }, ReturnResult::Clean)
         }
+    }
+
+    /// Returns `true` if the worker has reached its pool's `max_uses` or `max_age`.
+    pub(super) fn has_reached_reuse_limit(&self, worker: &Worker) -> bool {
+        let reuse = &self.spec(&worker.id).reuse;
+        reuse.max_uses.is_some_and(|limit| worker.uses >= limit)
+            || reuse.max_age.is_some_and(|limit| self.now().since(worker.registered.at) >= limit)
     }
 
     /// Ends the cleaning of a worker that cannot return to service: it has used all its cleaning attempts, is
@@ -94,26 +99,26 @@ impl Entry<'_> {
         };
         let excused = self.record_failed_check(id, &reason);
         let next = self.state.change_worker(id, |worker| worker.pending_move.take());
-        let (step, to, audit) = match next.map(|next| (next.then, next.audit)) {
-            Some((Then::Retired, audit)) => {
-                (Step::Retire, self.retired_state(id, RetiredReason::Operator), Some(audit))
+        let (step, to, audit) = match next.map(|next| (next.then, next.by, next.audit)) {
+            Some((Then::Retired, by, audit)) => {
+                (Step::Retire, self.retired_state(id, self.requested_retirement_reason(id, by)), Some(audit))
             }
-            Some((Then::Maintenance, audit)) => {
+            Some((Then::Maintenance, _, audit)) => {
                 let asked = Some(audit.clone());
                 let state = Maintenance { reason, retry_at: None, audit: asked, lost_at: None, given_up: None };
                 (Step::Fail, WorkerState::Maintenance(Box::new(state)), Some(audit))
             }
-            Some((Then::Held, audit)) => {
+            Some((Then::Held, _, audit)) => {
                 let (_, to) = self.maintenance_state_for(id, MaintenanceReason::Held, Some(audit.clone()));
                 (Step::Fail, to, Some(audit))
             }
-            None | Some((Then::Ready, _)) if excused => {
+            None | Some((Then::Ready, ..)) if excused => {
                 let wait = self.spec(id).maintenance.retry_after.min(limits::OUTAGE_RETRY_INTERVAL);
                 let retry_at = Some(self.now() + wait);
                 let state = Maintenance { reason, retry_at, audit: None, lost_at: None, given_up: None };
                 (Step::Fail, WorkerState::Maintenance(Box::new(state)), None)
             }
-            None | Some((Then::Ready, _)) => {
+            None | Some((Then::Ready, ..)) => {
                 let now = self.now();
                 let spec = self.spec(id).clone();
                 self.state.change_worker(id, |worker| worker.record_maintenance_entry(&reason, &spec.maintenance, now));
@@ -131,11 +136,11 @@ impl Entry<'_> {
     }
 
     /// Builds the Retired state for a worker. Its row is kept for `retention.retired`, or for `retention.lost` if that
-    /// is longer and its agent is disconnected.
+    /// is longer and its disconnected agent must learn that the worker cannot return.
     pub(super) fn retired_state(&self, id: &WorkerId, reason: RetiredReason) -> WorkerState {
         let retention = &self.spec(id).retention;
         let has_session = self.state.workers.get(id).is_some_and(|worker| worker.session.is_some());
-        let awaits_agent = !has_session && reason != RetiredReason::Lost;
+        let awaits_agent = !has_session && !reason.allows_return();
         let kept = if awaits_agent { retention.retired.max(retention.lost) } else { retention.retired };
         WorkerState::Retired { reason, remove_at: self.now() + kept, acknowledged: false }
     }

@@ -143,6 +143,7 @@ impl Entry<'_> {
             self.transition_worker(id, Step::Silence, to, TransitionDetail::default());
         }
         self.state.change_worker(id, |worker| worker.session = None);
+        self.complete_departure(id);
     }
 
     /// Closes the worker's current cleaning run, moves the worker out of Cleaning and records the result of its return.

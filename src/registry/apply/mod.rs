@@ -20,6 +20,7 @@ mod admission;
 mod after_cleaning;
 mod cleaning;
 mod deadlines;
+mod departures;
 mod digests;
 mod entry;
 mod evaluate_receipt;

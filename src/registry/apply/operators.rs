@@ -22,6 +22,7 @@ use crate::model::worker::{
 };
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
+use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
 use super::cleaning::CleaningStartDetails;
@@ -43,7 +44,8 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         check_etag(etag, worker.generation)?;
         check_lease_condition(worker, operation)?;
-        if !is_operation_allowed(worker, operation) {
+        self.check_departure(worker, operation)?;
+        if !is_operation_allowed(self.state, worker, operation) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         let audit = AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() };
@@ -63,6 +65,7 @@ impl Entry<'_> {
             Operation::Maintain { now } => self.request_state_change(id, Then::Maintenance, *now, audit),
             Operation::Retire { now } => self.request_state_change(id, Then::Retired, *now, audit),
             Operation::Hold { now } => self.request_state_change(id, Then::Held, *now, audit),
+            Operation::Depart { now, .. } => self.depart_worker(id, *now, audit),
             Operation::Resume => self.resume_worker(id, audit),
             Operation::Release => {
                 self.state
@@ -154,28 +157,16 @@ impl Entry<'_> {
     }
 
     fn change_state_immediately(&mut self, id: &WorkerId, then: Then, audit: AuditInfo) {
-        if then != Then::Ready {
-            self.state.change_worker(id, |worker| {
-                worker.pending_move = None;
-                worker.edit_rare_fields(|rare| rare.released = None);
-            });
-        }
         let reason = match then {
             Then::Ready => return,
             Then::Maintenance => MaintenanceReason::Operator,
             Then::Held => MaintenanceReason::Held,
-            Then::Retired => {
-                let to = self.retired_state(id, RetiredReason::Operator);
-                let retired = Some(RetiredReason::Operator);
-                self.transition_worker(
-                    id,
-                    Step::Retire,
-                    to,
-                    TransitionDetail { retired, audit: Some(audit), ..TransitionDetail::default() },
-                );
-                return;
-            }
+            Then::Retired => return self.retire_immediately(id, MoveOrigin::Operator, audit),
         };
+        self.state.change_worker(id, |worker| {
+            worker.pending_move = None;
+            worker.edit_rare_fields(|rare| rare.released = None);
+        });
         let (reason, to) = self.maintenance_state_for(id, reason, Some(audit.clone()));
         self.transition_worker(
             id,
@@ -219,29 +210,25 @@ fn check_lease_condition(worker: &Worker, operation: &Operation) -> Result<(), R
 }
 
 /// Returns `true` if the worker's state allows the operation.
-fn is_operation_allowed(worker: &Worker, operation: &Operation) -> bool {
+fn is_operation_allowed(state: &State, worker: &Worker, operation: &Operation) -> bool {
     let kind = worker.state.kind();
     let not_retired = kind != StateKind::Retired;
     match operation {
         Operation::Cordon
-        | Operation::Uncordon
         | Operation::Drain { .. }
         | Operation::Maintain { .. }
         | Operation::Retire { .. }
+        | Operation::Depart { .. }
         | Operation::Hold { .. } => not_retired,
+        // A drained host may be uncordoned after a reboot, before its agent is back.
+        Operation::Uncordon => {
+            not_retired || matches!(worker.state, WorkerState::Retired { reason: RetiredReason::Departed, .. })
+        }
         Operation::Resume => {
             let pending = matches!(kind, StateKind::Busy | StateKind::Cleaning) && worker.pending_move.is_some();
             kind == StateKind::Maintenance || pending
         }
-        Operation::Release => match &worker.state {
-            WorkerState::Lost { .. } => true,
-            WorkerState::Retired { reason, .. } => *reason == RetiredReason::Lost,
-            WorkerState::Cleaning(..)
-            | WorkerState::Ready { .. }
-            | WorkerState::Available { .. }
-            | WorkerState::Busy(..)
-            | WorkerState::Maintenance(..) => false,
-        },
-        Operation::OfLease { operation, .. } => is_operation_allowed(worker, operation),
+        Operation::Release => state.may_release(worker),
+        Operation::OfLease { operation, .. } => is_operation_allowed(state, worker, operation),
     }
 }

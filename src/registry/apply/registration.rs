@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! * A worker belongs to one agent. Another agent can take it over only if it is Lost or Retired(Lost) and an operator
-//!   has released it.
+//! * A worker belongs to one agent. Another agent can take it over only if an operator has released it, which
+//!   `State::may_release` allows only while its own agent is absent or has given it up.
 //! * A new or returning worker always enters through Cleaning. If it was declared broken, the run only stops its job.
 //! * A lease from before a restore continues only if the worker's agent reports its epoch. An agent forgets an epoch
 //!   when it accepts a cleaning run or another lease, so the report proves that no later lease existed.
@@ -17,7 +17,7 @@ use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::MissedThresholds;
-use crate::model::worker::{Cause, RetiredReason, StateKind, Step, Worker, WorkerState};
+use crate::model::worker::{Cause, MoveOrigin, RetiredReason, StateKind, Step, Worker, WorkerState};
 use crate::refusal::Refusal;
 use crate::scheduling::selector::{Labels, labels_to_arc};
 
@@ -32,7 +32,7 @@ pub(super) enum RegistrationKind {
     New,
     /// The worker belongs to this agent and is not Retired.
     Existing,
-    /// The worker belongs to this agent and was retired because it was lost.
+    /// The worker belongs to this agent and was retired because it was lost or given up.
     Revived,
     /// The worker belonged to another agent, and an operator has released it for takeover. It keeps its cordon, any
     /// declaration that it is broken, its etag and the record of its last lease.
@@ -59,14 +59,13 @@ impl Entry<'_> {
         if worker.agent == open.agent {
             return match retired {
                 None => Ok(RegistrationKind::Existing),
-                Some(RetiredReason::Lost) => Ok(RegistrationKind::Revived),
+                Some(RetiredReason::Lost | RetiredReason::Departed) => Ok(RegistrationKind::Revived),
                 Some(RetiredReason::Operator | RetiredReason::Spent | RetiredReason::DoNotReuse) => {
                     Err(Refusal::WorkerRetired { worker: id.clone() })
                 }
             };
         }
-        let lost = worker.state.kind() == StateKind::Lost || retired == Some(RetiredReason::Lost);
-        if lost && worker.released().is_some() {
+        if self.state.may_release(worker) && worker.released().is_some() {
             Ok(RegistrationKind::Takeover)
         } else {
             Err(Refusal::AlreadyRegistered { worker: id.clone(), owner: worker.agent.clone() })
@@ -137,7 +136,12 @@ impl Entry<'_> {
     fn attach_retired_worker(&mut self, open: &OpenSession, id: &WorkerId, session: SessionId) {
         let worker = self.state.workers.get(id);
         if worker.is_some_and(|worker| worker.agent == open.agent && worker.state.kind() == StateKind::Retired) {
-            self.state.change_worker(id, |worker| worker.session = Some(session));
+            self.state.change_worker(id, |worker| {
+                worker.session = Some(session);
+                if !matches!(worker.state, WorkerState::Retired { reason, .. } if reason.allows_return()) {
+                    worker.edit_rare_fields(|rare| rare.released = None);
+                }
+            });
         }
     }
 
@@ -202,6 +206,7 @@ impl Entry<'_> {
     fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
         let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.released = None);
+            worker.pending_move.take_if(|next| next.by == MoveOrigin::Agent);
             worker.session.replace(session).is_none()
         });
         let worker = self.state.workers.get(id).expect("the caller has found the worker");

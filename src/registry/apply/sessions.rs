@@ -15,7 +15,7 @@ use crate::event::{Fact, Note};
 use crate::id::{AccountId, SessionId, WorkerId};
 use crate::limits;
 use crate::model::agent::Agent;
-use crate::model::worker::{RetiredReason, StateKind, WorkerState};
+use crate::model::worker::{StateKind, WorkerState};
 use crate::outcome::{Outcome, Registration, SessionOpened};
 use crate::refusal::Refusal;
 use crate::store::row::encode;
@@ -131,7 +131,7 @@ impl Entry<'_> {
                 self.state.change_worker(id, |worker| {
                     worker.session = None;
                     if let WorkerState::Retired { reason, remove_at, acknowledged: false } = &mut worker.state
-                        && *reason != RetiredReason::Lost
+                        && !reason.allows_return()
                     {
                         *remove_at = away.max(*remove_at);
                     }

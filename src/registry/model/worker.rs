@@ -43,14 +43,14 @@ pub enum StateKind {
     Maintenance,
     /// The worker's agent is silent. A new session brings the worker back.
     Lost,
-    /// The worker is permanently out of service.
+    /// The worker is out of service, permanently unless it was lost or its agent gave it up.
     Retired,
 }
 
 /// A transition of a worker. The step and the current state determine the next state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Step {
-    /// An agent registers a worker that was retired as lost, or that an operator released from another agent.
+    /// An agent registers a worker that was retired as lost or departed, or that an operator released from another agent.
     Register,
     /// A lease begins.
     Acquire,
@@ -84,7 +84,7 @@ pub enum Step {
     Resume,
     /// An operator moves the worker to Maintenance.
     Maintain,
-    /// An operator retires the worker.
+    /// An operator retires the worker, or its agent gives it up.
     Retire,
     /// The worker's agent did not reconnect within `retention.lost`.
     GiveUp,

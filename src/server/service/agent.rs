@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_registry::command::{OpenSession, WorkerPresence};
+use remuda_registry::limits::DEPARTURES_LEVEL;
 use remuda_registry::worker::{Verdict, WorkerState};
 use remuda_registry::{AgentId, Command, Outcome, Request as Proposal, Revision, SessionId};
 use remuda_wire::convert::agent::{Heartbeat, agent_in, heartbeat_in, open_session_in, registration_out, report_in};
@@ -67,6 +68,7 @@ impl AgentService {
             session: opened.session.0,
             heartbeat_interval: Some(duration(self.replica.liveness.interval())),
             workers: opened.workers.iter().map(registration_out).chain(others).collect(),
+            departures: self.replica.node.read(|state| state.feature_level()) >= DEPARTURES_LEVEL,
         })
     }
 

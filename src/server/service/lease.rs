@@ -16,7 +16,7 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::request::{OutcomeRow, Record};
 use remuda_registry::{Command, Outcome, Request as Proposal};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::lease::{cancel_in, lease_out, met_out, renewals_in, return_in, with_worker};
+use remuda_wire::convert::lease::{cancel_in, lease_out, met_out, renewals_in, return_in, with_worker_and_agent};
 use remuda_wire::convert::request::{id_in, marked};
 use remuda_wire::{name, reasons, v1};
 use tonic::{Response, Status, Streaming};
@@ -100,7 +100,7 @@ impl LeaseService {
             let row = state.worker(&worker).ok_or_else(|| Refusal::WorkerNotFound { worker: worker.clone() })?;
             let live = row.session.and_then(|_| state.agent(&row.agent));
             let lease = lease_out(row, live.map_or("", |agent| &agent.endpoint), now);
-            let lease = lease.map(|lease| with_worker(lease, state.labels(row), row));
+            let lease = lease.map(|lease| with_worker_and_agent(lease, state, row));
             Ok::<_, Refusal>((lease, state.revision()))
         })?;
         let none = || Failure::new(reasons::LEASE_NOT_FOUND, format!("worker {worker} has no lease"));

@@ -1,5 +1,5 @@
 //! Lists needs, which are problems that require an operator's attention, across all of the caller's pools. The registry
-//! detects them.
+//! detects all of them except refused agents.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -37,7 +37,9 @@ pub(super) async fn list_operator_problems(
         let own = state.pools().filter(|pool| caller.covers(state, &pool.id));
         (own.map(|pool| pool.id.clone()).collect(), state.revision())
     });
-    let mut needs = Vec::new();
+    let mut needs = replica.node.read(|state| {
+        replica.refused_agents.needs(state, replica.node.log_time(state), |pool| caller.covers(state, pool))
+    });
     // Lock the state separately for each pool, so that entries can be applied in between.
     for pool in &pools {
         needs.extend(replica.node.read(|state| {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use remuda_registry::command::Operation;
+use remuda_registry::limits::DEPARTURES_LEVEL;
 use remuda_registry::refusal::Refusal;
-use remuda_registry::{Command, Outcome, Revision};
+use remuda_registry::{Command, Outcome, Revision, SessionId};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::request::marked;
 use remuda_wire::convert::worker::{OperatorRequest, drain_in, of_lease, operate_in, states_in};
@@ -83,6 +84,24 @@ impl WorkerService {
         let (workers, last) = list.page(&page.rows, page.after.clone(), size).await?;
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
         Ok(v1::ListWorkersResponse { header, workers, next_page_token: self.replica.pages.next_token(&page, last) })
+    }
+
+    /// Retires a worker for an operator, or for its own agent if the request names that agent's session.
+    async fn retire(
+        &self,
+        request: v1::RetireWorkerRequest,
+        deadline: Instant,
+    ) -> Result<(Revision, v1::Worker), Failure> {
+        let v1::RetireWorkerRequest { name, actor, reason, etag, .. } = &request;
+        let departs = request.session > 0 && self.replica.node.read(|state| state.feature_level()) >= DEPARTURES_LEVEL;
+        let now = request.now;
+        let operation = if departs {
+            Operation::Depart { session: SessionId(request.session), now }
+        } else {
+            Operation::Retire { now }
+        };
+        let command = operate_in(OperatorRequest { name, actor, reason, etag }, of_lease(request.epoch, operation));
+        self.propose_operation("RetireWorker", command, request.request.as_ref(), deadline).await
     }
 
     /// Proposes an operator action. Returns its revision and the updated worker.
@@ -170,8 +189,12 @@ impl v1::worker_service_server::WorkerService for WorkerService {
 
     operation!(resume_worker, "ResumeWorker", ResumeWorkerRequest, ResumeWorkerResponse, |_| Operation::Resume);
 
-    operation!(retire_worker, "RetireWorker", RetireWorkerRequest, RetireWorkerResponse, |request| {
-        of_lease(request.epoch, Operation::Retire { now: request.now })
+    method!(WorkerService, retire_worker, v1::RetireWorkerRequest, v1::RetireWorkerResponse, |service, request| {
+        let deadline = Deadline::of(&request, Duration::ZERO);
+        let answer = service.retire(request.into_inner(), deadline).await;
+        let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
+        let header = Some(service.replica.header(revision, false));
+        Ok(Response::new(v1::RetireWorkerResponse { header, worker: Some(worker) }))
     });
 
     operation!(release_worker, "ReleaseWorker", ReleaseWorkerRequest, ReleaseWorkerResponse, |_| Operation::Release);

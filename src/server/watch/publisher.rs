@@ -25,6 +25,7 @@ use crate::hub::Hub;
 use crate::metrics::Metrics;
 use crate::minutes::Minutes;
 use crate::raft::{AppliedEntry, Sink};
+use crate::refused_agents::RefusedAgents;
 use crate::util::ring::Ring;
 
 /// The number of recent revisions whose state checksums are kept for `/digest`.
@@ -83,6 +84,7 @@ pub struct Publisher {
     hub: Arc<Hub>,
     metrics: Arc<Metrics>,
     minutes: Arc<Minutes>,
+    refused_agents: Arc<RefusedAgents>,
     /// The last term in which this replica was the leader, or 0 if it has never led.
     led: AtomicU64,
     digests: Mutex<Ring<Digest>>,
@@ -96,6 +98,7 @@ impl Publisher {
             hub,
             metrics,
             minutes,
+            refused_agents: Arc::default(),
             led: AtomicU64::new(0),
             digests: Mutex::new(Ring::new(MAX_DIGESTS, 0)),
             ledger: Ledger::default(),
@@ -110,6 +113,11 @@ impl Publisher {
     /// Returns the oldest revision whose state checksum is retained, if there is one.
     pub fn first_digest(&self) -> Option<Revision> {
         self.digests.lock().since(Revision(0)).next().map(|(revision, _)| revision)
+    }
+
+    /// Returns the agents whose workers were refused in recent entries.
+    pub fn refused_agents(&self) -> Arc<RefusedAgents> {
+        Arc::clone(&self.refused_agents)
     }
 
     /// Returns the buffer of recently applied entries, with their commands and results.
@@ -155,6 +163,7 @@ impl Sink for Publisher {
             self.update_metrics(&published);
         }
         self.minutes.add(published.revision, &published.events);
+        self.refused_agents.observe(&published);
         published.frame = None;
         log_events(published.term == self.led.load(Ordering::Relaxed), &published);
         if let Some(digest) = published.digest {

@@ -15,6 +15,9 @@ use crate::execution_endpoint::ExecutionEndpoint;
 use crate::name::limits::{AGENT_BYTES_MAX, AGENT_BYTES_MIN};
 use crate::{name, reasons, v1};
 
+/// The capability that an agent with the setting `commands = false` reports as missing.
+pub const COMMANDS_CAPABILITY: &str = "commands";
+
 /// Parses an agent ID.
 ///
 /// # Errors

@@ -208,6 +208,13 @@ pub fn with_worker(lease: v1::Lease, labels: &Labels, worker: &Worker) -> v1::Le
     v1::Lease { worker_labels: map_of(labels), worker_annotations: map_of(&worker.annotations), ..lease }
 }
 
+/// Adds the worker's labels and annotations to `lease`, and whether its agent runs commands.
+pub fn with_worker_and_agent(lease: v1::Lease, state: &remuda_registry::State, worker: &Worker) -> v1::Lease {
+    let mut missing = state.agent(&worker.agent).into_iter().flat_map(|agent| &agent.missing_capabilities);
+    let commands_disabled = missing.any(|name| &**name == super::agent::COMMANDS_CAPABILITY);
+    v1::Lease { commands_disabled, ..with_worker(lease, state.labels(worker), worker) }
+}
+
 /// Returns how long a client should wait before renewing a lease that lasts for `granted`. This is the base interval,
 /// before any adjustment for the cluster's renewal load.
 pub fn renew_after(granted: Millis) -> Millis {

@@ -268,6 +268,7 @@ fn operation_to_proto(operation: &Operation) -> v1::LogCommand {
         Operation::Maintain { now } => verb("MAINTAIN", *now),
         Operation::Resume => verb("RESUME", false),
         Operation::Retire { now } => verb("RETIRE", *now),
+        Operation::Depart { session, now } => v1::LogCommand { session: session.0, ..verb("DEPART", *now) },
         Operation::Release => verb("RELEASE", false),
         Operation::Hold { now } => verb("HOLD", *now),
         Operation::OfLease { epoch, operation } => v1::LogCommand { epoch: epoch.0, ..operation_to_proto(operation) },

@@ -97,7 +97,12 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
                 not_before_ms: cleaning.not_before.0,
             });
         }
-        WorkerState::Busy(_) => lease = super::lease::lease_out(worker, &context.endpoint, context.now),
+        WorkerState::Busy(_) => {
+            let commands_disabled =
+                context.missing_capabilities.iter().any(|name| name == super::agent::COMMANDS_CAPABILITY);
+            let held = super::lease::lease_out(worker, &context.endpoint, context.now);
+            lease = held.map(|held| v1::Lease { commands_disabled, ..held });
+        }
         WorkerState::Maintenance(held) => maintenance = Some(maintenance_to_proto(held, context.evidence)),
         WorkerState::Retired { reason, .. } => retired_reason = retired_out(*reason),
         WorkerState::Ready { .. } | WorkerState::Available { .. } | WorkerState::Lost { .. } => {}

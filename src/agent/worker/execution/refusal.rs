@@ -50,3 +50,9 @@ pub(super) fn internal_error(error: &io::Error) -> Status {
 pub(super) fn agent_stopping_error() -> Status {
     refusal_error(Code::Unavailable, "SHUTTING_DOWN", "the agent is stopping; its jobs keep running, so try again", &[])
 }
+
+/// Returns the error for a command or a file copy on an agent with the setting `commands = false`.
+pub(super) fn commands_disabled_error(worker: &str) -> Status {
+    let message = "this worker can only be leased: its agent has `commands = false`";
+    refusal_error(Code::FailedPrecondition, "COMMANDS_DISABLED", message, &[("worker", worker)])
+}

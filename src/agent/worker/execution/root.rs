@@ -110,6 +110,9 @@ impl Executions {
     pub(super) async fn serve_prepare_root(&self, message: PrepareRootRequest) -> Result<PrepareRootResponse, Status> {
         let proof = check::validate_execution_ref(message.lease.as_ref(), None)?.proof;
         let image = validate(&message)?;
+        if !self.commands {
+            return Err(super::refusal::commands_disabled_error(&proof.worker));
+        }
         let handle = self.handle(proof)?;
         let assigned = grant::wait_for_lease(&self.workers, handle, proof).await?;
         check_secret(proof, &assigned.secret_sha256)?;

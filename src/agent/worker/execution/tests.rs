@@ -112,6 +112,7 @@ async fn waiting_job_is_not_started_after_shutdown_begins() {
             closing: closing.clone(),
             stop,
             visits: Arc::default(),
+            commands: true,
         };
         let gate = worker.gate().await;
         let mut starting = pin!(service.start(shell(epoch, "true")));
@@ -486,6 +487,7 @@ fn every_error_reason_is_documented() {
         "EXECUTION_EXISTS",
         "EXECUTION_NOT_FOUND",
         "TOO_MANY_EXECUTIONS",
+        "COMMANDS_DISABLED",
         "GRANT_NOT_SEEN",
         "INTERRUPTED",
         "SHUTTING_DOWN",

@@ -47,7 +47,8 @@ impl WorkerAction {
     fn applies_to(self, worker: &Worker) -> bool {
         let is_pending = worker.cordon.as_ref().is_some_and(|cordon| !cordon.then.is_empty() && cordon.then != "READY");
         match (self, worker.state()) {
-            (Self::Release, state) => state == State::Lost || worker.retired_reason == "LOST",
+            (Self::Release, state) => state == State::Lost || ["LOST", "DEPARTED"].contains(&&*worker.retired_reason),
+            (Self::Uncordon, State::Retired) => worker.retired_reason == "DEPARTED" && worker.cordon.is_some(),
             (_, State::Retired) => false,
             (Self::Uncordon, _) => worker.cordon.is_some(),
             (Self::Resume, state) => state == State::Maintenance || is_pending,

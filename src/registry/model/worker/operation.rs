@@ -18,7 +18,7 @@ pub enum Then {
     Ready,
     /// The worker goes to Maintenance with the reason `Operator`.
     Maintenance,
-    /// The worker is retired with the reason `Operator`.
+    /// The worker is retired, with the reason `Operator` unless its agent requested it.
     Retired,
     /// The job is stopped without a cleaning, and the worker goes to Maintenance with the reason `Held`.
     Held,
@@ -52,6 +52,8 @@ pub enum MoveOrigin {
     Operator,
     /// A drain requested the state change, which is cancelled if the drain is.
     Drain,
+    /// The worker's agent is giving the worker up. This is cancelled if the agent registers the worker again.
+    Agent,
 }
 
 /// An operator's request for a worker to enter another state instead of Ready.

@@ -141,4 +141,13 @@ pub enum RetiredReason {
     Lost,
     /// The holder or its job declared that the worker must not be reused.
     DoNotReuse,
+    /// The worker's agent gave it up, and may register it again.
+    Departed,
+}
+
+impl RetiredReason {
+    /// Returns `true` if the worker's own agent may register it again.
+    pub const fn allows_return(self) -> bool {
+        matches!(self, Self::Lost | Self::Departed)
+    }
 }

@@ -190,12 +190,13 @@ fn check_operator_actions(worker: &Worker, kind: StateKind) -> CheckResult {
         let whole = match next.by {
             MoveOrigin::Operator => true,
             MoveOrigin::Drain => worker.cordon.is_some(),
+            MoveOrigin::Agent => next.then == Then::Retired && kind != StateKind::Lost,
         };
         ensure(whole, || format!("its pending move comes from a {:?} that no longer exists", next.by))?;
     }
     let gone = match &worker.state {
         WorkerState::Lost { .. } => true,
-        WorkerState::Retired { reason, .. } => *reason == RetiredReason::Lost,
+        WorkerState::Retired { reason, .. } => reason.allows_return() || *reason == RetiredReason::Operator,
         WorkerState::Cleaning(_)
         | WorkerState::Ready { .. }
         | WorkerState::Available { .. }

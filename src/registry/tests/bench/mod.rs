@@ -347,7 +347,7 @@ fn operation_steps(operation: &remuda_registry::command::Operation) -> &'static 
         Operation::Drain { .. } => &[Step::Withhold, Step::EndLease],
         Operation::Maintain { .. } | Operation::Hold { .. } => &[Step::Maintain],
         Operation::Resume => &[Step::Resume],
-        Operation::Retire { .. } => &[Step::Retire],
+        Operation::Retire { .. } | Operation::Depart { .. } => &[Step::Retire],
         Operation::Uncordon | Operation::Release => &[],
         Operation::OfLease { operation, .. } => operation_steps(operation),
     }

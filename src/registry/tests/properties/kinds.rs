@@ -77,6 +77,8 @@ kinds! {
     Release >= 100,
     Hold >= 100,
     OfLease >= 100,
+    // This requires feature level 4.
+    Depart >= 50,
 }
 
 /// The kind under which individual renewals are counted, in addition to the commands that carry them.

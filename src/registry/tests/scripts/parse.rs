@@ -113,6 +113,7 @@ fn command(script: &Script, name: &str, args: &mut Args<'_>) -> Parsed<Command> 
         "progress" => progress(script, args)?,
         "report" => report(script, args)?,
         "cordon" | "uncordon" | "drain" | "maintain" | "resume" | "retire" | "release" | "hold" => operate(name, args)?,
+        "depart" => operate(name, args)?,
         "ack-retired" => {
             let (worker, row) = worker(script, args)?;
             let session = args.parsed("session")?.map_or(session_of(row.as_ref()), SessionId);
@@ -346,7 +347,7 @@ fn resume_probe(args: &mut Args<'_>) -> Parsed<Command> {
 }
 
 /// Parses an operator action, such as `drain w1 [within=10s] [then=ready] [actor=alice] [reason=why] [etag=1]
-/// [lease=3]`. `maintain`, `retire` and `hold` also accept `now`.
+/// [lease=3]`. `maintain`, `retire` and `hold` also accept `now`, as does `depart w1 session=1`.
 fn operate(name: &str, args: &mut Args<'_>) -> Parsed<Command> {
     let worker = worker_id(args.required()?);
     let operation = match name {
@@ -364,6 +365,10 @@ fn operate(name: &str, args: &mut Args<'_>) -> Parsed<Command> {
         "maintain" => Operation::Maintain { now: args.flag("now")? },
         "resume" => Operation::Resume,
         "retire" => Operation::Retire { now: args.flag("now")? },
+        "depart" => Operation::Depart {
+            session: SessionId(args.parsed("session")?.ok_or("session is missing")?),
+            now: args.flag("now")?,
+        },
         "release" => Operation::Release,
         "hold" => Operation::Hold { now: args.flag("now")? },
         _ => return Err(format!("unknown operation {name}").into()),

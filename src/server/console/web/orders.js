@@ -278,7 +278,7 @@ export const ORDERS = {
   release: {
     label: "Release",
     says: "Let another host take its name",
-    can: (worker) => kind(worker) === "LOST" || (kind(worker) === "RETIRED" && worker.retiredReason === "LOST"),
+    can: (worker) => kind(worker) === "LOST" || ["LOST", "DEPARTED"].includes(worker.retiredReason ?? ""),
     not: "Its agent is connected.",
     effects: (worker) => [
       `Another agent may register as ${shortName(worker.name)}.`,

@@ -98,6 +98,7 @@ const RETIRED = {
   SPENT: "It had reached the age or the number of leases that its pool permits.",
   LOST: "Its agent stayed away for too long.",
   DO_NOT_REUSE: "Its job said that it must not be used again.",
+  DEPARTED: "Its agent gave it up, for example because its host shut down. It returns if the agent registers it again.",
 };
 /** What follows once a worker is free. @type {Record<string, string>} */
 const THEN = {
@@ -226,6 +227,13 @@ export function told(need) {
       text: `${count === 1 ? "is" : "are"} lost: their host has been silent for ${ago}.`,
       href: ofHost(pool, subject),
       link: "See the host",
+    }),
+    WORKERS_REFUSED: () => ({
+      state: "MAINTENANCE",
+      subject,
+      text: `cannot register ${plural(count, "worker")} in ${pool}: ${detail}.`,
+      href,
+      link: "See the pool",
     }),
     POOL_OUTAGE: () => ({
       state: "MAINTENANCE",

@@ -13,7 +13,7 @@ use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::Labels;
 use remuda_registry::{Command, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, Revision};
-use remuda_wire::convert::lease::{acquire_in, grant_out, with_worker};
+use remuda_wire::convert::lease::{acquire_in, grant_out, with_worker_and_agent};
 use remuda_wire::convert::request::{id_out, marked};
 use remuda_wire::{reasons, v1};
 
@@ -181,7 +181,7 @@ impl AcquireCall {
                 let renew_in = |remaining| renewals::renew_in(remaining, times.fair_interval);
                 let lease = grant_out(grant, &self.labels, &self.holder, times.now, renew_in);
                 match state.worker(&grant.worker) {
-                    Some(worker) => with_worker(lease, state.labels(worker), worker),
+                    Some(worker) => with_worker_and_agent(lease, state, worker),
                     None => lease,
                 }
             };

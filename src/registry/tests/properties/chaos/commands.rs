@@ -223,6 +223,13 @@ impl Chaos {
             _ => (Operation::Uncordon, vec![Ready]),
         };
         let worker = self.worker(&states)?;
+        let may_depart = self.bench.state.feature_level() >= limits::DEPARTURES_LEVEL;
+        let operation = match operation {
+            Operation::Retire { now } | Operation::Hold { now } if may_depart && self.rng.chance(400) => {
+                Operation::Depart { session: crate::bench::session_of(Some(&worker)), now }
+            }
+            other => other,
+        };
         let etag = self.rng.chance(300).then_some(worker.generation);
         let actor = "operator".into();
         let reason = "because".into();

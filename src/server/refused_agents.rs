@@ -1,0 +1,183 @@
+//! Remembers the agents whose workers the registry refuses, so that `remuda needs` can name them with a remedy.
+//!
+//! A refusal changes no replicated state, but every replica sees it when it applies the agent's request. A refused
+//! agent tries again about twice a minute, so a replica that has just started catches up soon. The remedy is chosen
+//! when the list is read, because it depends on the current state of the worker that has the name.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use remuda_registry::command::OpenSession;
+use remuda_registry::needs::{Detail, Need, NeedKind};
+use remuda_registry::refusal::Refusal;
+use remuda_registry::worker::StateKind;
+use remuda_registry::{AgentId, Command, LogTime, Millis, Outcome, PoolId, SessionId, State, WorkerId, limits};
+use remuda_wire::convert::needs::need_out;
+use remuda_wire::execution_endpoint::ExecutionEndpoint;
+use remuda_wire::v1;
+
+use crate::raft::AppliedEntry;
+
+/// How long an agent that was refused a session is listed after its last attempt. It covers several attempts.
+const LISTED_WITHOUT_SESSION: Millis = Millis::secs(90);
+/// How long any refusal is remembered. An agent that has a session does not try again while it is cleaning a worker.
+const REMEMBERED: Millis = Millis::mins(10);
+/// The maximum number of workers in one suggested command. Once they are dealt with, the next ones are listed.
+const MAX_NAMED_WORKERS: usize = 64;
+
+/// The agents that were recently refused.
+#[derive(Default)]
+pub struct RefusedAgents(Mutex<Refusals>);
+
+#[derive(Default)]
+struct Refusals {
+    /// The last refused attempt of each agent on each machine. Copies of a state directory share the agent's ID.
+    attempts: HashMap<(AgentId, Arc<str>), Arc<Attempt>>,
+    pruned_at: Option<LogTime>,
+}
+
+/// An attempt to open a session in which workers were refused.
+struct Attempt {
+    agent: AgentId,
+    /// The host's name, or the agent's ID if its workers have no `host` label.
+    host: Arc<str>,
+    address: String,
+    /// The session that was opened for the agent, or `None` if the session itself was refused.
+    session: Option<SessionId>,
+    workers: Vec<(WorkerId, Refusal)>,
+    since: LogTime,
+    at: LogTime,
+}
+
+/// What an operator can do about a refused worker.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Remedy {
+    Release,
+    RetireAndRelease,
+    RenameTaken,
+    RenameReserved,
+    CreatePool,
+    ReduceLabels,
+    EmptyStateDirectory,
+}
+
+impl RefusedAgents {
+    /// Records the results of an entry's requests to open sessions.
+    pub fn observe(&self, entry: &AppliedEntry) {
+        let (Some(frame), Some(executed)) = (&entry.frame, &entry.executed) else { return };
+        for (request, result) in frame.requests.iter().zip(&executed.results) {
+            if let Command::OpenSession(open) = &request.command {
+                self.record(open, result, entry.log_time);
+            }
+        }
+    }
+
+    fn record(&self, open: &OpenSession, result: &Result<Outcome, Refusal>, at: LogTime) {
+        let (session, workers): (_, Vec<_>) = match result {
+            Ok(Outcome::SessionOpened(opened)) => {
+                let results = opened.workers.iter();
+                let refused = results.filter_map(|row| Some((row.worker.clone(), row.result.as_ref().err()?.clone())));
+                (Some(opened.session), refused.collect())
+            }
+            Err(refusal @ Refusal::AgentDuplicated { .. }) => {
+                (None, open.workers.iter().map(|row| (row.worker.clone(), refusal.clone())).collect())
+            }
+            Ok(_) | Err(_) => return,
+        };
+        let mut refusals = self.0.lock();
+        if refusals.pruned_at.is_none_or(|pruned_at| at.since(pruned_at) > LISTED_WITHOUT_SESSION) {
+            refusals.attempts.retain(|_, attempt| at.since(attempt.at) < REMEMBERED);
+            refusals.pruned_at = Some(at);
+        }
+        let key = (open.agent.clone(), open.machine.clone());
+        let since = refusals.attempts.remove(&key).map_or(at, |earlier| earlier.since);
+        if workers.is_empty() {
+            return;
+        }
+        let host = open.workers.iter().find_map(|row| row.labels.get("host")).unwrap_or(&open.agent.0).clone();
+        let address = ExecutionEndpoint::parse(&open.endpoint).map(|endpoint| endpoint.address).unwrap_or_default();
+        let attempt = Attempt { agent: open.agent.clone(), host, address, session, workers, since, at };
+        refusals.attempts.insert(key, Arc::new(attempt));
+    }
+
+    /// Returns one need for each refused agent, pool and remedy.
+    pub fn needs(&self, state: &State, now: LogTime, is_visible: impl Fn(&PoolId) -> bool) -> Vec<v1::Need> {
+        let mut attempts: Vec<_> = self.0.lock().attempts.values().cloned().collect();
+        attempts.retain(|attempt| match attempt.session {
+            Some(session) => state.session(session).is_some(),
+            None => now.since(attempt.at) < LISTED_WITHOUT_SESSION,
+        });
+        attempts.sort_by(|a, b| (a.since, &a.agent).cmp(&(b.since, &b.agent)));
+        let mut needs = Vec::new();
+        for attempt in &attempts {
+            let mut groups = BTreeMap::<_, Vec<&WorkerId>>::new();
+            for (worker, refusal) in attempt.workers.iter().filter(|(worker, _)| is_visible(&worker.pool)) {
+                if let Some(remedy) = Remedy::choose(state, worker, refusal) {
+                    groups.entry((&worker.pool, remedy)).or_default().push(worker);
+                }
+            }
+            for ((pool, remedy), workers) in groups {
+                let need = Need {
+                    kind: NeedKind::WorkersRefused,
+                    pool: pool.clone(),
+                    subject: attempt.host.clone(),
+                    detail: Detail::Nothing,
+                    worker: None,
+                    count: workers.len() as u64,
+                    since: Some(attempt.since),
+                };
+                let detail = format!("the agent at {} {}", attempt.address, remedy.describe(pool, &workers));
+                needs.push(v1::Need { detail, ..need_out(state, &need) });
+            }
+        }
+        needs
+    }
+}
+
+impl Remedy {
+    /// Returns the remedy for a refusal, or `None` if there is nothing to do, because the agent's next attempt will
+    /// succeed or it will not try again.
+    fn choose(state: &State, id: &WorkerId, refusal: &Refusal) -> Option<Self> {
+        match refusal {
+            Refusal::AgentDuplicated { agent } => state.agent(agent)?.session.map(|_| Self::EmptyStateDirectory),
+            Refusal::PoolNotFound { .. } => state.pool(&id.pool).is_none().then_some(Self::CreatePool),
+            Refusal::TooManyClasses { .. } => Some(Self::ReduceLabels),
+            Refusal::AlreadyRegistered { .. } => {
+                let worker = state.worker(id).filter(|worker| worker.released().is_none())?;
+                Some(match worker.state.kind() {
+                    _ if state.may_release(worker) => Self::Release,
+                    StateKind::Retired => Self::RenameReserved,
+                    _ if worker.session.is_some() => Self::RenameTaken,
+                    _ if state.feature_level() >= limits::DEPARTURES_LEVEL => Self::RetireAndRelease,
+                    _ => Self::RenameReserved,
+                })
+            }
+            _ => None,
+        }
+    }
+
+    /// Completes a sentence whose subject is the refused agent.
+    fn describe(self, pool: &PoolId, workers: &[&WorkerId]) -> String {
+        const RENAME: &str = "change or remove `name` in its settings, and restart it";
+        let names: Vec<_> = workers.iter().take(MAX_NAMED_WORKERS).map(ToString::to_string).collect();
+        let names = names.join(" ");
+        let replaces = "uses the names of an absent agent; if it replaces that agent, run";
+        match self {
+            Self::Release => format!("{replaces} `remuda worker release {names}`"),
+            Self::RetireAndRelease => {
+                format!("{replaces} `remuda worker retire --now {names} && remuda worker release {names}`")
+            }
+            Self::RenameTaken => format!("uses the names of a running agent ({names}): {RENAME}"),
+            Self::RenameReserved => format!("uses names that cannot be released ({names}): {RENAME}"),
+            Self::CreatePool => format!("needs a pool that does not exist; run `remuda pool create {pool}`"),
+            Self::ReduceLabels => {
+                "would exceed the pool's limit on distinct label sets: move unique labels to annotations".to_owned()
+            }
+            Self::EmptyStateDirectory => {
+                "runs from a copy of another agent's state_dir: stop it, empty that directory and start it again"
+                    .to_owned()
+            }
+        }
+    }
+}
