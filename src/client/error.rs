@@ -48,6 +48,8 @@ pub mod reason {
         NO_AVAILABLE_WORKER
         /// The worker's agent runs an older release that supports only one command per lease.
         AGENT_TOO_OLD
+        /// The worker can only be leased, because its agent runs no commands.
+        COMMANDS_DISABLED
         /// The calling program stopped renewing the lease.
         LET_GO
     }
@@ -122,6 +124,12 @@ impl Error {
     /// Creates an `INVALID_FIELD` error with the given message.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::own(reason::INVALID_FIELD, Code::InvalidArgument, Outcome::Absent, message)
+    }
+
+    /// Returns the error for a command or a file copy on a worker that can only be leased.
+    pub(crate) fn commands_disabled(worker: &crate::name::WorkerId) -> Self {
+        let message = format!("{worker} can only be leased: its agent has `commands = false`");
+        Self::own(reason::COMMANDS_DISABLED, Code::FailedPrecondition, Outcome::Absent, message)
     }
 
     /// Creates a `BAD_ANSWER` error for a response that lacks a required `field`.

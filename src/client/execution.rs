@@ -507,6 +507,7 @@ impl Execution {
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
         let response = self.client.ask_with(Patience::once(limits::LEASE_LOOKUP_TIMEOUT), request).await;
         match response.ok().and_then(|response| response.answer.lease) {
+            Some(lease) if lease.commands_disabled => Error::commands_disabled(&self.key.worker),
             Some(lease) if lease.epoch == self.key.epoch && !lease.interrupted => error.with_note(&format!(
                 "the cluster still has this lease, so {} probably leads to a different agent from this machine; \
                  set `listen` and `advertise` of the worker's agent to an address that clients can reach",
@@ -532,6 +533,9 @@ impl Execution {
             Err(error) if error.is("LEASE_NOT_FOUND") => None,
             Err(_) => return Ok(()),
         };
+        if lease.as_ref().is_some_and(|lease| lease.commands_disabled) {
+            return Err(Error::commands_disabled(&self.key.worker));
+        }
         outage.observe(lease.as_ref());
         let mut connection = self.connection.lock();
         if let Some(lease) = lease.filter(|lease| lease.execution_endpoint != connection.endpoint)

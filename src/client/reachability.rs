@@ -55,7 +55,7 @@ impl Client {
     /// times.
     ///
     /// Each replaced worker is returned to its pool, and `given_up` is called with its name. Nothing has been started
-    /// on it.
+    /// on it. A worker whose agent has `commands = false` is returned too, and the call fails with `COMMANDS_DISABLED`.
     ///
     /// # Errors
     /// Returns the same errors as [`Client::acquire`]. Also fails if the worker cannot be replaced and its agent stays
@@ -66,7 +66,7 @@ impl Client {
         mut given_up: impl FnMut(&WorkerId),
     ) -> Result<Lease, Error> {
         let until = deadline_after(acquire.wait);
-        let mut unused = UnusedLease::new(self, self.acquire(acquire).await?, JobOutcome::Failure);
+        let mut unused = UnusedLease::new(self, self.acquire_for_commands(acquire).await?, JobOutcome::Failure);
         let mut replacements = 0;
         loop {
             let execution = self.execution(unused.lease.key())?;
@@ -106,7 +106,19 @@ impl Client {
     async fn acquire_replacement(&self, acquire: &Acquire, until: Instant) -> Result<Lease, Error> {
         tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT).await;
         let wait = until.saturating_duration_since(Instant::now());
-        self.acquire(&acquire.clone().wait(wait)).await
+        self.acquire_for_commands(&acquire.clone().wait(wait)).await
+    }
+
+    /// Leases a worker. If its agent runs no commands, returns the worker and fails with `COMMANDS_DISABLED`.
+    async fn acquire_for_commands(&self, acquire: &Acquire) -> Result<Lease, Error> {
+        let (lease, granted) = self.acquire_one(acquire).await?;
+        if granted.commands_disabled {
+            let error = Error::commands_disabled(lease.worker());
+            UnusedLease::new(self, lease, JobOutcome::Success).return_worker().await;
+            return Err(error);
+        }
+        self.renew_in_background();
+        Ok(lease)
     }
 
     /// Leases up to 64 workers atomically, preferring workers whose agents are reachable. Use this for jobs that may
@@ -114,7 +126,7 @@ impl Client {
     ///
     /// If a worker's agent does not respond within 2 seconds, the client requests another worker for the rest of
     /// `acquire.wait`. If that worker's agent responds, the first worker is returned and `given_up` is called with
-    /// its name. Otherwise the first worker is kept.
+    /// its name. Otherwise the first worker is kept. Agents with `commands = false` are not contacted.
     ///
     /// Returns the key of each lease and the cluster's description of it. The leases are not renewed in the background,
     /// so the caller must renew them with [`Client::renew`]. Dropping the future returns all the workers.
@@ -139,7 +151,7 @@ impl Client {
             if granted_at.elapsed() >= limits::BACKGROUND_RENEWAL_START_DELAY {
                 self.renew_in_background();
             }
-            if !self.should_check_agent(acquire, entry.0.lease.key()) {
+            if entry.1.commands_disabled || !self.should_check_agent(acquire, entry.0.lease.key()) {
                 continue;
             }
             match self.wait_for_agent_or_replacement(acquire, until, &entry.0.lease).await {

@@ -302,6 +302,9 @@ class Execution:
         return failed
 
     async def _agent(self) -> Way:
+        if self._lease.commands_disabled:
+            words = f"{self._lease.worker} can only be leased: its agent has `commands = false`"
+            raise Error("COMMANDS_DISABLED", words, grpc.StatusCode.FAILED_PRECONDITION)
         endpoint = self._lease.execution_endpoint
         if not endpoint:
             words = f"the agent of {self._lease.worker} is not connected to the cluster"

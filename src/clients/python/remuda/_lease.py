@@ -40,6 +40,7 @@ class Lease:
         self.job = granted.job_id
         self.epoch = granted.epoch
         self.execution_endpoint = granted.execution_endpoint
+        self.commands_disabled = granted.commands_disabled
         self.proof = LeaseProof(
             worker=granted.worker, epoch=granted.epoch, secret=secret, granted_revision=granted.granted_revision
         )

@@ -77,7 +77,7 @@ async def return_unused(lease: Lease, outcome: str = "JOB_OUTCOME_SUCCESS") -> N
 
 def _may_reach(cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, lease: Lease) -> bool:
     """Whether the agent can be expected to answer here, and another worker would do."""
-    if not lease.execution_endpoint or "/workers/" in request.pool:
+    if lease.commands_disabled or not lease.execution_endpoint or "/workers/" in request.pool:
         return False
     is_here = is_private(agent_address(lease.execution_endpoint))
     return not is_here or any(is_private(endpoint) for endpoint in cluster.endpoints.all)

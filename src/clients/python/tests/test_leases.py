@@ -123,6 +123,25 @@ def test_a_worker_whose_agent_is_dead_is_exchanged(closed, monkeypatch):
     assert lease_of([closed[0], ""], monkeypatch, pool="ci/w-0") == ("w-0", [], 1)
 
 
+def test_a_lease_only_worker_is_not_probed_and_refuses_commands(closed, monkeypatch, tmp_path):
+    monkeypatch.setattr(_reach, "ANSWER", 0.0)
+
+    def acquire(request, before):
+        answer = grant(request, before)
+        answer.lease.execution_endpoint = closed[0]
+        answer.lease.commands_disabled = True
+        return answer
+
+    file = tmp_path / "file"
+    file.write_text("x")
+    with Replica(AcquireWorker=acquire) as replica, remuda.connect(replica.endpoint) as client:
+        with client.lease("ci", wait=20) as worker:
+            for call in (lambda: worker.run(["true"]), lambda: worker.upload(file)):
+                with pytest.raises(remuda.Error, match="COMMANDS_DISABLED"):
+                    call()
+        assert len(replica.asked["AcquireWorker"]) == 1
+
+
 def test_a_lease_that_ended_while_its_agent_was_waited_for_is_not_given_out(closed, monkeypatch):
     def end(request, before):
         answer = renew(request, before)
