@@ -44,6 +44,8 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .refused("WRONG_STATE", &[("actor", "me".into())]),
         worker_action("RetireWorker")
             .any("now", now)
+            .refused("SESSION_ENDED", &[("session", world.sessions.1.into())])
+            .refused("SESSION_ENDED", &[("session", u64::MAX.into())])
             .refused("STALE_LEASE", &[another()])
             .refused("WRONG_STATE", &[retired()]),
         worker_action("ReleaseWorker")
