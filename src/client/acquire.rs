@@ -399,11 +399,11 @@ impl Drop for CancelAcquireOnDrop {
         }
         // Nothing can be sent without a runtime. In that case the cluster drops the waiter after 10 seconds.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move {
+            runtime.spawn(self.client.inner.cancellations.track_future(async move {
                 if let Err(error) = client.cancel_acquire(&ticket).await {
                     tracing::warn!(request = ticket.request_id(), %error, "could not cancel an abandoned acquire; it may still be granted, in which case the lease will expire");
                 }
-            });
+            }));
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use remuda_wire::v1::{GetTimeRequest, GetTimeResponse};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::{Response, Status};
 
 use crate::clock::{BootInstant, LogClock, deadline_after};
@@ -49,6 +50,8 @@ pub(crate) struct ClientInner {
     pub(crate) clock: LogClock,
     pub(crate) requests: Arc<RequestIdAllocator>,
     pub(crate) leases: LeaseTable,
+    /// The tasks that are cancelling abandoned acquires.
+    pub(crate) cancellations: TaskTracker,
     /// Whether the last connection to an agent went through a replica, which makes it likely that the next one must.
     pub(crate) needs_relay: AtomicBool,
     /// A token that is cancelled when the last clone of the client is dropped, which stops the background renewal of
@@ -96,7 +99,11 @@ impl Client {
     }
 
     pub(crate) fn from_endpoints(endpoints: Endpoints) -> Self {
+        // A closed tracker still accepts tasks, and waiting for it ends whenever it has none.
+        let cancellations = TaskTracker::new();
+        cancellations.close();
         let inner = ClientInner {
+            cancellations,
             endpoints,
             clock: LogClock::default(),
             requests: RequestIdAllocator::new(),
@@ -111,8 +118,8 @@ impl Client {
         Self { inner, streams: None, holder: Arc::default(), warn: |message| tracing::warn!("{message}") }
     }
 
-    /// Returns a clone of this client that calls `warn` when it has been trying to reach a worker's agent for a few
-    /// seconds. The message names the agent's address and the cause. By default, it is logged with `tracing`.
+    /// Returns a clone of this client that calls `warn` when a worker's agent has not responded for a few
+    /// seconds. The message names the agent's address. By default, it is logged with `tracing`.
     #[must_use]
     pub fn warning_with(&self, warn: fn(&str)) -> Self {
         Self { warn, ..self.clone() }

@@ -71,7 +71,7 @@ impl Client {
         loop {
             let execution = self.execution(unused.lease.key())?;
             let mut answer = pin!(execution.standing());
-            let mut other = pin!(self.acquire_replacement(acquire, until));
+            let mut other = Box::pin(self.acquire_replacement(acquire, until));
             let mut none_free = replacements >= limits::MAX_WORKER_REPLACEMENTS;
             let next = loop {
                 tokio::select! {
@@ -79,10 +79,16 @@ impl Client {
                     answer = &mut answer => match answer {
                         Err(error) if is_unreachable(&error) => {
                             given_up(unused.lease.worker());
-                            unused.return_worker().await;
+                            self.warn_of_replacement(unused.lease.key());
                             if none_free || AgentOutage::is_network_failure(&error) {
+                                // Cancel the other request first, or it would be granted the worker that is returned.
+                                drop(other);
+                                let cancelled = self.inner.cancellations.wait();
+                                let _ = tokio::time::timeout(limits::RETURN_TIMEOUT, cancelled).await;
+                                unused.return_worker().await;
                                 return Err(error);
                             }
+                            unused.return_worker().await;
                             break other.await.map_err(|_| error)?;
                         }
                         // Any response, even an error, shows that the agent is reachable.
@@ -91,6 +97,7 @@ impl Client {
                     next = &mut other, if !none_free => match next {
                         Ok(next) => {
                             given_up(unused.lease.worker());
+                            self.warn_of_replacement(unused.lease.key());
                             break next;
                         }
                         Err(_) => none_free = true,
@@ -101,6 +108,15 @@ impl Client {
             let mut first = std::mem::replace(&mut unused, UnusedLease::new(self, next, JobOutcome::Failure));
             first.return_worker().await;
         }
+    }
+
+    fn warn_of_replacement(&self, key: &LeaseKey) {
+        let agent = ExecutionEndpoint::parse(&key.execution_endpoint);
+        let address = agent.map(|agent| format!(" at {}", agent.address)).unwrap_or_default();
+        (self.warn)(&format!(
+            "the agent of {} does not answer{address}; nothing was started there, and the worker is returned",
+            key.worker
+        ));
     }
 
     async fn acquire_replacement(&self, acquire: &Acquire, until: Instant) -> Result<Lease, Error> {

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use remuda_client::execution::RootOptions;
-use remuda_client::{Client, Lease, WorkerId, WorkerReturnError};
+use remuda_client::{Client, Lease, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
 use crate::args::{Context, LeaseRequestArgs, RunArgs};
@@ -204,15 +204,9 @@ async fn acquire_worker(
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
     waiting::acquire_with_status(client, (&request, 1), async |asked| {
-        client.acquire_in_reach(asked, report_unresponsive_agent).await
+        client.acquire_in_reach(asked, |_| ()).await
     })
     .await
-}
-
-fn report_unresponsive_agent(worker: &WorkerId) {
-    crate::output::streams::print_note(format_args!(
-        "remuda: the agent of {worker} does not answer; nothing was started there, and the worker is returned"
-    ));
 }
 
 /// Prepares the job's root, uploads the project and runs the command. Returns `None` if the job was detached and the
