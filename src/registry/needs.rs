@@ -77,6 +77,8 @@ pub enum NeedKind {
     AllJobsFailing,
     /// An agent is refused when it registers workers. The replicas track this outside the replicated state.
     WorkersRefused,
+    /// A replica could not relay a client's connection to an agent. Each replica tracks this on its own.
+    AgentUnreachable,
 }
 
 /// Additional details about a problem.
@@ -121,7 +123,7 @@ impl Need {
             NeedKind::PoolOutage => 8,
             NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
-            NeedKind::AgentSilent | NeedKind::WorkersRefused => 5,
+            NeedKind::AgentSilent | NeedKind::WorkersRefused | NeedKind::AgentUnreachable => 5,
             NeedKind::ProbeSuspended => 4,
             NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
             NeedKind::WorkersOutOfService => 2,

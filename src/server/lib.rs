@@ -37,6 +37,7 @@ pub mod serve;
 pub mod service;
 mod tasks;
 pub mod transport;
+pub mod unreachable_agents;
 mod util;
 pub mod watch;
 pub mod worker_list;
@@ -295,6 +296,7 @@ impl StartupComponents {
             metrics: self.metrics.clone(),
             minutes: self.minutes.clone(),
             refused_agents: self.publisher.refused_agents(),
+            unreachable_agents: Arc::default(),
             health: HealthMonitor::new(node.clone(), self.metrics.clone(), &settings),
             backups,
             settings,

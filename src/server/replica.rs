@@ -24,6 +24,7 @@ use crate::refused_agents::RefusedAgents;
 use crate::tasks::backups::Backups;
 use crate::tasks::liveness::Liveness;
 use crate::tasks::renewals::Renewals;
+use crate::unreachable_agents::UnreachableAgents;
 
 /// The components of a running replica that its services share.
 pub struct Replica {
@@ -47,6 +48,8 @@ pub struct Replica {
     pub minutes: Arc<Minutes>,
     /// The agents whose workers were recently refused.
     pub refused_agents: Arc<RefusedAgents>,
+    /// The agents to which this replica could not relay a connection.
+    pub unreachable_agents: Arc<UnreachableAgents>,
     /// The backup scheduler, or `None` if scheduled backups are not configured.
     pub backups: Option<Arc<Backups>>,
     /// The health monitor for this replica and its cluster.

@@ -232,6 +232,9 @@ state_reasons! {
         WorkersRefused WORKERS_REFUSED
             "A host's agent is running, but the cluster refuses to register its workers, for example because the host was reinstalled and its worker names belong to its previous agent."
             "Follow the advice in the DETAIL column of `remuda needs`. The agent tries again about every 30 seconds."
+        AgentUnreachable AGENT_UNREACHABLE
+            "An agent is running, but a client could not reach it directly, and this replica could not relay the connection."
+            "Let the replicas reach the agent's `listen` port, or correct its `advertise` setting. The entry disappears after ten minutes without a failure."
         ProbeSuspended PROBE_SUSPENDED
             "A health probe failed on so many workers that the probe itself may be faulty. Its results are ignored until it is resumed."
             "Correct the probe, then run `remuda pool resume-probe`."

@@ -181,6 +181,8 @@ def test_unreachable_agent_is_named_and_not_blamed(cluster, caplog):
     assert "replicas relay connections only to agents that use TLS" in plain.result().stderr
     assert "--endpoints" not in plain.result().stderr + copy.result().stderr
     assert plain.result().returncode == 125
+    needs = until("the need", lambda: cluster.try_run("needs").stdout.partition("AGENT_UNREACHABLE")[2])
+    assert "cannot connect to 10.2.0.1:7500" in needs
     jobs = cluster.admin("jobs", "--pool", "plain", "--all").splitlines()[1:]
     assert len(jobs) == 1, "the command gave up without leasing the same worker again"
     assert "failed" not in jobs[0]

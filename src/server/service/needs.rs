@@ -1,5 +1,5 @@
 //! Lists needs, which are problems that require an operator's attention, across all of the caller's pools. The registry
-//! detects all of them except refused agents.
+//! detects all of them except refused and unreachable agents.
 
 use std::cmp::Reverse;
 use std::time::Instant;
@@ -38,7 +38,11 @@ pub(super) async fn list_operator_problems(
         (own.map(|pool| pool.id.clone()).collect(), state.revision())
     });
     let mut needs = replica.node.read(|state| {
-        replica.refused_agents.needs(state, replica.node.log_time(state), |pool| caller.covers(state, pool))
+        let now = replica.node.log_time(state);
+        let is_visible = |pool: &PoolId| caller.covers(state, pool);
+        let mut needs = replica.refused_agents.needs(state, now, is_visible);
+        needs.extend(replica.unreachable_agents.needs(state, now, is_visible));
+        needs
     });
     // Lock the state separately for each pool, so that entries can be applied in between.
     for pool in &pools {

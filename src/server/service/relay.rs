@@ -19,6 +19,7 @@ use remuda_registry::warm::TEAM_LABEL;
 use remuda_wire::agent::v1::LeaseProof;
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::job::lease_in;
+use remuda_wire::reasons;
 use remuda_wire::v1::{self, RelayToAgentRequest, RelayToAgentResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -76,7 +77,7 @@ impl RelayService {
         let proof = found.finish(first.lease)?;
         let (worker, job) = authorize(&replica, &proof, deadline).await?;
         let permit = self.quota.take(job.epoch)?;
-        let mut socket = agent::connect(&job, proof).await?;
+        let mut socket = connect(&replica, &worker, &job, proof).await?;
 
         let (sender, receiver) = mpsc::channel(QUEUED_RESPONSES);
         let revision = replica.node.applied().borrow().revision;
@@ -123,6 +124,20 @@ async fn authorize(replica: &Replica, proof: &LeaseProof, deadline: Instant) -> 
         access::check_team(&replica.node, &worker.pool, Some(team))?;
     }
     Ok((worker, job))
+}
+
+/// Connects to the job's agent, and records for `remuda needs` whether that was possible.
+async fn connect(replica: &Replica, worker: &WorkerId, job: &v1::Job, proof: LeaseProof) -> Result<TcpStream, Failure> {
+    let (session, now) =
+        replica.node.read(|state| (state.worker(worker).and_then(|row| row.session), replica.node.log_time(state)));
+    let result = agent::connect(job, proof).await;
+    if let Some(session) = session.filter(|_| !job.execution_endpoint.is_empty()) {
+        let is_unreachable =
+            |failure: &&Failure| [reasons::HOST_UNREACHABLE, reasons::NOT_RELAYED].contains(&failure.reason);
+        let message = result.as_ref().err().filter(is_unreachable).map(|failure| failure.message.as_str());
+        replica.unreachable_agents.record(session, worker, &job.host, message, now);
+    }
+    result
 }
 
 /// Copies bytes in both directions until either side closes the connection or fails.

@@ -235,6 +235,13 @@ export function told(need) {
       href,
       link: "See the pool",
     }),
+    AGENT_UNREACHABLE: () => ({
+      state: "MAINTENANCE",
+      subject,
+      text: `serves ${pool}, but clients cannot reach its agent: ${detail}.`,
+      href,
+      link: "See the pool",
+    }),
     POOL_OUTAGE: () => ({
       state: "MAINTENANCE",
       subject: `${plural(count, "worker")} of ${pool}`,
