@@ -28,6 +28,8 @@ check:
 	cargo clippy --workspace --all-targets -- -D warnings
 	@# As in releases, which have no failpoints.
 	CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false cargo clippy --workspace -- -D warnings
+	@# The client-only build.
+	cargo clippy --package remuda --no-default-features -- -D warnings
 	"$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/buf" lint
 	"$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/buf" format --diff --exit-code
 	.ci/protocol
@@ -47,6 +49,11 @@ help:
 fix:
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+
+## Type-check the client-only command for macOS
+check-macos:
+	.ci/deps macos
+	.ci/macos
 
 ## Regenerate docs/reference from the code
 reference: deps
@@ -259,7 +266,7 @@ jobs: bench-jobs
 projects: bench-projects
 speed: bench-delete
 
-.PHONY: demo test test-integration check help fix reference golden deps demo-operations test-clusters test-upgrades \
+.PHONY: demo test test-integration check check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-deployments \
   test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-mutants bench bench-returns bench-growth bench-jobs \
   bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \

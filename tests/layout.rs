@@ -177,8 +177,9 @@ fn cargo_install_includes_the_supervisor() {
     let packages = metadata["packages"].as_array().expect("there are packages");
     let command = packages.iter().find(|package| package["name"] == "remuda").expect("there is the command");
     let targets = command["targets"].as_array().expect("a package has targets").iter();
-    // `cargo install` skips binaries that require a feature.
-    let installed = targets.filter(|target| target["kind"][0] == "bin" && target["required-features"].is_null());
+    // `cargo install` skips binaries that require a feature which is not a default one.
+    let has_features = |required: &serde_json::Value| required.is_null() || *required == command["features"]["default"];
+    let installed = targets.filter(|target| target["kind"][0] == "bin" && has_features(&target["required-features"]));
     let names: BTreeSet<_> = installed.filter_map(|target| target["name"].as_str()).collect();
     assert_eq!(names, ["remuda", "remuda-supervisor"].into());
 }
@@ -248,6 +249,16 @@ fn every_file_starts_with_a_module_comment() {
     };
     let undocumented: Vec<String> = sources().iter().filter_map(undocumented).collect();
     assert!(undocumented.is_empty(), "{}", undocumented.join("\n"));
+}
+
+#[test]
+fn the_client_only_command_pulls_in_no_daemon_code() {
+    let tree = cargo(&["tree", "-p", "remuda", "--no-default-features", "--edges", "normal,build", "--prefix", "none"]);
+    assert!(tree.contains("remuda-client v"), "the tree is broken:\n{tree}");
+    for banned in ["remuda-server", "remuda-agent", "librocksdb-sys", "bindgen", "tikv-jemalloc", "procfs"] {
+        let found = tree.lines().find(|line| line.starts_with(banned));
+        assert!(found.is_none(), "the client-only command pulls in {found:?}");
+    }
 }
 
 #[test]

@@ -1,4 +1,6 @@
-//! The `remuda server` and `remuda agent` commands: loads their settings, sets up logging and handles shutdown signals.
+//! Sets up logging and handles the shutdown signals of long-running commands, and is the boundary between the client
+//! commands and those that need the server or the agent. `included.rs` runs the latter, and `omitted.rs` replaces it in
+//! a build without the `daemons` feature.
 //!
 //! The first SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGHUP also starts a
 //! graceful shutdown if the process has a terminal. Without a terminal, SIGHUP conventionally asks a daemon to reopen
@@ -8,16 +10,19 @@
 use std::ffi::OsString;
 use std::fs::File;
 
-use remuda_daemon::settings::{Sources, unquote};
-use remuda_daemon::{log, parent};
-use remuda_server::config::ServerConfig;
+use remuda_daemon::log;
+use remuda_daemon::settings::unquote;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-use crate::args::{AgentArgs, Command, ReplicaSettingsArgs, RunnersCommand, ServerArgs};
+use crate::args::{Command, RunnersCommand};
 use crate::error::{self, Failure};
 use crate::signals::{SIGHUP, TerminationSignals};
+#[cfg(feature = "daemons")]
+pub(crate) use included::*;
+#[cfg(not(feature = "daemons"))]
+pub(crate) use omitted::*;
 
 /// The default log filter for daemons. openraft is limited to warnings because it logs every election step at `info`,
 /// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
@@ -69,59 +74,6 @@ fn log_filter(requested: Option<OsString>, default: &str) -> Result<EnvFilter, F
     }
 }
 
-pub(crate) async fn run_server(args: ServerArgs) -> Result<(), Failure> {
-    let mut flags = parse_set_flags(&args.set)?;
-    if args.insecure {
-        flags.push(("insecure".to_owned(), "true".to_owned()));
-    }
-    let config = ServerConfig::load(&Sources::of_process(args.config.as_deref(), flags))
-        .map_err(|e| Failure::usage(e.to_string()))?;
-    let shutdown = CancellationToken::new();
-    shut_down_on_signal(&shutdown)?;
-    if args.exit_with_parent {
-        let shutdown = shutdown.clone();
-        parent::at_end(move || {
-            tracing::info!("stopping: standard input was closed");
-            shutdown.cancel();
-        });
-    }
-    remuda_server::run(config, shutdown).await.map_err(Failure::from)
-}
-
-/// Loads the settings of a stopped replica for `backup restore` or `recover`.
-pub(crate) fn load_replica_settings(args: &ReplicaSettingsArgs) -> Result<ServerConfig, Failure> {
-    let sources = Sources::of_process(args.config.as_deref(), parse_set_flags(&args.set)?);
-    ServerConfig::load(&sources).map_err(|e| Failure::usage(e.to_string()))
-}
-
-pub(crate) async fn run_agent(args: AgentArgs) -> Result<(), Failure> {
-    let mut flags = parse_set_flags(&args.set)?;
-    let switches = [(args.insecure, "insecure"), (args.drain, "drain"), (args.exit_with_parent, "exit_with_parent")];
-    flags.extend(switches.iter().filter(|(on, _)| *on).map(|(_, key)| ((*key).to_owned(), "true".to_owned())));
-    let config = remuda_agent::config::AgentConfig::load(&Sources::of_process(args.config.as_deref(), flags))
-        .map_err(|e| Failure::usage(e.to_string()))?;
-    let shutdown = CancellationToken::new();
-    shut_down_on_signal(&shutdown)?;
-    set_close_on_exec_for_inherited_fds()?;
-    remuda_agent::adopt_orphans();
-    remuda_agent::run(config, shutdown).await.map_err(|e| Failure::other(format!("{e:#}")))
-}
-
-/// Keeps child processes from inheriting the file descriptors that this process inherited from its shell. Jobs could
-/// otherwise read them.
-pub(crate) fn set_close_on_exec_for_inherited_fds() -> Result<(), Failure> {
-    remuda_agent::keep_open_files().map_err(|e| Failure::other(format!("cannot list open file descriptors: {e}")))
-}
-
-fn parse_set_flags(assignments: &[String]) -> Result<Vec<(String, String)>, Failure> {
-    let split = |set: &String| {
-        let (key, value) =
-            set.split_once('=').ok_or_else(|| Failure::usage(format!("--set {set}: must be KEY=VALUE")))?;
-        Ok((key.to_owned(), value.to_owned()))
-    };
-    assignments.iter().map(split).collect()
-}
-
 pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Failure> {
     let mut signals = TerminationSignals::new()?;
     let shutdown = shutdown.clone();
@@ -147,7 +99,13 @@ pub(crate) fn shut_down_on_signal(shutdown: &CancellationToken) -> Result<(), Fa
 
 #[cfg(test)]
 mod deployments;
+#[cfg(feature = "daemons")]
+mod failures;
+#[cfg(feature = "daemons")]
+mod included;
 mod log_targets;
+#[cfg(not(feature = "daemons"))]
+mod omitted;
 #[cfg(test)]
 mod shipped_settings;
 #[cfg(test)]

@@ -13,10 +13,6 @@
 use std::process::ExitCode;
 
 use remuda_client::{Error, Outcome, WorkerReturnError, reason};
-use remuda_server::ServeError;
-use remuda_server::raft::StartError;
-use remuda_server::raft::data_dir::DataDirError;
-use remuda_server::raft::new_cluster::NewClusterError;
 use remuda_transport::TlsError;
 use remuda_wire::reasons;
 use tonic::Code;
@@ -60,8 +56,8 @@ pub(crate) enum Failure {
     Usage(String),
     /// An input file is unreadable or invalid.
     File(String),
-    /// Restoring or recovering a cluster failed.
-    NewCluster(Box<NewClusterError>),
+    /// Restoring or recovering a cluster failed. `reason` holds the reason code and the remedy, if there are any.
+    NewCluster { message: String, status: u8, reason: Option<(&'static str, &'static str)> },
     /// The CLI could not find the resource that the user named.
     NotFound(String),
     /// The cluster or a worker responded but is unhealthy.
@@ -107,7 +103,7 @@ impl Failure {
                 WorkerReturnError::Refused(error) => exit_status_for_call(error),
             },
             Self::Usage(_) | Self::File(_) => EXIT_USAGE,
-            Self::NewCluster(error) => exit_status_for_new_cluster(error),
+            Self::NewCluster { status, .. } => *status,
             Self::NotFound(_) => EXIT_NOT_FOUND,
             Self::JobLost { .. } => EXIT_CONFLICT,
             Self::Unhealthy(_) => EXIT_UNHEALTHY,
@@ -130,7 +126,7 @@ impl Failure {
                 | WorkerReturnError::Unfinished { last: error, .. },
             ) => Some(error.reason()),
             Self::Return(WorkerReturnError::Maintenance { reason, .. }) | Self::JobLost { reason, .. } => Some(reason),
-            Self::NewCluster(error) => new_cluster_reason(error).map(|(name, _)| name),
+            Self::NewCluster { reason, .. } => reason.map(|(name, _)| name),
             Self::Replica(_, (name, ..)) => Some(name),
             _ => None,
         }
@@ -144,8 +140,8 @@ impl Failure {
             }
             Self::ClientSetup { error, .. } => error.message().to_owned(),
             Self::Return(error) => error.to_string(),
-            Self::NewCluster(error) => error.to_string(),
             Self::Usage(message)
+            | Self::NewCluster { message, .. }
             | Self::File(message)
             | Self::NotFound(message)
             | Self::Unhealthy(message)
@@ -199,13 +195,7 @@ impl Failure {
                 print_note(format_args!("reason: {}", error.reason()));
             }
             Self::Usage(_) => print_note("hint: see `remuda --help`"),
-            Self::NewCluster(error) => {
-                if let Some((name, remedy)) = new_cluster_reason(error) {
-                    print_note(format_args!("hint: {remedy}"));
-                    print_note(format_args!("reason: {name}"));
-                }
-            }
-            Self::Replica(_, (name, _, remedy)) => {
+            Self::NewCluster { reason: Some((name, remedy)), .. } | Self::Replica(_, (name, _, remedy)) => {
                 print_note(format_args!("hint: {remedy}"));
                 print_note(format_args!("reason: {name}"));
             }
@@ -265,11 +255,6 @@ pub(crate) const RESTORE_REFUSAL_REASONS: [ReasonInfo; 2] = [
          upper bound on the time since the last change, such as `--lost 2h`.",
     ),
 ];
-
-/// The advice appended to the error of a replica whose data is corrupt.
-const CORRUPT_DATA_ADVICE: &str = "\
-    If a majority of the replicas is running and this replica's release is at least as new as theirs, move the directory \
-    `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
 /// The error codes that the client library generates itself, each as name, meaning and remedy.
 pub(crate) const CLIENT_ERROR_REASONS: [(&str, &str, &str); 4] = [
@@ -343,42 +328,6 @@ fn exit_status_for_call(error: &Error) -> u8 {
     }
 }
 
-fn exit_status_for_new_cluster(error: &NewClusterError) -> u8 {
-    match error {
-        NewClusterError::Alive { .. }
-        | NewClusterError::Unknown { .. }
-        | NewClusterError::ClockBehind(_)
-        | NewClusterError::Occupied(_)
-        | NewClusterError::Recovered(_)
-        | NewClusterError::Folder(DataDirError::InUse(_)) => EXIT_CONFLICT,
-        NewClusterError::DiskLow { .. } => EXIT_NO_CAPACITY,
-        NewClusterError::Folder(DataDirError::OtherUser { .. } | DataDirError::Foreign { .. }) => EXIT_AUTH,
-        NewClusterError::Backup(_) => EXIT_USAGE,
-        NewClusterError::Empty(_) => EXIT_NOT_FOUND,
-        NewClusterError::Folder(_) | NewClusterError::Log(_) | NewClusterError::Io(_) => EXIT_OTHER,
-    }
-}
-
-/// Returns the reason code and remedy for a failed restore or recovery, if it has them.
-fn new_cluster_reason(error: &NewClusterError) -> Option<(&'static str, &'static str)> {
-    let [alive, behind] = RESTORE_REFUSAL_REASONS;
-    match error {
-        NewClusterError::Alive { .. } | NewClusterError::Unknown { .. } => Some((alive.0, alive.2)),
-        NewClusterError::ClockBehind(_) => Some((behind.0, behind.2)),
-        NewClusterError::DiskLow { .. } => Some((
-            "DISK_LOW",
-            "free up disk space, or choose another `data_dir`. To ignore the disk reserve, add `--set storage.disk_reserve_bytes=0`",
-        )),
-        _ => None,
-    }
-}
-
-impl From<NewClusterError> for Failure {
-    fn from(error: NewClusterError) -> Self {
-        Self::NewCluster(Box::new(error))
-    }
-}
-
 impl From<TlsError> for Failure {
     fn from(error: TlsError) -> Self {
         Self::File(error.to_string())
@@ -388,18 +337,6 @@ impl From<TlsError> for Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         Self::Call(error)
-    }
-}
-
-impl From<ServeError> for Failure {
-    fn from(error: ServeError) -> Self {
-        let message = format!("{error:#}");
-        match error {
-            ServeError::Start(StartError::Duplicated { .. }) => Self::Replica(message, &REPLICA_DUPLICATED),
-            ServeError::Start(StartError::Removed(_)) => Self::Replica(message, &REPLICA_REMOVED),
-            ServeError::Start(error) if error.is_damage() => Self::Other(format!("{message}. {CORRUPT_DATA_ADVICE}")),
-            _ => Self::Other(message),
-        }
     }
 }
 
@@ -439,15 +376,6 @@ mod tests {
         assert_eq!(Failure::Call(broken).status(), 8, "a broken connection is not a capacity error");
         assert_eq!(Failure::Interrupted.status(), 130);
         assert_eq!(Failure::Unhealthy(String::new()).status(), 10);
-    }
-
-    #[test]
-    fn suggests_moving_data_only_when_it_is_corrupt() {
-        let start = |kind| Failure::from(ServeError::Start(StartError::State(std::io::Error::new(kind, "why"))));
-        let suggests_move =
-            |failure| matches!(failure, Failure::Other(message) if message.contains("move the directory `replica`"));
-        assert!(suggests_move(start(std::io::ErrorKind::InvalidData)));
-        assert!(!suggests_move(start(std::io::ErrorKind::StorageFull)));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! The `remuda` command line: a single executable that runs replicas, agents and development clusters, and provides all
-//! client commands.
+//! client commands. Without the default feature `daemons`, it provides only the client commands.
 //!
 //! It is a library so that the production binary and the failpoint-enabled test binary share the same code. Results go
 //! to stdout and everything else goes to stderr. `error.rs` maps errors to exit statuses. The protocol itself is
@@ -7,6 +7,9 @@
 
 // `println!` and `eprintln!` panic if the pipe is closed. Use `streams.rs` instead.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
+// The commands that a client-only build omits share arguments and helpers with the others. The full build finds what is
+// really unused.
+#![cfg_attr(not(feature = "daemons"), allow(dead_code, unused_imports))]
 
 mod args;
 mod commands;
@@ -32,12 +35,6 @@ use std::time::Duration;
 use args::{Cli, Command};
 use error::Failure;
 
-/// The global allocator. jemalloc suits a loaded replica, which allocates on all threads and often frees memory on a
-/// different thread. RocksDB keeps the system allocator, because replacing it for C++ would affect every library in the
-/// process.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 /// How long to wait at exit for a replica's tasks, and then its threads, to close its databases. Each step normally
 /// takes milliseconds.
 const DATABASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,8 +43,8 @@ const DATABASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn main() -> ExitCode {
     // This executable also serves as a job's supervisor, which must start without a runtime, logging or argument
     // parsing.
-    if std::env::args_os().nth(1).is_some_and(|a| a == remuda_agent::HIDDEN) {
-        return remuda_agent::helper_main();
+    if let Some(status) = daemon::run_as_helper() {
+        return status;
     }
     let cli = match args::parse() {
         Ok(cli) => cli,
@@ -78,7 +75,7 @@ pub fn main() -> ExitCode {
         // A thread may be blocked reading standard input, and must not delay the exit.
         runtime.shutdown_background();
     }
-    remuda_server::raft::state::rows::wait_until_closed(DATABASE_CLOSE_TIMEOUT);
+    daemon::wait_until_databases_close(DATABASE_CLOSE_TIMEOUT);
     remuda_daemon::log::flush();
     signals::reraise_interrupt(code)
 }
@@ -96,9 +93,6 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         Command::Exec(args) => return commands::run::exec(&context, args).await,
         Command::Shell(args) => return commands::run::run_shell_command(&context, args).await,
         Command::Cp(args) => commands::run::copy(&context, args).await,
-        Command::Dev(args) => return commands::dev::run_dev_command(args).await,
-        Command::Server(args) => daemon::run_server(args).await,
-        Command::Agent(args) => daemon::run_agent(args).await,
         Command::Acquire(args) if !args.command.is_empty() => {
             return commands::run::acquire_and_run(&context, args).await;
         }
@@ -118,16 +112,19 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         Command::Account(command) => run_until_signal(commands::account::run_account_command(&context, command)).await,
         Command::Login(args) => commands::login::log_in(&context, &args).await,
         Command::Logout(args) => commands::login::log_out(&args),
-        Command::Join(args) => commands::join::join_cluster(&context, &args).await,
         Command::Needs => run_until_signal(commands::needs::list_problems_needing_attention(&context)).await,
         Command::Console => run_until_signal(commands::console::open_console(&context)).await,
-        Command::Backup(command) => commands::backup::run_backup_command(&context, command).await,
-        Command::Recover(args) => commands::recover::recover_cluster(&context, args).await,
-        Command::Bench(args) => run_until_signal(commands::bench::run_benchmark(&context, args)).await,
         Command::Cert(command) => commands::cert::run_cert_command(&context, &command),
         Command::Explain(args) => commands::explain::explain_reason(&args),
         Command::Completions(args) => args::print_completion_script(&args),
-        Command::Generate(command) => commands::generate::generate_docs(&command),
+        Command::Dev(_)
+        | Command::Server(_)
+        | Command::Agent(_)
+        | Command::Join(_)
+        | Command::Backup(_)
+        | Command::Recover(_)
+        | Command::Bench(_)
+        | Command::Generate(_) => return daemon::run_command(&context, command).await,
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

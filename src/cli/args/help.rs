@@ -28,6 +28,9 @@ const COMMAND_GROUPS: [(&str, &[&str]); 8] = [
 /// The note that replaces the global options in subcommand help, where they would take up most of the space.
 const GLOBAL_OPTIONS_NOTE: &str = "For --cluster, --endpoints, --ca, --token-file and --output see `remuda --help`.";
 
+/// The description of a command that a client-only build lacks.
+const OMITTED_COMMAND_NOTE: &str = "Not included in this client-only build";
+
 /// Adapts the help and usage text of `command` to the command-line arguments in `words`.
 pub(super) fn adapt_help_to_args(command: Command, argv: &[OsString]) -> Command {
     let own_args = || argv.iter().skip(1).take_while(|word| *word != "--");
@@ -51,7 +54,8 @@ fn group_commands(command: Command) -> Command {
     let render_group = |&(heading, names): &(&str, &'static [&'static str])| {
         let entries = names.iter().filter_map(|&name| {
             let about = built.find_subcommand(name)?.get_about()?;
-            Some(Command::new(name).about(about.clone()))
+            let is_omitted = crate::daemon::OMITTED_COMMANDS.contains(&name);
+            Some(Command::new(name).about(if is_omitted { OMITTED_COMMAND_NOTE.into() } else { about.clone() }))
         });
         let mut group = Command::new("group")
             .disable_help_subcommand(true)

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
-use remuda_agent::config::limits::WORKERS_MAX;
+use remuda_wire::convert::limits::SESSION_WORKERS_MAX;
 
 use crate::args::value_parsers;
 
@@ -26,7 +26,7 @@ pub(crate) struct JoinArgs {
     #[arg(value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
     /// Number of jobs that this host can run at once. Defaults to 1
-    #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, WORKERS_MAX as u64))]
+    #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, SESSION_WORKERS_MAX as u64))]
     pub(crate) workers: Option<u32>,
     /// Pool for this host's workers. Required unless the invite is for exactly one pool
     #[arg(long)]
