@@ -286,7 +286,7 @@ remuda_daemon::settings! {
         #[serde(skip_serializing_if = "Option::is_none")]
         job_cpus: Option<u32> = CPU_COUNT_RANGE, Unset::Allowed;
         /// Paths of this worker's devices, such as /dev/nvidia0. The agent's other workers cannot open them, and this
-        /// worker goes to Maintenance if one is missing.
+        /// worker goes to Maintenance if one is missing. With `count`, each worker gets an equal part of the list.
         #[serde(default)]
         devices: Vec<String> = DEVICES_VALUE_FORMAT, Unset::Allowed;
     }
@@ -296,6 +296,12 @@ impl WorkerConfig {
     /// Returns the number of workers that this table declares.
     pub(crate) fn worker_count(&self) -> usize {
         self.count.map_or(1, |count| count as usize)
+    }
+
+    /// Returns the devices of this table's worker at `index`. The workers get equal parts of the list, in order.
+    pub(crate) fn devices_of(&self, index: usize) -> Vec<String> {
+        let each = self.devices.len() / self.worker_count();
+        self.devices[index * each..][..each].to_vec()
     }
 
     /// Returns the names of this table's workers, or nothing if the agent has to generate them.
@@ -457,6 +463,11 @@ impl AgentConfig {
                         format!("must hold pairs of the form [prefix/]name = value, not {key:?} = {value:?}"),
                     );
                 }
+            }
+            if !worker.devices.len().is_multiple_of(worker.worker_count()) {
+                let reason =
+                    format!("must list the same number of devices for each of the {} workers", worker.worker_count());
+                refuse(&format!("workers[{i}].devices"), reason);
             }
             if let Some(reason) = find_env_error(&worker.env) {
                 refuse(&format!("workers[{i}].env"), reason);

@@ -49,7 +49,9 @@ pub(super) fn expand_workers(
         } else {
             table.fixed_names()
         };
-        workers.extend(names.into_iter().map(|name| WorkerConfig { name, count: None, ..table.clone() }));
+        for (index, name) in names.into_iter().enumerate() {
+            workers.push(WorkerConfig { name, count: None, devices: table.devices_of(index), ..table.clone() });
+        }
     }
     if generated != saved {
         state_dir.save_generated_names(generated)?;
@@ -92,6 +94,16 @@ mod tests {
             [table("ci", "a", None), table("ci", "b", Some(2)), table("ci", "", Some(2)), table("db", "", None)];
         let expected = ["ci/a", "ci/b-1", "ci/b-2", "ci/vm-3fa9c1d2-1", "ci/vm-3fa9c1d2-2", "db/vm-3fa9c1d2-3"];
         assert_eq!(names(&tables, &state_dir, "vm.example.com"), expected);
+    }
+
+    #[test]
+    fn devices_are_divided_among_the_workers_of_a_table() {
+        let home = tempfile::tempdir().unwrap();
+        let state_dir = StateFolder::open(home.path()).unwrap();
+        let devices = ["a", "b", "c", "d"].map(str::to_owned).to_vec();
+        let tables = [Some(2), None].map(|count| WorkerConfig { devices: devices.clone(), ..table("ci", "", count) });
+        let workers = expand_workers(&tables, &state_dir, "vm", AGENT).unwrap();
+        assert_eq!(workers.iter().map(|worker| worker.devices.concat()).collect::<Vec<_>>(), ["ab", "cd", "abcd"]);
     }
 
     #[test]

@@ -339,6 +339,13 @@ fn reports_conflicting_keys_once() {
 }
 
 #[test]
+fn devices_must_divide_evenly_among_the_workers_of_a_table() {
+    let changes = [("workers.count", Some("2")), ("workers.devices", Some("[\"/dev/nvidia0\"]"))];
+    let (_, found) = problems(&AGENT, &SettingsFile::with_changes(&AGENT, &changes));
+    assert_eq!(found.iter().map(|problem| problem.key.as_str()).collect::<Vec<_>>(), ["workers[0].devices"]);
+}
+
+#[test]
 fn errors_name_the_variable_or_flag() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
