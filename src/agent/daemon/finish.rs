@@ -30,6 +30,9 @@ mod limits {
     /// How long a departing agent waits for the cluster to confirm a heartbeat that acknowledges the retirement of its
     /// workers. This allows a few attempts.
     pub(super) const RETIREMENT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
+    /// How long a stopping agent without jobs waits for a cluster that does not respond. It outlasts a failover, and is
+    /// below the time after which systemd kills a service by default.
+    pub(super) const UNREACHABLE_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 }
 
 /// Returns the workers that the agent has served before and that are missing from `configured`.
@@ -59,6 +62,28 @@ pub(super) fn removed_workers(
 impl Agent {
     /// Retires all workers. Jobs have `timeout` to finish, after which their leases are ended.
     pub(super) async fn retire_all_workers(&self, timeout: Duration) {
+        tokio::select! {
+            () = self.retire_with_deadlines(timeout) => {}
+            () = self.until_idle_without_cluster(limits::UNREACHABLE_CLUSTER_TIMEOUT) => {
+                tracing::warn!("stopping without retiring the workers, because the cluster does not respond");
+            }
+        }
+    }
+
+    /// Completes when there is nothing to wait for, because no worker is leased and the cluster has not responded for
+    /// `timeout`.
+    pub(super) async fn until_idle_without_cluster(&self, timeout: Duration) {
+        loop {
+            tokio::time::sleep(timeout).await;
+            let silence = self.workers.context().metrics.heartbeat_age();
+            let is_idle = self.workers.handles().all(|worker| worker.status().borrow().facts.epoch == 0);
+            if is_idle && silence.is_none_or(|silence| silence >= timeout) {
+                return;
+            }
+        }
+    }
+
+    async fn retire_with_deadlines(&self, timeout: Duration) {
         for (now, time) in [(false, timeout), (true, limits::FORCED_RETIREMENT_TIMEOUT)] {
             let retired = join_all(self.workers.handles().map(|worker| self.retire(worker, now)));
             if tokio::time::timeout(time, retired).await.is_ok() {

@@ -107,6 +107,21 @@ async fn leaving_agent_acknowledges_retirement_with_an_early_heartbeat() {
 }
 
 #[tokio::test]
+async fn leaving_agent_waits_for_an_unreachable_cluster_only_if_it_has_a_lease() {
+    for (epoch, wait, gives_up) in [(0, Duration::from_secs(30), true), (7, Duration::from_millis(200), false)] {
+        let rig = Rig::new(1).await;
+        let config = rig.config(&["w-1"]);
+        let record = WorkerRecord::new("ci", Facts { seen: epoch, epoch, ..Facts::default() });
+        StateFolder::open(&config.state_dir).unwrap().save_worker("w-1", &record).unwrap();
+        // The session loop is never run, so the agent does not hear from the cluster.
+        let mut agent = Agent::start(&config, launcher()).await.unwrap();
+        let waited = tokio::time::timeout(wait, agent.until_idle_without_cluster(Duration::from_millis(10))).await;
+        assert_eq!(waited.is_ok(), gives_up, "epoch {epoch}");
+        agent.stop_tasks().await;
+    }
+}
+
+#[tokio::test]
 async fn idle_connection_does_not_delay_shutdown() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;

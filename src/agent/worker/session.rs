@@ -197,10 +197,18 @@ impl SessionManager {
                 }
                 Err(refusal) => refusal,
             };
-            if !joined && requires_joining_cluster(&refusal) {
-                joined = self.join().await;
-                if joined {
-                    continue;
+            let mut reason = format!("{}: {}", refusal.reason(), refusal.message());
+            if let Some(joining) = self.joining.as_ref().filter(|_| !joined && requires_joining_cluster(&refusal)) {
+                match joining.join(&self.identity).await {
+                    Ok(()) => {
+                        tracing::info!(agent = self.identity.id, "this agent has joined the cluster");
+                        joined = true;
+                        continue;
+                    }
+                    Err(error) => {
+                        tracing::error!(%error, "this agent cannot join the cluster with the token in `join_file`");
+                        reason = format!("cannot join the cluster with the token in `join_file`: {error}");
+                    }
                 }
             }
             let pause = refusal_backoff.pause();
@@ -221,7 +229,7 @@ impl SessionManager {
                 ?pause,
                 "the cluster refuses this agent's session: trying again after a pause"
             );
-            self.status.send_replace(SessionStatus::Failed(format!("{}: {}", refusal.reason(), refusal.message())));
+            self.status.send_replace(SessionStatus::Failed(reason));
             // A state directory restored from a backup has an incarnation that is too low. The refusal includes the
             // registry's latest one.
             floor = refusal.fact("last_incarnation").and_then(|last| last.parse().ok()).unwrap_or(0);
@@ -248,17 +256,6 @@ impl SessionManager {
             }
             tokio::time::sleep(backoff.pause()).await;
         }
-    }
-
-    /// Joins the cluster if `join_file` is configured. Returns `true` on success.
-    async fn join(&self) -> bool {
-        let Some(joining) = &self.joining else { return false };
-        let joined = joining.join(&self.identity).await;
-        match &joined {
-            Ok(()) => tracing::info!(agent = self.identity.id, "this agent has joined the cluster"),
-            Err(error) => tracing::error!(%error, "this agent cannot join the cluster with the token in `join_file`"),
-        }
-        joined.is_ok()
     }
 
     /// Saves the machine name that the registry has accepted.
