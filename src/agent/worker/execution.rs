@@ -88,6 +88,8 @@ mod limits {
     pub(super) const MAX_COMMAND_BYTES: usize = 1 << 20;
     /// The maximum length of a path in bytes, which is the kernel's limit.
     pub(super) const MAX_PATH_BYTES: usize = 4096;
+    /// The maximum length of a registry's user name or password. Some clouds use tokens of several kilobytes.
+    pub(super) const MAX_LOGIN_BYTES: usize = 16 << 10;
     /// The maximum size of one chunk of input, in bytes.
     pub(super) const MAX_INPUT_BYTES: usize = 1 << 20;
 }

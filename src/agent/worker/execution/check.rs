@@ -1,10 +1,11 @@
 //! Validates the fields of execution requests before any state is consulted, and reports all violations at once.
 
 use remuda_wire::agent::v1::{
-    ExecuteRequest, LeaseProof, NamedExecution, SignalExecutionRequest, TerminalSize, WriteInputRequest,
-    file_copy::Direction,
+    ExecuteRequest, LeaseProof, NamedExecution, PrepareRootRequest, SignalExecutionRequest, TerminalSize,
+    WriteInputRequest, file_copy::Direction,
 };
 use remuda_wire::convert::limits::SECRET_BYTES_MAX;
+use remuda_wire::image::ImageName;
 use remuda_wire::name;
 use tonic::Status;
 
@@ -38,6 +39,18 @@ pub(super) fn validate_execution_ref<'a>(
 /// Validates a request that must refer to a command by its ID, and has no other fields to check.
 pub(super) fn validate_named_execution(execution: Option<&NamedExecution>) -> Result<ExecutionRef<'_>, Status> {
     finish_named_validation(execution, FieldViolations::new())
+}
+
+/// Validates a request for a lease's root, and returns its lease and its image.
+pub(super) fn validate_prepare_root(request: &PrepareRootRequest) -> Result<(&LeaseProof, Option<ImageName>), Status> {
+    let mut violations = FieldViolations::new();
+    let image = (!request.image.is_empty()).then(|| request.image.parse::<ImageName>()).transpose();
+    violations.extend(image.as_ref().err().map(|error| ("image", error.to_string())));
+    let login_bytes = request.login.as_ref().map_or(0, |login| login.username.len().max(login.password.len()));
+    if login_bytes > limits::MAX_LOGIN_BYTES {
+        violations.push(("login", "must have a user name and a password of at most 16 KiB each".to_owned()));
+    }
+    Ok((finish_validation(request.lease.as_ref(), None, violations)?.proof, image.unwrap_or_default()))
 }
 
 /// Validates a request to resize a terminal.

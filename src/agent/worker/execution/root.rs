@@ -19,7 +19,7 @@ use remuda_wire::v1::RootSettings;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::refusal::{agent_stopping_error, internal_error, invalid_request_error, refusal_error};
+use super::refusal::{agent_stopping_error, internal_error, refusal_error};
 use super::{Executions, check, check_secret, grant};
 use crate::host::LeasePaths;
 use crate::images::{PullErrorKind, PullProgress};
@@ -32,8 +32,6 @@ use crate::worker::state::AssignedLease;
 
 /// How long a call waits for the root before it reports the progress so far.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-/// The maximum length of a registry's user name or password. Some clouds use tokens of several kilobytes.
-const MAX_LOGIN_BYTES: usize = 16 << 10;
 
 /// The task that prepares the requested root of a worker's lease.
 #[derive(Clone)]
@@ -61,17 +59,6 @@ pub(super) fn requested_root(lease: &LeasePaths) -> Result<Option<RootSpec>, Sta
     }
     let message = "the root that was requested for this lease is still being prepared, or has failed";
     requested::ready_root(lease).map(Some).ok_or_else(|| refuse(reasons::ROOT_NOT_READY, message))
-}
-
-/// Validates a request, and returns its image.
-fn validate(request: &PrepareRootRequest) -> Result<Option<ImageName>, Status> {
-    let mut violations = Vec::new();
-    let image = (!request.image.is_empty()).then(|| request.image.parse::<ImageName>()).transpose();
-    violations.extend(image.as_ref().err().map(|error| ("image", error.to_string())));
-    if request.login.as_ref().is_some_and(|login| login.username.len().max(login.password.len()) > MAX_LOGIN_BYTES) {
-        violations.push(("login", "must have a user name and a password of at most 16 KiB each".to_owned()));
-    }
-    if violations.is_empty() { Ok(image.unwrap_or_default()) } else { Err(invalid_request_error(&violations)) }
 }
 
 /// Returns the lease's root settings if they allow this image.
@@ -108,8 +95,7 @@ fn preparation_error(error: &RootRequestError, request: &RootRequest) -> Status 
 
 impl Executions {
     pub(super) async fn serve_prepare_root(&self, message: PrepareRootRequest) -> Result<PrepareRootResponse, Status> {
-        let proof = check::validate_execution_ref(message.lease.as_ref(), None)?.proof;
-        let image = validate(&message)?;
+        let (proof, image) = check::validate_prepare_root(&message)?;
         if !self.commands {
             return Err(super::refusal::commands_disabled_error(&proof.worker));
         }
