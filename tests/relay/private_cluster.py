@@ -134,7 +134,7 @@ class PrivateCluster:
         name = f"replica-{number}"
         self.replicas[number] = self.spawn(name, *self.inside, self.executable, "server", "--config", f"{name}.toml")
 
-    def add_agent(self, pool, settings="", workers=1):
+    def add_agent(self, pool, settings="", workers=1, executable=None):
         """Starts an agent for a new pool, and waits until one of its workers is available."""
         self.admin("pool", "create", pool)
         tables = "".join(f'[[workers]]\npool = "{pool}"\nname = "w-{number}"\n' for number in range(workers))
@@ -148,7 +148,7 @@ class PrivateCluster:
             {settings}
             {tables}""")
         self.agents += 1
-        agent = self.spawn(pool, *self.inside, self.executable, "agent", "--config", f"{pool}.toml")
+        agent = self.spawn(pool, *self.inside, executable or self.executable, "agent", "--config", f"{pool}.toml")
         until(f"a worker in {pool}", lambda: "Available" in self.admin("worker", "list", "--pool", pool))
         return agent
 

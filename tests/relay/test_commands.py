@@ -8,6 +8,7 @@ import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -69,6 +70,22 @@ def test_commands_work_through_one_address(cluster, tmp_path, endpoint):
             with client.lease("ci", wait=TIMEOUT) as worker:
                 worker.upload(tmp_path / "input")
                 assert worker.run(["cat", "input"], capture_output=True).stdout == b"hello\n"
+
+
+@pytest.mark.parametrize("release", ["00c7b759", "382ab7a2"])
+def test_released_agents_need_no_change(cluster, release):
+    releases = Path(__file__).parents[2] / ".ci/releases"
+    found = subprocess.run([releases, "find", release], capture_output=True, text=True, check=False)
+    executable = Path(found.stdout.strip()) / "remuda"
+    if not executable.is_file():
+        assert not os.environ.get("CI"), found
+        pytest.skip(f"the executables of {release} are missing")
+    pool = f"release-{release}"
+    agent = cluster.add_agent(pool, executable=executable)
+    assert cluster.run("run", "--pool", pool, "--wait", "1m", "--", "echo", "hello") == "hello\n"
+    with cluster.connect() as client, client.lease(pool, wait=TIMEOUT) as worker:
+        assert worker.run(["echo", "hello"], capture_output=True).stdout == b"hello\n"
+    agent.terminate()
 
 
 def test_run_and_logs_lose_no_output(cluster):
