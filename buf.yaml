@@ -5,7 +5,7 @@ lint:
   use:
     - STANDARD
     - COMMENTS
-  # These are copies of Google's definitions of error details, for clients that do not use reflection.
+  # The name of the package `google.rpc` is given, and does not follow these rules.
   ignore:
     - proto/google
   rpc_allow_google_protobuf_empty_requests: false

@@ -325,7 +325,7 @@ fn developer_docs_name_existing_files_and_functions() {
 /// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
 /// background loops that propose commands nor the streams depend on a service. Each module in `tasks/` is a layer of its
 /// own.
-const SERVER_LAYERS: [&str; 27] = [
+const SERVER_LAYERS: [&str; 28] = [
     "util",
     "config",
     "raft_runtime",
@@ -344,6 +344,7 @@ const SERVER_LAYERS: [&str; 27] = [
     "worker_list",
     "minutes",
     "refused_agents",
+    "unreachable_agents",
     "renewals",
     "liveness",
     "coordinator",

@@ -28,7 +28,8 @@ mod limits {
 
 /// The documented gRPC code for each error reason. This list deliberately duplicates the server's, as an independent
 /// check.
-const DOCUMENTED_CODES: [(&str, Code); 47] = [
+const DOCUMENTED_CODES: [(&str, Code); 48] = [
+    ("NOT_RELAYED", Code::FailedPrecondition),
     ("JOB_NOT_FOUND", Code::NotFound),
     ("OUTPUT_NOT_KEPT", Code::NotFound),
     ("ACCOUNTS_NOT_REQUIRED", Code::FailedPrecondition),
