@@ -65,7 +65,7 @@ fn pool_builds_its_template_on_an_image() -> Result<()> {
 #[test]
 fn jobs_return_to_their_images_worker_and_caches() -> Result<()> {
     let lines = r#"cluster 3; push py:1 base 'file v 1'; push py:2 base 'file v 2'
-        remuda acquire --image $OPEN/py:1 > /dev/null 2>&1; first=$(remuda exec -- hostname)
+        remuda acquire --wait 20s --image $OPEN/py:1 > /dev/null 2>&1; first=$(remuda exec -- hostname)
         second=$(in_image $OPEN/py:2 hostname --wait-clean); remuda return > /dev/null
         for round in 1 2; do
             [ $(in_image $OPEN/py:2 hostname --wait-clean) = $second ] && [ $(in_image $OPEN/py:1 hostname --wait-clean) = $first ] && echo warm
@@ -106,7 +106,7 @@ fn released_agent_never_runs_a_job_in_the_wrong_root() -> Result<()> {
         return Ok(());
     }
     let lines = r#"cluster; push ci:1 base 'file version one'; set_root cleaning.attempts=1
-        echo "a downgrade before the first command"; remuda acquire --image $OPEN/ci:1 > /dev/null 2>&1
+        echo "a downgrade before the first command"; remuda acquire --wait 20s --image $OPEN/ci:1 > /dev/null 2>&1
         kill_agent; AGENT_PROGRAM=$RELEASE agent; when 'remuda exec -- echo ran >> ran 2> said; grep "File exists" said'; cat ran
         remuda return > /dev/null 2>&1; when '[ "$(fact state)" = Maintenance ]'
         echo "a pool without the new settings"; set_root 'root.allowed_images=[]'; free; job 'echo ran'

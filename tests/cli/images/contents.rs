@@ -41,7 +41,7 @@ fn files_and_variables_match_podman() -> Result<()> {
         same_as_podman $OPEN/ci:1
         ours() { grep -E '^(PATH|GREETING|EMPTY|LANG)=' | sort; }; container=$(podman create --network none $OPEN/ci:1)
         podman inspect $container | jq -r '.[].Config.Env[]' | ours > variables; in_image $OPEN/ci:1 env | ours | diff - variables && wc -l < variables
-        remuda acquire --image $OPEN/ci:1 > /dev/null 2>&1; remuda exec -- sh -c 'echo $(id -u) $PWD'
+        remuda acquire --wait 20s --image $OPEN/ci:1 > /dev/null 2>&1; remuda exec -- sh -c 'echo $(id -u) $PWD'
         for first in $(cat $(groups_of $STATE)/*/job/init/cgroup.procs); do
             nsenter -t $first -U python3 -c "import os, sys; print(*(os.getxattr(sys.stdin.fileno(), name).hex() for name in sys.argv[1:]))" \
                 security.capability user.note < /proc/$first/root/data/capable; break

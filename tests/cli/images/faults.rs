@@ -83,7 +83,7 @@ fn concurrent_jobs_fetch_a_layer_once_and_outlive_a_stalled_pull() -> Result<()>
 fn unused_layers_are_evicted_oldest_first_and_used_ones_never() -> Result<()> {
     let lines = r#"cluster 2 'image_bytes = 30000000'; for name in held a b c; do push $name:1 base "zeros $name 8000000"; done
         stored() { [ "$(ls $STATE/images/*/files | grep -x 'held\|a\|b\|c' | sort | xargs)" = "$1" ]; }
-        remuda acquire --image $OPEN/held:1 > /dev/null 2>&1; remuda exec -- true
+        remuda acquire --wait 20s --image $OPEN/held:1 > /dev/null 2>&1; remuda exec -- true
         for name in a b a c; do in_image $OPEN/$name:1 true --wait-clean; done
         when 'stored "a c held"'; remuda exec -- sh -c 'wc -c < /held'; remuda return > /dev/null
         in_image $OPEN/b:1 'wc -c < /b'; when 'stored "a b c"'"#;
