@@ -12,7 +12,7 @@ from pathlib import Path
 from private_cluster import REPLICAS, private_cluster
 
 SIZE = 1_000_000_000
-ROUNDS = 5
+ROUNDS = 3
 
 
 def resident_megabytes(cluster):
@@ -20,8 +20,8 @@ def resident_megabytes(cluster):
     return [int(re.search(r"VmRSS:\s+(\d+)", status)[1]) / 1000 for status in statuses]
 
 
-def terms(cluster):
-    return {replica["term"] for replica in json.loads(cluster.admin("cluster", "status", "-o", "json"))["replicas"]}
+def term(cluster):
+    return json.loads(cluster.admin("cluster", "status", "-o", "json"))["header"]["term"]
 
 
 def timed_copy(cluster, prefix, *paths):
@@ -55,7 +55,7 @@ def main():
             "run", "--pool", "ci", "--job", "bench", "--ttl", "3s", "--", "sh", "-c", "echo; exec sleep 3600"
         )
         job.stdout.readline()
-        first_terms = terms(cluster)
+        first_term = term(cluster)
         direct = [*cluster.inside, "env", f"REMUDA_ENDPOINTS={REPLICAS[1]}:7400"]
         results = {}
         for _ in range(ROUNDS):
@@ -69,7 +69,7 @@ def main():
             speeds, growths = zip(*rounds, strict=True)
             speed = f"{statistics.median(speeds):.0f} MB/s ({min(speeds):.0f} to {max(speeds):.0f})"
             print(f"{route} {direction}: {speed}; a replica's memory grew by at most {max(growths):.1f} MB")
-        print(f"elections: {'none' if terms(cluster) == first_terms else 'at least one'}")
+        print(f"elections: {'none' if term(cluster) == first_term else 'at least one'}")
         print(f"a lease with a TTL of 3 s: {'held' if job.poll() is None else 'lost'}")
 
 
