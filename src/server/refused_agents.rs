@@ -50,7 +50,7 @@ struct Attempt {
     at: LogTime,
 }
 
-/// What an operator can do about a refused worker.
+/// The action that an operator can take so that the cluster accepts a refused worker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Remedy {
     Release,

@@ -1,8 +1,9 @@
 //! The *downloader*: the helper process that talks to an image's registry.
 //!
-//! Its standard input is a socket, on which the agent sends a [`Setup`] and then [`Request`]s, and receives [`Reply`]s,
-//! each as one line of JSON. It writes layers to its standard output, where the unpacker reads them. It runs under the
-//! first user ID of the worker's fresh roots, so that the host's firewall rules for jobs apply to it.
+//! The agent controls the downloader through a socket that serves as standard input. It sends a [`Setup`] followed by
+//! [`Request`]s, and receives [`Reply`]s. Each message is one line of JSON. The downloader writes layers to standard
+//! output, where the unpacker reads them. It runs under the first user ID of the worker's fresh roots, so that the
+//! host's firewall rules for jobs apply to it.
 //!
 //! # Invariants
 //!
