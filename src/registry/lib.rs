@@ -56,6 +56,7 @@ pub use outcome::Outcome;
 pub use refusal::{Refusal, RefusalCode};
 pub use store::changes::Changes;
 pub use store::digest::Digest;
+pub use store::job_index::EndedJobFilter;
 pub use store::load::StateLoader;
 pub use store::state::{LoadError, State};
 pub use time::{LogTime, Millis};

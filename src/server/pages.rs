@@ -7,7 +7,7 @@
 //! A page ends when it reaches the requested size, the message size limit or the limit on rows read.
 //!
 //! # Invariants
-//! * All pages of one list show the same revision.
+//! * All pages of one list show the same revision. A list that uses an index may omit rows that have been deleted since.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -133,6 +133,35 @@ impl Page {
             }
             if end {
                 return Ok(builder.last());
+            }
+        }
+    }
+
+    /// Works like [`collect`](Self::collect), but reads only the rows that an index names.
+    ///
+    /// `keys_after` returns the next few keys after the given one, in order, and none at the end of the list. Keys that
+    /// the snapshot does not have are skipped.
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read.
+    pub async fn collect_indexed<M: Message>(
+        &self,
+        size: usize,
+        keys_after: impl Fn(&[u8]) -> Vec<Vec<u8>>,
+        message: impl Fn(&[u8], &[u8]) -> Result<Option<M>, Failure>,
+    ) -> Result<(Vec<M>, Option<Vec<u8>>), Failure> {
+        let mut builder = PageBuilder::new(size, self.after.clone());
+        loop {
+            let keys = keys_after(builder.last_key());
+            if keys.is_empty() {
+                return Ok(builder.last());
+            }
+            let values = self.rows.get_many(keys.clone()).await.map_err(Failure::unreadable)?;
+            for (key, value) in keys.into_iter().zip(values) {
+                let message = value.map(|value| message(&key, &value)).transpose()?.flatten();
+                if !builder.add(key, message) {
+                    return Ok(builder.partial());
+                }
             }
         }
     }

@@ -63,6 +63,14 @@ impl Selector {
         self.requirements.iter().all(|requirement| requirement.matches(labels))
     }
 
+    /// Returns the value that the label `key` must have, or `None` if no requirement limits it to a single one.
+    pub fn required_value(&self, key: &str) -> Option<&str> {
+        self.requirements.iter().find_map(|requirement| match &requirement.condition {
+            Condition::In(values) if *requirement.key == *key && values.len() == 1 => values.first().map(|it| &**it),
+            Condition::In(_) | Condition::NotIn(_) | Condition::Exists | Condition::DoesNotExist => None,
+        })
+    }
+
     /// Formats the selector as a user would type it: `a=b` for one value, and `a in (b,c)` for several.
     pub fn typed(&self) -> String {
         let requirement = |requirement: &Requirement| {

@@ -17,6 +17,7 @@ use crate::model::job::{EndedJob, JobEnd};
 use crate::model::plan::Evidence;
 use crate::model::worker::{Cleaning, Worker};
 use crate::store::changes::{Changes, hash_row};
+use crate::store::job_index::JobIndex;
 use crate::store::row::{self, ReturnRow, RowError, RunRow, Table as Tag};
 use crate::store::table::{RowHash, RowKeyReader, Table, row_hash};
 use crate::time::{LogTime, Millis};
@@ -93,6 +94,7 @@ pub(crate) struct HistoryRows {
     ended: BTreeMap<ReturnTrimKey, ReturnMetadata>,
     /// The number of finished worker returns with the priority [`RetentionPriority::JobFailed`].
     failed_jobs: usize,
+    pub(super) job_index: JobIndex,
     evidence: BTreeMap<WorkerId, RowHash>,
     /// The worker returns that began since the state digest was last updated. Those still unfinished at the next update
     /// are hashed from their workers' rows.
@@ -162,6 +164,7 @@ impl HistoryRows {
         let hash = changes.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
         let hash = hash.to_le_bytes();
+        self.job_index.insert(return_id, job);
         let job_failed = job.end != JobEnd::Succeeded;
         self.open.insert(return_id, ReturnMetadata { job: hash, job_failed, ..ReturnMetadata::new(&job.worker) });
     }
@@ -246,6 +249,7 @@ impl HistoryRows {
             runs.push((Token(run), hash.to_le_bytes()));
         } else if table == Tag::Job {
             let (id, job) = row::decode_ended_job(key, value)?;
+            self.job_index.insert(id, &job);
             self.loading.jobs.insert(id, (hash.to_le_bytes(), job.end != JobEnd::Succeeded));
         } else {
             self.evidence.insert(parts.worker().ok_or_else(malformed)?, hash);
@@ -378,6 +382,7 @@ impl HistoryRows {
             oldest[entry.0 as usize] = self.ended_returns(entry.0).next();
             self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
             if job != [0; 16] {
+                self.job_index.remove(entry.2);
                 changes.remove(Tag::Job, |key| key.number(!entry.2.0));
                 self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(job));
             }

@@ -8,6 +8,7 @@ pub(crate) mod deadlines;
 pub mod digest;
 pub(crate) mod history;
 pub(crate) mod index;
+pub(crate) mod job_index;
 pub(crate) mod load;
 pub(crate) mod outcomes;
 pub mod row;

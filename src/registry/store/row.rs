@@ -248,10 +248,15 @@ pub fn ended_job_key(return_id: Token) -> Vec<u8> {
     key(Table::Job, |key| key.number(!return_id.0))
 }
 
+/// Returns the return ID in the storage key of an ended job, or `None` if the key is too short.
+pub fn ended_job_return_id(key: &[u8]) -> Option<Token> {
+    key.last_chunk::<8>().map(|inverted| Token(!u64::from_be_bytes(*inverted)))
+}
+
 /// Decodes the row of an ended job into its return ID and the job.
 pub fn decode_ended_job(key: &[u8], value: &[u8]) -> Result<(Token, EndedJob), RowError> {
-    let inverted = key.last_chunk::<8>().ok_or_else(|| RowError("the row's key is malformed".into()))?;
-    Ok((Token(!u64::from_be_bytes(*inverted)), decode(value)?))
+    let return_id = ended_job_return_id(key).ok_or_else(|| RowError("the row's key is malformed".into()))?;
+    Ok((return_id, decode(value)?))
 }
 
 /// Decodes the value of a worker's row.

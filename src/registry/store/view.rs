@@ -21,6 +21,7 @@ use crate::outcome::Grant;
 use crate::scheduling::selector::Labels;
 use crate::scheduling::waiter::Waiter;
 use crate::store::digest::Digest;
+use crate::store::job_index::EndedJobFilter;
 use crate::store::state::State;
 use crate::time::LogTime;
 
@@ -72,6 +73,14 @@ impl State {
     /// Returns the number of stored events.
     pub fn events_count(&self) -> u64 {
         self.cold.events_count()
+    }
+
+    /// Returns the return IDs of up to `limit` ended jobs that may match `filter`, newest first, starting below
+    /// `before`. Texts are compared by their hashes, so the caller must read each job's row
+    /// ([`ended_job_key`](crate::row::ended_job_key)) and check it. Unlike the other queries, this scans a summary of
+    /// each ended job.
+    pub fn find_ended_jobs(&self, filter: EndedJobFilter<'_>, before: Token, limit: usize) -> Vec<Token> {
+        self.cold.job_index.find(filter, before, limit)
     }
 
     /// Returns a pool, or `None` if it does not exist or is being deleted.

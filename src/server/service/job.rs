@@ -16,7 +16,7 @@ use std::time::Instant;
 use remuda_registry::job::{EndedJob, JobEnd, LiveJob, Visitor};
 use remuda_registry::row::{self, Table};
 use remuda_registry::warm::TEAM_LABEL;
-use remuda_registry::{Command, JobId, Request, Revision, Token, WorkerId};
+use remuda_registry::{Command, EndedJobFilter, JobId, Request, Revision, Token, WorkerId};
 use remuda_wire::convert::job::{describe_in, ended_out, lease_in, running_out, stop_in, visit_out};
 use remuda_wire::convert::sharing::why_granted;
 use remuda_wire::convert::{Violations, duration, limits};
@@ -35,6 +35,8 @@ use crate::replica::Replica;
 
 /// The number of rows read from storage at a time.
 const ROWS_PER_SCAN: usize = 500;
+/// The number of rows read at a time by key, which costs more per row than a scan.
+const ROWS_PER_LOOKUP: usize = 128;
 
 /// The gRPC service that inspects and controls jobs.
 pub struct JobService {
@@ -172,9 +174,30 @@ async fn list(
             && selector.matches(&job.labels);
         Ok((is_under_parent && matches_filters).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
     };
-    let (jobs, last) = page.collect(Table::Job, None, size, ROWS_PER_SCAN, message).await?;
+    let filter = EndedJobFilter {
+        job: Some(request.job_id.as_str()).filter(|id| !id.is_empty()),
+        pool: match &parent {
+            Parent::All => None,
+            Parent::Pool(pool) => Some(pool.as_str()),
+            Parent::Worker(worker) => Some(worker.pool.as_str()),
+        },
+        team: selector.required_value(TEAM_LABEL),
+        failed: request.failed,
+    };
+    let (jobs, last) = if filter == EndedJobFilter::default() {
+        page.collect(Table::Job, None, size, ROWS_PER_SCAN, message).await?
+    } else {
+        page.collect_indexed(size, |after| job_keys_after(replica, filter, after), message).await?
+    };
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListEndedJobsResponse { header, jobs, next_page_token: replica.pages.next_token(&page, last) })
+}
+
+/// Returns the storage keys of the next ended jobs that may match `filter`. `after` is empty at the start of a list.
+fn job_keys_after(replica: &Replica, filter: EndedJobFilter<'_>, after: &[u8]) -> Vec<Vec<u8>> {
+    let before = row::ended_job_return_id(after).unwrap_or(Token(u64::MAX));
+    let return_ids = replica.node.read(|state| state.find_ended_jobs(filter, before, ROWS_PER_LOOKUP));
+    return_ids.into_iter().map(row::ended_job_key).collect()
 }
 
 async fn describe(

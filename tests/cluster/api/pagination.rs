@@ -3,14 +3,14 @@
 //! Malformed tokens are tested in the `bad` module.
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::Client;
+use remuda_client::{Acquire, Client};
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::worker_service_client::WorkerServiceClient;
 use remuda_wire::v1::{self, worker::State};
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
 
-use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
+use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster, with_unchecked_cluster};
 use crate::fixture::fake_agent::{FakeAgent, pool_spec};
 
 /// The number of unfinished paginated listings that a replica keeps.
@@ -76,6 +76,67 @@ fn paginated_list_shows_one_revision_or_expires() {
 
         check_large_page(cluster).await?;
         check_after_restart(cluster, here, &fresh.next_page_token).await
+    });
+}
+
+/// The filters by name, pool, team and failure use an index, whose results must be those of a full scan.
+#[test]
+fn filtered_lists_of_ended_jobs_are_complete_at_any_page_size() {
+    type Predicate<'a> = &'a dyn Fn(&v1::Job) -> bool;
+    /// Enough jobs that some filters match more than a replica reads from its index at a time.
+    const JOB_COUNT: usize = 300;
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        let client = &cluster.client;
+        let pool = "pools/many";
+        let spec = Some(pool_spec());
+        client.write(v1::CreatePoolRequest { pool_id: "many".into(), spec, ..Default::default() }).await?;
+        let workers: Vec<_> = (0..JOB_COUNT).map(|number| format!("{pool}/workers/w-{number}")).collect();
+        let fake_agent = FakeAgent::join(client, "many-agent-1", &workers).await?;
+        for worker in &workers {
+            fake_agent.clean(worker).await?;
+        }
+        for number in 0..JOB_COUNT {
+            let name = if number % 3 == 0 { format!("job-{number}") } else { "nightly".to_owned() };
+            let mut acquire = Acquire::new(pool, name.parse()?);
+            acquire.job_labels.extend((number % 5 == 0).then(|| ("team".to_owned(), "web".to_owned())));
+            let (lease, _) = client.acquire_unheld(&acquire).await?;
+            let outcome = if number % 2 == 0 { v1::JobOutcome::Failure } else { v1::JobOutcome::Success };
+            let request = v1::ReturnWorkerRequest {
+                worker: lease.worker.to_string(),
+                job_id: name,
+                epoch: lease.epoch,
+                secret: lease.secret.bytes().to_vec(),
+                outcome: outcome.into(),
+                ..Default::default()
+            };
+            client.write(request).await?;
+        }
+
+        let all = client.list(v1::ListEndedJobsRequest::default()).await?.jobs;
+        let any = v1::ListEndedJobsRequest::default;
+        let is_failed = |job: &v1::Job| job.state() == v1::job::State::Failed;
+        let is_of_team = |job: &v1::Job| job.job_labels.contains_key("team");
+        let cases: [(_, Predicate<'_>, usize); 9] = [
+            (v1::ListEndedJobsRequest { job_id: "nightly".into(), ..any() }, &|job| job.job_id == "nightly", 200),
+            (v1::ListEndedJobsRequest { job_id: "job-3".into(), failed: true, ..any() }, &|_| false, 0),
+            (v1::ListEndedJobsRequest { failed: true, ..any() }, &is_failed, 150),
+            (v1::ListEndedJobsRequest { parent: pool.into(), ..any() }, &|_| true, JOB_COUNT),
+            (v1::ListEndedJobsRequest { parent: POOL.into(), ..any() }, &|_| false, 0),
+            (v1::ListEndedJobsRequest { parent: workers[0].clone(), ..any() }, &|job| job.worker == workers[0], 1),
+            (v1::ListEndedJobsRequest { selector: "team=web".into(), ..any() }, &is_of_team, 60),
+            (v1::ListEndedJobsRequest { selector: "team in (db,web)".into(), ..any() }, &is_of_team, 60),
+            (v1::ListEndedJobsRequest { selector: "team!=web".into(), ..any() }, &|job| !is_of_team(job), 240),
+        ];
+        for (request, matches, count) in cases {
+            let expected: Vec<_> = all.iter().filter(|job| matches(job)).map(|job| job.epoch).collect();
+            ensure!(expected.len() == count, "{request:?}: {} jobs", expected.len());
+            for page_size in [7, 128, 1_000] {
+                let jobs = client.list(v1::ListEndedJobsRequest { page_size, ..request.clone() }).await?.jobs;
+                let listed: Vec<_> = jobs.iter().map(|job| job.epoch).collect();
+                ensure!(listed == expected, "{request:?} in pages of {page_size}: {listed:?}");
+            }
+        }
+        Ok(())
     });
 }
 

@@ -13,6 +13,7 @@ use crate::model::worker::StateKind;
 use crate::refusal::Refusal;
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
 use crate::scheduling::sharing::{Limit, Sharing};
+use crate::store::job_index::EndedJobFilter;
 use crate::store::row::{Table, decode_ended_job};
 use crate::time::Millis;
 
@@ -157,6 +158,51 @@ fn failed_jobs_are_trimmed_last_up_to_their_share() {
     assert_eq!(flood(2 * max, JobOutcome::Success), (10, max - 10));
     assert_eq!(flood(2 * max, JobOutcome::Failure), (limits::FAILED_JOBS_KEPT, max - limits::FAILED_JOBS_KEPT));
     assert_eq!(group.state.check(), Ok(()));
+}
+
+#[test]
+fn job_index_matches_the_stored_rows_after_trimming_and_reloading() {
+    type Predicate = fn(&EndedJob) -> bool;
+
+    fn assert_index_matches_rows(group: &Group) {
+        let rows = group.rows.iter().filter(|(key, _)| key[0] == Table::Job as u8);
+        let jobs: Vec<_> = rows.map(|(key, value)| decode_ended_job(key, value).expect("a job")).collect();
+        let any = EndedJobFilter::default();
+        let filters: [(_, Predicate); 6] = [
+            (EndedJobFilter { job: Some("job-1"), ..any }, |job| job.job.as_str() == "job-1"),
+            (EndedJobFilter { job: Some("other"), ..any }, |_| false),
+            (EndedJobFilter { pool: Some("ci"), ..any }, |_| true),
+            (EndedJobFilter { pool: Some("other"), ..any }, |_| false),
+            (EndedJobFilter { team: Some("other"), ..any }, |_| false),
+            (EndedJobFilter { failed: true, ..any }, |job| job.end != JobEnd::Succeeded),
+        ];
+        for (filter, matches) in filters {
+            let expected: Vec<Token> = jobs.iter().filter(|(_, job)| matches(job)).map(|(id, _)| *id).collect();
+            assert_eq!(group.state.find_ended_jobs(filter, Token(u64::MAX), usize::MAX), expected, "{filter:?}");
+            if let [_, second, third, fourth, ..] = expected[..] {
+                assert_eq!(group.state.find_ended_jobs(filter, second, 2), [third, fourth], "{filter:?}");
+            }
+        }
+    }
+
+    let mut group = group(limits::JOBS_LEVEL);
+    group.checked = false;
+    for number in 0..2 * limits::RETURNS_MAX {
+        let outcome = if number % 5 == 0 { JobOutcome::Failure } else { JobOutcome::Success };
+        run(&mut group, &format!("job-{}", number % 3), outcome);
+    }
+    group.settle();
+    // This job's worker is still being cleaned.
+    let (id, epoch) = group.acquire("job-1");
+    group.return_worker(&id, epoch, JobOutcome::Failure).expect("it is held");
+    assert_eq!(ended(&group).len(), limits::RETURNS_MAX + 1);
+    assert_index_matches_rows(&group);
+    group.reload();
+    assert_index_matches_rows(&group);
+    group.report("w");
+    group.wait(limits::RETURNS_AGE_MAX.plus(Millis::mins(1)));
+    assert_eq!(ended(&group), []);
+    assert_index_matches_rows(&group);
 }
 
 #[test]

@@ -28,10 +28,13 @@ use super::record::{APPLIED_KEY, AppliedRecord};
 /// A row: key and value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
+/// The values of several keys, with `None` for each key that does not exist.
+type Values = Vec<Option<Vec<u8>>>;
+
 enum RowRequest {
     /// Takes a RocksDB snapshot with this id and replies with its revision.
     Take(u64, oneshot::Sender<io::Result<Revision>>),
-    Get(u64, Vec<u8>, oneshot::Sender<io::Result<Option<Vec<u8>>>>),
+    Get(u64, Vec<Vec<u8>>, oneshot::Sender<io::Result<Values>>),
     Scan(u64, ScanRange, oneshot::Sender<io::Result<Vec<Row>>>),
     Release(u64),
 }
@@ -133,7 +136,15 @@ impl Rows {
     /// # Errors
     /// Returns any RocksDB error.
     pub async fn get(&self, key: Vec<u8>) -> io::Result<Option<Vec<u8>>> {
-        send_request(&self.held.requests, |reply| RowRequest::Get(self.held.number, key, reply)).await
+        Ok(self.get_many(vec![key]).await?.pop().flatten())
+    }
+
+    /// Returns the value of each of these rows, or `None` for one that does not exist.
+    ///
+    /// # Errors
+    /// Returns any RocksDB error.
+    pub async fn get_many(&self, keys: Vec<Vec<u8>>) -> io::Result<Values> {
+        send_request(&self.held.requests, |reply| RowRequest::Get(self.held.number, keys, reply)).await
     }
 
     /// Returns up to `limit` rows with `from <= key < until`, in key order.
@@ -176,9 +187,9 @@ fn serve(database: &Database, queue: &mpsc::Receiver<RowRequest>) {
                 let _ = reply.send(revision_of(&snapshot));
                 held.insert(number, snapshot);
             }
-            RowRequest::Get(number, key, reply) => {
-                let value = held.get(&number).map_or(Ok(None), |snapshot| snapshot.get(key).map_err(storage));
-                let _ = reply.send(value);
+            RowRequest::Get(number, keys, reply) => {
+                let get = |key| held.get(&number).map_or(Ok(None), |snapshot| snapshot.get(key).map_err(storage));
+                let _ = reply.send(keys.into_iter().map(get).collect());
             }
             RowRequest::Scan(number, range, reply) => {
                 let rows = held.get(&number).map_or_else(|| Ok(Vec::new()), |snapshot| scan(snapshot, range));
