@@ -33,7 +33,7 @@ use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
 use crate::os::process;
 use crate::os::process::{Id, Process};
-use crate::sandbox::root::{ROOT_DIRECTORY, RootCreationResult};
+use crate::sandbox::root::{ROOT_DIRECTORY, RootCreationResult, hold_network_interface};
 use crate::supervisor::finished;
 use crate::{failpoint, supervisor};
 
@@ -62,7 +62,7 @@ pub(crate) fn stop(
 ) -> Result<(), StepError> {
     let mut termination = JobTermination::new(scope, control, tally);
     termination.close_leases()?;
-    let _mounts = termination.hold_fresh_root_mounts()?;
+    let _held = termination.hold_fresh_root_resources()?;
     // Usually the job has exited before its lease ends, and there is nothing to signal.
     let mut process_scan = termination.scan()?;
     if !process_scan.proves_no_processes_left() {
@@ -134,15 +134,17 @@ fn search_scope_for_lease(lease: &LeasePaths) -> io::Result<ProcessSearchScope> 
     Ok(ProcessSearchScope { roots: lease.roots().clone(), tokens: first.unwrap_or(lease.epoch())..=lease.epoch() })
 }
 
-/// Open mount namespaces that are closed on a background thread when dropped. Unmounting takes longer the more files a
-/// job touched, and should not delay the cleaning run.
-struct HeldMountNamespaces(Vec<File>);
+/// The mount namespaces and network interfaces of fresh roots, which are closed on a background thread when dropped.
+///
+/// The kernel destroys them when their last descriptor is closed, which should not delay the cleaning run. Unmounting
+/// takes longer the more files a job touched, and removing an interface takes tens of milliseconds.
+struct HeldRootResources(Vec<File>);
 
-impl Drop for HeldMountNamespaces {
+impl Drop for HeldRootResources {
     fn drop(&mut self) {
         let held = std::mem::take(&mut self.0);
         if !held.is_empty() {
-            // If the thread cannot be spawned, the namespaces are closed here instead.
+            // If the thread cannot be spawned, the descriptors are closed here instead.
             let _ = std::thread::Builder::new().spawn(move || drop(held));
         }
     }
@@ -222,17 +224,18 @@ impl<'a> JobTermination<'a> {
         Ok(())
     }
 
-    /// Holds the mount namespaces of the leases' fresh root file systems open, so that they outlive their processes.
-    /// Kills roots that are still being created, because a supervisor may be waiting for them.
-    fn hold_fresh_root_mounts(&self) -> io::Result<HeldMountNamespaces> {
-        let mut held = HeldMountNamespaces(Vec::new());
+    /// Holds the mount namespaces and network interfaces of the leases' fresh roots open, so that they outlive their
+    /// processes. Kills roots that are still being created, because a supervisor may be waiting for them.
+    fn hold_fresh_root_resources(&self) -> io::Result<HeldRootResources> {
+        let mut held = HeldRootResources(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
             let root_group = lease.group().map(|group| group.child(ROOT_DIRECTORY)).filter(Cgroup::exists);
             match root_group
                 .map(|root_group| (root_group, RootCreationResult::read(&lease.folder().join(ROOT_DIRECTORY))))
             {
                 Some((root_group, None)) => root_group.kill(true)?,
-                Some((_, Some(made))) => {
+                Some((root_group, Some(made))) => {
+                    held.0.extend(hold_network_interface(&root_group));
                     held.0.extend(
                         made.live_init_process()
                             .and_then(|first| File::open(format!("/proc/{}/ns/mnt", first.pid)).ok()),

@@ -58,7 +58,7 @@ pub(crate) use first_process::root_init_main;
 pub(crate) use ids::{MAPPED_UID_COUNT, Namespaces, become_root, hold_namespaces};
 pub(crate) use layers::mount_overlay;
 pub(crate) use make::create_root_main;
-pub(crate) use network::{NetworkConfig, find_pasta};
+pub(crate) use network::{NetworkConfig, find_pasta, hold_network_interface};
 
 /// The name of the subdirectory of a lease's directory that holds its fresh root file system. The cgroup of the process
 /// that creates the root has the same name within the lease's cgroup.

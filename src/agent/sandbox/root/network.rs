@@ -12,17 +12,19 @@
 use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use rustix::fs::FileType;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde::{Deserialize, Serialize};
 
 use super::hosts::hosts_file;
 use super::{ErrorContext as _, devices};
+use crate::os::cgroup::Cgroup;
 use crate::os::kernel;
 
 /// The job's IP address in its private network. It is in 192.0.0.0/29, which RFC 7335 reserves for use within a host,
@@ -114,6 +116,23 @@ pub(crate) fn find_pasta() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain(["/usr/bin".into()]);
     directories.map(|directory| directory.join("pasta")).find(|program| program.is_file())
+}
+
+/// Duplicates the descriptor of the network interface that the pasta process in `group` serves, so that the kernel does
+/// not remove the interface while pasta exits. Returns `None` if there is no such process or this is not permitted.
+pub(crate) fn hold_network_interface(group: &Cgroup) -> Option<File> {
+    /// Pasta opens the interface before any of the sockets for the job's connections, of which there may be thousands.
+    const MAX_DESCRIPTORS: usize = 256;
+    let tun = fs::metadata(TUN_DEVICE).ok()?.rdev();
+    group.processes().ok()?.into_iter().find_map(|pid| {
+        let is_tun = |entry: &fs::DirEntry| {
+            fs::metadata(entry.path()).is_ok_and(|it| it.file_type().is_char_device() && it.rdev() == tun)
+        };
+        let entry = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().take(MAX_DESCRIPTORS).find(is_tun)?;
+        let number = entry.file_name().to_str()?.parse().ok()?;
+        let pasta = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
+        pidfd_getfd(&pasta, number, PidfdGetfdFlags::empty()).ok().map(File::from)
+    })
 }
 
 /// Returns the interface and the remaining columns of the default route in /proc/net/route, or else those of any route.
