@@ -29,7 +29,7 @@ use super::extract::{ExtractLimits, Extracted};
 use super::store::{self, Layer};
 use super::unpack::{self, UnpackResult, UnpackSpec};
 use crate::directories::aside;
-use crate::host::{LeasePaths, MARK};
+use crate::host::{Host, LeasePaths, MARK};
 use crate::os::cgroup::Cgroup;
 use crate::os::{orphans, record};
 use crate::sandbox::root::Image;
@@ -99,8 +99,7 @@ impl ImagePuller {
         login: Option<RegistryLogin>,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
-        let mirror = lease.roots().host().job_defaults().images.docker_hub_mirror.as_deref();
-        if let Some(mirror) = mirror.filter(|_| name.registry() == DOCKER_HUB) {
+        if let Some(mirror) = mirror_for(lease, name) {
             // A login is meant for Docker Hub itself, where it is only used for images that the mirror does not offer.
             match self.pull_from(mirror, lease, (name, None), progress).await {
                 Err(error) if login.is_some() && matches!(error.kind, NotFound | AccessDenied) => {}
@@ -108,6 +107,31 @@ impl ImagePuller {
             }
         }
         self.pull_from(name.registry(), lease, (name, login), progress).await
+    }
+
+    /// Returns the image that this name and login referred to last, if the store still has its layers, and pins them.
+    /// No command may run in it unless [`pull`](Self::pull) returns the same image.
+    pub(crate) fn last_pulled(
+        &self,
+        lease: &LeasePaths,
+        name: &ImageName,
+        login: Option<&RegistryLogin>,
+    ) -> Option<Image> {
+        let login = login.map(|login| (login.username.clone(), login.password.clone()));
+        let from_mirror = mirror_for(lease, name).map(|mirror| (mirror, None));
+        let (registry, resolved) =
+            from_mirror.into_iter().chain([(name.registry(), login)]).find_map(|(registry, login)| {
+                let (_, resolved) = self.responses.lock().get(&response_key(registry, name, login.as_ref()))?.clone();
+                Some((registry, resolved))
+            })?;
+        let (layers, image) = locate_in_store(lease.roots().host(), registry, name, &resolved).ok()?;
+        let directory = create_pull_directory(lease).ok()?;
+        layers.iter().all(|layer| matches!(layer.pin(&directory), Ok(Some(_)))).then_some(image)
+    }
+
+    /// Allows the layers that were pinned for a lease to be evicted. No pull may be running for it.
+    pub(crate) fn unpin_layers(lease: &LeasePaths) -> io::Result<()> {
+        fs::remove_dir_all(lease.folder().join(PULL_DIRECTORY))
     }
 
     async fn pull_from(
@@ -127,8 +151,7 @@ impl ImagePuller {
             digest: name.digest().map(str::to_owned),
             login: login.map(|login| (login.username, login.password)),
         };
-        let directory = lease.folder().join(PULL_DIRECTORY);
-        DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        let directory = create_pull_directory(lease)?;
         let mut pull = Pull { puller: self, lease, directory, cgroup, setup, downloader: None, progress };
         let resolved = pull.resolve(name).await?;
         let mut pulled = pull.fetch_layers(name, &resolved).await;
@@ -172,6 +195,40 @@ impl ImagePuller {
     }
 }
 
+/// Returns the mirror that is asked for this image before its own registry.
+fn mirror_for<'a>(lease: &'a LeasePaths, name: &ImageName) -> Option<&'a str> {
+    lease.roots().host().job_defaults().images.docker_hub_mirror.as_deref().filter(|_| name.registry() == DOCKER_HUB)
+}
+
+/// Returns the key under which a registry's response for this image and login is remembered.
+fn response_key(registry: &str, name: &ImageName, login: Option<&(String, String)>) -> blake3::Hash {
+    blake3::hash(serde_json::json!([registry, name.to_string(), login]).to_string().as_bytes())
+}
+
+fn create_pull_directory(lease: &LeasePaths) -> io::Result<PathBuf> {
+    let directory = lease.folder().join(PULL_DIRECTORY);
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    Ok(directory)
+}
+
+/// Returns the places of an image's layers in the store, which may not have them yet, and the image that they form.
+fn locate_in_store(
+    host: &Host,
+    registry: &str,
+    name: &ImageName,
+    resolved: &ResolvedImage,
+) -> io::Result<(Vec<Layer>, Image)> {
+    let store = store::directory(host)?;
+    let owner = host.claim_uid_range(&store.join("ids"))?;
+    let mut layers: Vec<Layer> = Vec::new();
+    for blob in &resolved.layers {
+        layers.push(Layer::new(&store, registry, layers.last(), &blob.digest));
+    }
+    let ResolvedImage { digest, env, .. } = resolved.clone();
+    let directories = layers.iter().map(|layer| layer.0.clone()).collect();
+    Ok((layers, Image { name: name.to_string(), digest, env, layers: directories, owner }))
+}
+
 /// One pull of an image from one registry.
 struct Pull<'a> {
     puller: &'a ImagePuller,
@@ -194,8 +251,7 @@ impl Drop for Pull<'_> {
 impl Pull<'_> {
     /// Looks up what an image's name refers to, for this pull's login.
     async fn resolve(&mut self, name: &ImageName) -> Result<ResolvedImage, PullError> {
-        let key = serde_json::json!([self.setup.registry, name.to_string(), self.setup.login]);
-        let key = blake3::hash(key.to_string().as_bytes());
+        let key = response_key(&self.setup.registry, name, self.setup.login.as_ref());
         let last = self.puller.responses.lock().get(&key).cloned();
         let last = match last.filter(|(at, _)| at.elapsed() < limits::MAX_RESPONSE_AGE) {
             Some((at, last)) if name.digest().is_some() && at.elapsed() < limits::ACCESS_RECHECK_INTERVAL => {
@@ -234,12 +290,8 @@ impl Pull<'_> {
     /// Pins all layers of an image, first fetching those that the store lacks.
     async fn fetch_layers(&mut self, name: &ImageName, resolved: &ResolvedImage) -> Result<Image, PullError> {
         let host = self.lease.roots().host();
-        let store = store::directory(host)?;
-        let owner = host.claim_uid_range(&store.join("ids"))?;
-        let mut layers: Vec<Layer> = Vec::new();
-        for blob in &resolved.layers {
-            layers.push(Layer::new(&store, &self.setup.registry, layers.last(), &blob.digest));
-        }
+        let (layers, image) = locate_in_store(host, &self.setup.registry, name, resolved)?;
+        let owner = image.owner;
         let missing: Vec<_> = layers.iter().map(|layer| layer.size().is_none()).collect();
         let sizes = resolved.layers.iter().zip(&missing).filter(|(_, is_missing)| **is_missing);
         let total_bytes = sizes.map(|(blob, _)| blob.size).fold(0, u64::saturating_add);
@@ -254,8 +306,7 @@ impl Pull<'_> {
             let downloaded = if missing[index] { before.saturating_add(blob.size) } else { before };
             self.progress.send_modify(|progress| progress.downloaded_bytes = downloaded);
         }
-        let ResolvedImage { digest, env, .. } = resolved.clone();
-        Ok(Image { name: name.to_string(), digest, env, layers: layers.into_iter().map(|it| it.0).collect(), owner })
+        Ok(image)
     }
 
     /// Pins one layer, and returns its size. If the store lacks it, fetches it or waits for the job that is doing so.

@@ -10,6 +10,7 @@
 //!
 //! * Once a root has been requested, the lease's commands run in that root or not at all, even after a reboot or under
 //!   an agent of an earlier release.
+//! * A root from an image may be created before its registry has allowed the use, but is not recorded as ready.
 //! * A requested root that fails says nothing about the worker or the pool's template.
 
 use std::fs::{self, DirBuilder, File};
@@ -28,11 +29,11 @@ use tokio_util::sync::CancellationToken;
 use super::builder::{self, run_blocking};
 use super::{TemplateManager, lease};
 use crate::host::LeasePaths;
-use crate::images::{PullError, PullErrorKind, PullProgress};
+use crate::images::{ImagePuller, PullError, PullErrorKind, PullProgress};
 use crate::os::{process, record};
 use crate::processes::{self, StepControl, StepError};
 use crate::sandbox::RootSpec;
-use crate::sandbox::root::NetworkConfig;
+use crate::sandbox::root::{Image, NetworkConfig, ROOT_DIRECTORY};
 
 const REQUEST_FILE: &str = "root-request.json";
 const READY_FILE: &str = "root-ready.json";
@@ -109,25 +110,74 @@ impl TemplateManager {
         let worker = lease.roots();
         worker.host().retry_inconclusive_detection()?;
         lease::check_host_supports_fresh_roots(worker)?;
+        let further = lease::existing_extra_directories(worker, folders)?;
+        let as_requested = |spec: RootSpec| {
+            let network = if no_network { NetworkConfig::loopback_only(&spec.host_name) } else { spec.network };
+            RootSpec { is_requested: true, further: further.clone(), network, ..spec }
+        };
         let spec = match image {
             Some(name) => {
                 let timeout = processes::duration_or(settings.timeout.as_ref(), DEFAULT_PULL_TIMEOUT);
-                let pulled = tokio::time::timeout(timeout, self.images.pull(lease, &name, login, progress)).await;
-                let image =
-                    pulled.map_err(|_| PullErrorKind::Unavailable.because("it takes longer than root.timeout"))??;
-                lease::build_image_root_spec(worker, settings, image)?
+                let spec_of = |image| lease::build_image_root_spec(worker, settings, image).map(as_requested);
+                self.start_image_root(lease, (&name, login), timeout, spec_of, progress).await?
             }
-            None => self.root_for_job(worker, settings)?,
+            None => start_root(lease, as_requested(self.root_for_job(worker, settings)?)).await?,
         };
-        let further = lease::existing_extra_directories(worker, folders)?;
-        let network = if no_network { NetworkConfig::loopback_only(&spec.host_name) } else { spec.network };
-        let spec = RootSpec { is_requested: true, further, network, ..spec };
-        // An earlier attempt may have left a root.
-        let discarded = lease.clone();
-        run_blocking(move || Ok(lease::discard_unused_root(&discarded)?)).await?;
-        let directory = lease::start_root_creation(lease, &spec)?;
-        let control = StepControl::new(builder::ROOT_CREATION_TIMEOUT, &CancellationToken::new());
-        builder::wait_for_root(&directory, &control).await??;
+        wait_for_root(lease).await??;
         Ok(record::write_unsynced(&lease.folder().join(READY_FILE), &ReadyRoot { boot_id: process::boot_id()?, spec })?)
     }
+
+    /// Pulls an image and starts to create the lease's root from it. Returns the root's specification.
+    async fn start_image_root(
+        &self,
+        lease: &LeasePaths,
+        (name, login): (&ImageName, Option<RegistryLogin>),
+        timeout: Duration,
+        spec_of: impl Fn(Image) -> io::Result<RootSpec>,
+        progress: &watch::Sender<PullProgress>,
+    ) -> Result<RootSpec, RootRequestError> {
+        let deadline = tokio::time::Instant::now() + timeout;
+        let pull = || async {
+            let pulled =
+                tokio::time::timeout_at(deadline, self.images.pull(lease, name, login.clone(), progress)).await;
+            pulled.map_err(|_| PullErrorKind::Unavailable.because("it takes longer than root.timeout"))?
+        };
+        // A tag has rarely moved since the last job, so create that image's root while the registry is being asked.
+        let mut started = None;
+        if let Some(image) = self.images.last_pulled(lease, name, login.as_ref()) {
+            started = Some(start_root(lease, spec_of(image)?).await?);
+        }
+        let image = match pull().await {
+            Err(error) if error.kind == PullErrorKind::DiskFull && started.take().is_some() => {
+                // The tag has moved, and the previous image can only be evicted once this lease lets go of it.
+                discard_root(lease).await?;
+                ImagePuller::unpin_layers(lease)?;
+                pull().await?
+            }
+            pulled => pulled?,
+        };
+        let spec = spec_of(image)?;
+        Ok(if started.as_ref() == Some(&spec) { spec } else { start_root(lease, spec).await? })
+    }
+}
+
+/// Starts to create a lease's root, in place of any that was started before. Returns `spec`.
+async fn start_root(lease: &LeasePaths, spec: RootSpec) -> Result<RootSpec, StepError> {
+    discard_root(lease).await?;
+    lease::start_root_creation(lease, &spec)?;
+    Ok(spec)
+}
+
+/// Removes a lease's unused root, if it has one.
+async fn discard_root(lease: &LeasePaths) -> Result<(), StepError> {
+    // A helper that has only just been started is not in the root's cgroup yet, and would escape being killed.
+    let _usable = wait_for_root(lease).await?;
+    let lease = lease.clone();
+    run_blocking(move || Ok(lease::discard_unused_root(&lease)?)).await
+}
+
+/// Waits until no root is being created for a lease. The inner result says whether it then has a usable one.
+async fn wait_for_root(lease: &LeasePaths) -> Result<io::Result<()>, StepError> {
+    let control = StepControl::new(builder::ROOT_CREATION_TIMEOUT, &CancellationToken::new());
+    builder::wait_for_root(&lease.folder().join(ROOT_DIRECTORY), &control).await
 }

@@ -94,11 +94,12 @@ fn unused_layers_are_evicted_oldest_first_and_used_ones_never() -> Result<()> {
 fn full_disk_evicts_idle_images_or_fails_the_job() -> Result<()> {
     let lines = r#"cluster 1 'image_bytes = 1000000000'; push a:1 base 'zeros a 28000000'; push b:1 base 'zeros b 28000000'
         in_image $OPEN/a:1 'echo a'; nothing_left; in_image $OPEN/b:1 'echo b'; nothing_left; layers
+        push b:1 base 'zeros moved 28000000'; in_image $OPEN/b:1 'ls /moved'; nothing_left; layers
         push huge:1 base 'zeros huge 60000000'; refused $OPEN/huge:1; grep -o 'disk is too full' ~/error; nothing_left
         echo "another program fills it during a pull"; push c:1 base 'random c 6000000'; fault stall; refused $FAULTY/c:1 & client=$!
         stalled; fallocate -l $(($(df -B 1 --output=avail ~/disk | tail -n 1) - 18000000)) ~/disk/other; fault; wait $client; nothing_left
         rm ~/disk/other; in_image $OPEN/c:1 'echo c'; times_out_of_service"#;
-    let expected = "a\nb\n2\n125 IMAGE_TOO_LARGE\ndisk is too full\nanother program fills it during a pull\n125 IMAGE_TOO_LARGE\nc\n0\n";
+    let expected = "a\nb\n2\n/moved\n2\n125 IMAGE_TOO_LARGE\ndisk is too full\nanother program fills it during a pull\n125 IMAGE_TOO_LARGE\nc\n0\n";
     shows(&format!("{SMALL_DISK}\n{lines}"), expected)
 }
 
