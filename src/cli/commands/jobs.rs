@@ -204,7 +204,11 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         }
         _ => describe_job_ending(job),
     };
-    let asked = client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }).await;
+    let (asked, listed, returned) = tokio::join!(
+        client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }),
+        list_commands_if_holder(client, job),
+        describe_return(client, job),
+    );
     let GetJobResponse { mut visits, waited, reason, .. } = asked.unwrap_or_default();
     let waited = match waited {
         Some(waited) if waited != Default::default() => {
@@ -213,8 +217,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
-    let ListCommandsResponse { commands, usage, image, .. } =
-        list_commands_if_holder(client, job).await.unwrap_or_default();
+    let ListCommandsResponse { commands, usage, image, .. } = listed.unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
     let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED_ITEMS));
     let mut details: Vec<_> = shown.map(|command| ("  command", format_command(&command.command))).collect();
@@ -229,7 +232,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         ("  waited", waited),
         ("  since", formatting::format_time(job.began_at)),
         ("  until", formatting::format_time(job.ended_at)),
-        ("  return", describe_return(client, job).await),
+        ("  return", returned),
     ]);
     let output = commands.iter().filter(|command| command.readable && command.results.is_empty());
     let bytes = output.map(|command| command.stdout_bytes + command.stderr_bytes).reduce(u64::saturating_add);

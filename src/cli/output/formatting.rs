@@ -55,9 +55,16 @@ pub(crate) fn format_duration(duration: Option<prost_types::Duration>) -> String
 /// Formats a timestamp in the local time zone. The UTC offset is included, because the output may be read in another
 /// zone.
 pub(crate) fn format_time(at: Option<prost_types::Timestamp>) -> String {
-    static LOCAL_ZONE: LazyLock<TimeZone> = LazyLock::new(TimeZone::system);
+    static LOCAL_ZONE: LazyLock<TimeZone> = LazyLock::new(local_time_zone);
     let at = at.and_then(|t| jiff::Timestamp::new(t.seconds, t.nanos).ok());
     at.map(|at| format_time_in_zone(at, &LOCAL_ZONE)).unwrap_or_default()
+}
+
+/// Returns the system's time zone. Unless `TZ` is set, this reads its file directly, because [`TimeZone::system`] first
+/// lists the whole time zone database, which takes longer than most commands' calls.
+fn local_time_zone() -> TimeZone {
+    let from_file = || TimeZone::tzif("Local", &std::fs::read("/etc/localtime").ok()?).ok();
+    std::env::var_os("TZ").is_none().then(from_file).flatten().unwrap_or_else(TimeZone::system)
 }
 
 /// Formats a start time as an age on a terminal, and as a timestamp otherwise.
