@@ -72,6 +72,11 @@ fn bundles_are_checked_and_edited_files_are_kept() -> Result<()> {
             "client = \"0.0.0.0:7400\"\npeer = \"0.0.0.0:7401\"\nadmin = \"127.0.0.1:7402\"\n",
         ),
         (
+            "a cluster cannot start larger than it may grow",
+            "refused remuda cluster init large r{1..8}",
+            "2 error: a cluster has at most 7 replicas{}\n",
+        ),
+        (
             "a CA is never shared or replaced by accident",
             "refused remuda cluster init prod r1 r2 r3; refused remuda cluster init other 127.0.0.1
             refused remuda cluster init 10.0.0.1 10.0.0.2; refused remuda cluster init other r1 r1

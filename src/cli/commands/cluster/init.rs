@@ -26,8 +26,8 @@ use crate::output::streams::print_note;
 use crate::output::{self, Format};
 use crate::state::atomic_file;
 
-/// The maximum number of replicas in a cluster.
-const MAX_REPLICAS: usize = 9;
+/// The maximum number of replicas in a cluster. The leader refuses to add or replace a member in a larger one.
+const MAX_REPLICAS: usize = 7;
 /// The number of consecutive ports that a replica uses: client, peer and admin.
 const PORTS_PER_REPLICA: u16 = 3;
 /// The file in the CA's directory that lists the cluster's founding replicas.
