@@ -42,7 +42,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
     ),
     ("remuda-testbed", &[]),
     ("remuda-tests", &["remuda-agent", "remuda-client", "remuda-registry", "remuda-testbed", "remuda-wire"]),
-    ("remuda-bench", &["remuda-measure", "remuda-testbed"]),
+    ("remuda-bench", &["remuda-measure", "remuda-testbed", "remuda-wire"]),
     ("remuda-demo", &["remuda-client", "remuda-testbed", "remuda-wire"]),
     ("remuda-jepsen", &["remuda-client", "remuda-testbed", "remuda-tests", "remuda-wire"]),
 ];

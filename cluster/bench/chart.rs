@@ -52,11 +52,7 @@ fn title(figure: Benchmark, clients: u32) -> String {
     let what = match figure {
         Benchmark::Change => "committed changes",
         Benchmark::Cycle => "whole cycles",
-        Benchmark::Echo => "echoes",
-        Benchmark::Sync => "syncs",
-        Benchmark::Read => "reads",
-        Benchmark::Failover => "acquires, the leader killed",
-        Benchmark::Connection => "reads, each client on its own connection",
+        other => other.name(),
     };
     format!("{what} per second, {clients} client{}", if clients == 1 { "" } else { "s" })
 }

@@ -4,13 +4,12 @@
 //!   change   one transaction that compares a key's revision and puts a worker's row; each client has its own key
 //!   cycle    list one free worker (from a random offset, so that clients rarely collide), compare-and-swap it to busy,
 //!            then run three more transactions: cleaning, ready, available
+//!   crash, freeze   one put through a follower, as described in `failover`
 //! ```
 //! The setup favors etcd. Clients talk directly to the leader over as many connections as Remuda's clients use. The
 //! list request is serializable, because the swap verifies its result. Compaction is off, only warnings are logged, and
 //! etcd leases are not used because they would add cost.
 
-use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,35 +17,32 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use remuda_measure::{Arrival, Call, Load, Tally};
 use tokio::runtime::Runtime;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use self::api::kv_client::KvClient;
-use self::api::maintenance_client::MaintenanceClient;
+use crate::etcd_members::EtcdMembers;
+use crate::failover::{self, Fault};
 use crate::figure::{Benchmark, CONNECTIONS, ROW_BYTES, System, measured};
-use crate::process::{Process, free_port, until};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
 
 /// Generated code for the subset of etcd's API that the benchmark uses.
 #[allow(missing_docs, clippy::all, unreachable_pub, dead_code)]
-mod api {
+pub(crate) mod api {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// How long to wait for the members to elect a leader.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times a client retries after losing a compare-and-swap race before the cycle counts as failed.
 const MAX_SWAP_ATTEMPTS: u32 = 100;
 
-/// A running etcd cluster and the connections to its leader.
+/// A running etcd cluster that holds a pool of workers.
 pub(crate) struct Etcd {
-    members: Vec<Process>,
-    /// The index of the member that was the leader when the connections were opened.
-    leader: usize,
-    pool: Arc<Pool>,
+    members: EtcdMembers,
+    workers: u32,
     runtime: Arc<Runtime>,
 }
 
+/// A client of the pool, with its connections to the leader.
 struct Pool {
     channels: Vec<Channel>,
     workers: u32,
@@ -54,71 +50,52 @@ struct Pool {
 }
 
 impl Etcd {
-    /// Starts three members with their data in `directory`.
-    pub(crate) fn start(program: &Path, directory: &Path, workers: u32, runtime: Arc<Runtime>) -> Result<Self> {
-        let ports: Result<Vec<(u16, u16)>> = (0..3).map(|_| Ok((free_port()?, free_port()?))).collect();
-        let ports = ports?;
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let all: Vec<String> = ports.iter().enumerate().map(|(i, (_, peer))| format!("m{i}={}", url(*peer))).collect();
-        let mut members = Vec::new();
-        for (i, (client, peer)) in ports.iter().enumerate() {
-            let client = url(*client);
-            let peer = url(*peer);
-            let mut command = Command::new(program);
-            command.arg("--data-dir").arg(directory.join(format!("etcd-{i}")));
-            command.args([
-                "--name",
-                &format!("m{i}"),
-                "--listen-client-urls",
-                &client,
-                "--advertise-client-urls",
-                &client,
-            ]);
-            command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-            command.args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
-            // The benchmark would fill the default quota of 2 GiB in less than an hour.
-            command.args(["--quota-backend-bytes", "8589934592", "--logger", "zap", "--log-level", "warn"]);
-            members.push(Process::start(&format!("etcd-{i}"), &mut command, &directory.join(format!("etcd-{i}.log")))?);
-        }
-        let _entered = runtime.enter();
-        let leader = until("etcd's leader", STARTUP_TIMEOUT, || {
-            members.iter_mut().try_for_each(Process::ensure_running)?;
-            ports.iter().position(|(client, _)| is_leader(&runtime, &url(*client))).context("there is no leader")
-        })?;
-        let channels: Result<Vec<Channel>, _> = (0..CONNECTIONS)
-            .map(|_| Ok(Endpoint::from_shared(url(ports[leader].0))?.tcp_nodelay(true).connect_lazy()))
-            .collect();
-        let channels = channels.map_err(|error: tonic::transport::Error| error)?;
-        let pool = Arc::new(Pool { channels, workers, next: AtomicU64::new(1) });
-        runtime.block_on(pool.fill())?;
-        Ok(Self { members, leader, pool, runtime })
+    /// Creates a pool of available workers in a new cluster.
+    pub(crate) fn new(mut members: EtcdMembers, workers: u32, runtime: Arc<Runtime>) -> Result<Self> {
+        let leader = members.wait_until_caught_up()?;
+        let etcd = Self { members, workers, runtime };
+        etcd.runtime.block_on(etcd.connect(leader)?.fill())?;
+        Ok(etcd)
     }
 
-    fn parties(&self) -> MeasuredProcesses {
-        let mut followers: Vec<u32> = self.members.iter().map(Process::id).collect();
-        let leader = followers.remove(self.leader);
+    fn connect(&self, leader: usize) -> Result<Pool> {
+        let channels = (0..CONNECTIONS).map(|_| self.members.connect(leader)).collect::<Result<_>>()?;
+        Ok(Pool { channels, workers: self.workers, next: AtomicU64::new(1) })
+    }
+
+    fn parties(&self, leader: usize) -> MeasuredProcesses {
+        let mut followers = self.members.processes();
+        let leader = followers.remove(leader);
         MeasuredProcesses { leader, followers, clients: std::process::id() }
     }
-}
 
-/// Returns `true` if the member at `url` is the leader.
-fn is_leader(runtime: &Runtime, url: &str) -> bool {
-    let Ok(endpoint) = Endpoint::from_shared(url.to_owned()) else { return false };
-    let mut client = MaintenanceClient::new(endpoint.connect_timeout(Duration::from_secs(1)).connect_lazy());
-    let Ok(status) = runtime.block_on(client.status(api::StatusRequest {})) else { return false };
-    let status = status.into_inner();
-    let id = status.header.map_or(0, |header| header.member_id);
-    status.leader != 0 && status.leader == id
+    fn measure_failover(&mut self, fault: Fault, leader: usize) -> Result<Measurement> {
+        let followers = [self.members.connect((leader + 1) % 3)?, self.members.connect((leader + 2) % 3)?];
+        let write = |attempt: u32| {
+            let mut client = KvClient::new(followers[attempt as usize % 2].clone());
+            let request = api::TxnRequest { success: vec![put("failover", row("changed"))], ..Default::default() };
+            async move { Ok(client.txn(request).await.map(drop)?) }
+        };
+        let measured = self.runtime.block_on(failover::measure(fault, self.members.processes()[leader], write))?;
+        if fault == Fault::Crash {
+            self.members.restart(leader)?;
+        }
+        self.members.wait_until_caught_up()?;
+        Ok(measured)
+    }
 }
 
 impl System for Etcd {
     fn measure(&mut self, figure: Benchmark, clients: u32, time: Duration) -> Result<Measurement> {
-        self.members.iter_mut().try_for_each(Process::ensure_running)?;
+        let leader = self.members.wait_until_caught_up()?;
+        if let Some(fault) = figure.fault() {
+            return self.measure_failover(fault, leader);
+        }
+        let pool = Arc::new(self.connect(leader)?);
         let callers = usize::try_from(clients)?;
         let drive = Load { callers, arrival: Arrival::Closed, time, count: None };
-        let begin = || CpuMeter::begin(self.parties(), time);
+        let begin = || CpuMeter::begin(self.parties(leader), time);
         self.runtime.block_on(async {
-            let pool = Arc::clone(&self.pool);
             let tally = Arc::new(Tally::default());
             let (driven, meter) = match figure {
                 Benchmark::Change => {

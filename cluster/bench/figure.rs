@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use remuda_measure::{LoadResult, Tally};
 
+use crate::failover::Fault;
 use crate::processor::CpuMeter;
 use crate::rows::{Costs, Measurement, Slot};
 
@@ -38,6 +39,10 @@ pub(crate) enum Benchmark {
     Failover,
     /// Reads in which each client uses its own connection.
     Connection,
+    /// The time without writes after the leader's process is killed. Each round is one fault.
+    Crash,
+    /// The time without writes after the leader stops responding. Each round is one fault.
+    Freeze,
 }
 
 /// A system that can be benchmarked.
@@ -59,13 +64,17 @@ pub(crate) struct BenchmarkCase {
 
 /// The systems that can lease workers.
 const POOL_SYSTEMS: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
+/// The systems that can fail over. `etcd-tuned` is etcd with Remuda's election timeout.
+const REPLICATED_SYSTEMS: &[&str] = &["remuda", "earlier", "etcd", "etcd-tuned"];
 
 /// The benchmarks that compare Remuda with other systems and, if requested, with an earlier release.
-pub(crate) const COMPARISON_CASES: [BenchmarkCase; 4] = [
+pub(crate) const COMPARISON_CASES: [BenchmarkCase; 6] = [
     BenchmarkCase { figure: Benchmark::Sync, clients: &[1], systems: &["disk"] },
     BenchmarkCase { figure: Benchmark::Echo, clients: &[1, 64, 256], systems: &["echo"] },
     BenchmarkCase { figure: Benchmark::Change, clients: &[1, 64, 256], systems: POOL_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Cycle, clients: &[1, 16, 64, 256], systems: POOL_SYSTEMS },
+    BenchmarkCase { figure: Benchmark::Crash, clients: &[1], systems: REPLICATED_SYSTEMS },
+    BenchmarkCase { figure: Benchmark::Freeze, clients: &[1], systems: REPLICATED_SYSTEMS },
 ];
 
 /// The benchmarks that compare Remuda with and without TLS and accounts.
@@ -92,6 +101,17 @@ impl Benchmark {
             Self::Read => "read",
             Self::Failover => "failover",
             Self::Connection => "connection",
+            Self::Crash => "crash",
+            Self::Freeze => "freeze",
+        }
+    }
+
+    /// Returns the fault that this benchmark injects, if it measures nothing but the time without writes.
+    pub(crate) fn fault(self) -> Option<Fault> {
+        match self {
+            Self::Crash => Some(Fault::Crash),
+            Self::Freeze => Some(Fault::Freeze),
+            _ => None,
         }
     }
 }

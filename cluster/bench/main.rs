@@ -16,6 +16,8 @@ mod chart;
 mod disk;
 mod echo;
 mod etcd;
+mod etcd_members;
+mod failover;
 mod figure;
 mod growth;
 mod machine;
@@ -37,6 +39,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use tokio::runtime::Runtime;
 
+use etcd_members::{EtcdMembers, REMUDA_TIMEOUT_FLAGS};
 use figure::{
     Benchmark, BenchmarkCase, COMPARISON_CASES, EARLIER_RELEASE_SYSTEMS, REMUDA_SYSTEMS, SECURE_SYSTEMS,
     SECURITY_CASES, System, slots,
@@ -70,8 +73,8 @@ struct Args {
     /// Path to the etcd executable; `cluster/bench/peers` downloads one
     #[arg(long, env = "REMUDA_BENCH_ETCD")]
     etcd: Option<PathBuf>,
-    /// Measure only these systems: disk, echo, remuda, streamed, etcd or postgres; with --earlier also earlier and
-    /// earlier-streamed; with --secure also secure and secure-streamed
+    /// Measure only these systems: disk, echo, remuda, streamed, etcd, etcd-tuned or postgres; with --earlier also
+    /// earlier and earlier-streamed; with --secure also secure and secure-streamed
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Run only these benchmarks
@@ -150,13 +153,16 @@ fn compare(args: &Args) -> Result<()> {
     if let Some(BenchCommand::Growth(wanted)) = &args.what {
         return growth::measure(wanted, &remuda_executable(args, &executable_dir)?, &args.data, &out, args.seconds);
     }
-    let run = Run { choice: args.choice(), ..machine::run(args.seconds, args.workers) };
-    let mut rows = Rows::open(&out.join("rows.jsonl"), run)?;
     let slots = slots(args.lines(), args.rounds, |figure, clients, system| args.wants(figure, clients, system));
     ensure!(
         !slots.is_empty(),
         "the filters match no measurement; see `--help` for the available systems and benchmarks"
     );
+    let mut run = Run { choice: args.choice(), ..machine::run(args.seconds, args.workers) };
+    if slots.iter().any(|(_, slot)| slot.system.starts_with("etcd")) {
+        run.machine = format!("{}, etcd {}", run.machine, etcd_members::version(&etcd_executable(args)?)?);
+    }
+    let mut rows = Rows::open(&out.join("rows.jsonl"), run)?;
     let remaining: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();
     eprintln!("{} measurements of {} s, {} still to run", slots.len(), args.seconds, remaining.len());
     if !remaining.is_empty() {
@@ -172,7 +178,11 @@ fn compare(args: &Args) -> Result<()> {
             let measured = system.measure(*figure, slot.clients, Duration::from_secs(args.seconds));
             let measured = measured.with_context(|| format!("{slot:?}"))?;
             let arguments = format!("{} of {}, clients: {}", slot.figure, slot.system, slot.clients);
-            eprintln!("round {}: {arguments}: {:.0}/s, {} failed", slot.round, measured.per_second, measured.failed);
+            let result = match measured.costs.gap_us {
+                Some(gap) => format!("{:.0} ms without writes", gap / 1e3),
+                None => format!("{:.0}/s", measured.per_second),
+            };
+            eprintln!("round {}: {arguments}: {result}, {} failed", slot.round, measured.failed);
             let at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
             rows.add(slot.clone(), measured, at)?;
         }
@@ -212,16 +222,16 @@ fn start(
         systems.insert(streamed, Box::new(unary.streamed()));
         systems.insert(name, Box::new(unary));
     }
-    for system in ["disk", "echo", "etcd", "postgres"].into_iter().filter(|name| needed.contains(name)) {
+    for system in ["disk", "echo", "etcd", "etcd-tuned", "postgres"].into_iter().filter(|name| needed.contains(name)) {
         eprintln!("starting {system}");
         let started: Box<dyn System> = match system {
             "disk" => Box::new(disk::Disk::of(directory)),
             "echo" => Box::new(echo::Echo::start(directory, Arc::clone(runtime))?),
-            "etcd" => {
-                let fetched =
-                    || process::run_checked(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
-                let program = args.etcd.clone().map_or_else(fetched, Ok)?;
-                Box::new(etcd::Etcd::start(&program, directory, args.workers, Arc::clone(runtime))?)
+            "etcd" | "etcd-tuned" => {
+                let flags = if system == "etcd" { &[] } else { REMUDA_TIMEOUT_FLAGS };
+                let members =
+                    EtcdMembers::start(&etcd_executable(args)?, &directory.join(system), flags, Arc::clone(runtime))?;
+                Box::new(etcd::Etcd::new(members, args.workers, Arc::clone(runtime))?)
             }
             "postgres" => {
                 let programs =
@@ -233,6 +243,12 @@ fn start(
         systems.insert(system.to_owned(), started);
     }
     Ok(systems)
+}
+
+/// Returns the path of the etcd executable, downloading it if necessary.
+fn etcd_executable(args: &Args) -> Result<PathBuf> {
+    let downloaded = || process::run_checked(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
+    args.etcd.clone().map_or_else(downloaded, Ok)
 }
 
 /// Returns the path of the `remuda` executable of an earlier release.
@@ -266,8 +282,11 @@ mod tests {
             assert_eq!(args.choice(), arguments);
             (slots.len(), systems.into_iter().collect::<Vec<_>>().join(" "))
         };
-        assert_eq!(chosen("").1, "disk echo etcd postgres remuda streamed");
-        assert_eq!(chosen(" --earlier 23df20b").1, "disk earlier earlier-streamed echo etcd postgres remuda streamed");
+        assert_eq!(chosen("").1, "disk echo etcd etcd-tuned postgres remuda streamed");
+        assert_eq!(
+            chosen(" --earlier 23df20b").1,
+            "disk earlier earlier-streamed echo etcd etcd-tuned postgres remuda streamed"
+        );
         let one_question = " --earlier 23df20b --only remuda,earlier --figures cycle --clients 64";
         assert_eq!(chosen(one_question), (2, "earlier remuda".to_owned()));
         assert_eq!(chosen(" --remuda /usr/bin/remuda --only remuda").1, "remuda");

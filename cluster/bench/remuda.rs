@@ -6,6 +6,7 @@
 //!   read         remuda bench get: one unary call
 //!   failover     remuda bench acquire while the leader is killed: the slowest acquire is the write gap
 //!   connection   remuda bench get with few and with many connections: the extra memory per connection
+//!   crash, freeze   UpdatePool through a follower, as described in `failover`
 //! ```
 //! The system `remuda` uses unary calls, and `streamed` uses request streams against the same replicas. An earlier
 //! release is measured with its own `remuda bench`.
@@ -20,9 +21,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use procfs::process::Process;
+use remuda_wire::v1;
+use remuda_wire::v1::pool_service_client::PoolServiceClient;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tonic::transport::Endpoint;
 
+use crate::failover::{self, Fault};
 use crate::figure::{Benchmark, CONNECTIONS, System};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::replicas::Replicas;
@@ -64,7 +69,9 @@ impl System for Remuda {
             Benchmark::Change => "acquire",
             Benchmark::Cycle => "cycle",
             Benchmark::Read => "get",
-            Benchmark::Failover => return failover(&mut replicas),
+            Benchmark::Failover => return failover_under_load(&mut replicas),
+            Benchmark::Crash => return measure_failover(&mut replicas, Fault::Crash),
+            Benchmark::Freeze => return measure_failover(&mut replicas, Fault::Freeze),
             Benchmark::Connection => return connection(&replicas, clients, time),
             Benchmark::Echo | Benchmark::Sync => bail!("Remuda does not support the {figure:?} benchmark"),
         };
@@ -109,8 +116,35 @@ fn run_load<T>(replicas: &Replicas, args: &[&str], begin: impl FnOnce(u32) -> T)
     Ok((report, begun.context("`remuda bench` did not say when its load began")?))
 }
 
-/// Measures how long writes are unavailable when the leader is killed.
-fn failover(replicas: &mut Replicas) -> Result<Measurement> {
+/// Measures how long the followers accept no writes after a fault of the leader.
+fn measure_failover(replicas: &mut Replicas, fault: Fault) -> Result<Measurement> {
+    const POOL: &str = "failover";
+    replicas.run_cli(&["pool", "create", POOL])?;
+    let leader = replicas.wait_until_caught_up()?;
+    let measured = tokio::runtime::Runtime::new()?.block_on(async {
+        let connect = |replica| anyhow::Ok(Endpoint::from_shared(replicas.client_url(replica)?)?.connect_lazy());
+        let followers = [connect((leader + 1) % 3)?, connect((leader + 2) % 3)?];
+        let write = |attempt: u32| {
+            let mut client = PoolServiceClient::new(followers[attempt as usize % 2].clone());
+            // Each attempt sets a different value, so that none can be answered without a write.
+            let spec = v1::PoolSpec { max_uses: u64::from(attempt) + 1, ..Default::default() };
+            let pool = v1::Pool { name: format!("pools/{POOL}"), spec: Some(spec), ..Default::default() };
+            let request = v1::UpdatePoolRequest { pool: Some(pool), ..Default::default() };
+            async move { Ok(client.update_pool(request).await.map(drop)?) }
+        };
+        failover::measure(fault, replicas.processes()[leader], write).await
+    })?;
+    if fault == Fault::Crash {
+        replicas.kill(leader);
+        replicas.begin(leader, &[])?;
+    }
+    replicas.wait_until_caught_up()?;
+    replicas.run_cli(&["pool", "delete", POOL])?;
+    Ok(measured)
+}
+
+/// Measures the slowest acquire of Remuda's own client when the leader is killed.
+fn failover_under_load(replicas: &mut Replicas) -> Result<Measurement> {
     let leader = replicas.wait_until_caught_up()?;
     let process = Pid::from_raw(i32::try_from(replicas.processes()[leader])?).context("a process has an id")?;
     let (report, killed) = run_load(replicas, &FAILOVER_ARGS, |_| {

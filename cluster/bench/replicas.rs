@@ -143,6 +143,11 @@ impl Replicas {
         &self.directory
     }
 
+    /// Returns the URL of a replica's client port in a plain-text cluster.
+    pub(crate) fn client_url(&self, replica: usize) -> Result<String> {
+        Ok(format!("http://{}", self.ports.client(u16::try_from(replica)? + 1)))
+    }
+
     /// Returns the process ids of the running replicas.
     pub(crate) fn processes(&self) -> Vec<u32> {
         self.running.iter().flatten().map(Process::id).collect()

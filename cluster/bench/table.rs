@@ -39,7 +39,7 @@ pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
     );
     text.push_str("| figure | clients | system | per second | spread | p50 | p99 | failed | rounds | Remuda is |\n");
     text.push_str("|---|---|---|---|---|---|---|---|---|---|\n");
-    for line in lines {
+    for line in lines.iter().filter(|line| line.figure.fault().is_none()) {
         for clients in line.clients {
             let ours = REMUDA_SYSTEMS.map(|variant| (variant, rows.sum(line.figure.name(), variant, *clients)));
             for system in line.systems {
