@@ -154,8 +154,9 @@ remuda_daemon::settings! {
     pub struct RaftSettings in "raft." {
         /// Milliseconds between the leader's heartbeats to its followers.
         heartbeat_ms: u64 = Form::Number { min: 10, max: 10_000 }, Unset::Default("100");
-        /// Shortest time in milliseconds without a heartbeat after which a follower starts an election. Smaller values
-        /// replace a dead leader sooner; on a slow network or disk they cause needless elections.
+        /// Shortest election timeout in milliseconds. A follower that gets no heartbeat waits for `election_max_ms`, and
+        /// then for its election timeout. Smaller values replace an unresponsive leader sooner, but cause needless
+        /// elections on a slow network or disk.
         election_min_ms: u64 = Form::Number { min: 50, max: 60_000 }, Unset::Default("200");
         /// Longest election timeout in milliseconds. Each follower picks a random timeout between the minimum and this
         /// value. A leader that has had no contact with a majority for twice this time refuses writes.
