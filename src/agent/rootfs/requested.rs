@@ -10,7 +10,8 @@
 //!
 //! * Once a root has been requested, the lease's commands run in that root or not at all, even after a reboot or under
 //!   an agent of an earlier release.
-//! * A root from an image may be created before its registry has allowed the use, but is not recorded as ready.
+//! * A root may be created from a cached image while its registry is still being asked. It is recorded as ready only
+//!   after the pull has returned that same image.
 //! * A requested root that fails says nothing about the worker or the pool's template.
 
 use std::fs::{self, DirBuilder, File};

@@ -1,8 +1,8 @@
 //! A compact in-memory summary of every ended job, so that a filtered list does not read all their rows from storage.
 //!
-//! A search scans the summaries, of which there are about [`RETURNS_MAX`](crate::limits::RETURNS_MAX) at most. That takes
-//! a hundredth of the time needed to scan the rows. Keeping them in the order in which jobs end makes updates cheaper
-//! than in a tree sorted by name, and updates are far more frequent than searches.
+//! A search scans the summaries, of which there are about [`RETURNS_MAX`](crate::limits::RETURNS_MAX) at most. They are
+//! kept in the order in which jobs end, which makes updates cheaper than in a tree sorted by name. Updates are far more
+//! frequent than searches.
 //!
 //! The index is derived from the rows when the state is loaded. It is not stored, and is not part of the state digest.
 
