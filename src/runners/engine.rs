@@ -290,9 +290,16 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         }
     }
 
+    /// Records a runner's job, and saves it before returning, because the CI server may not report it again after a
+    /// restart.
     pub(crate) fn record_job(&self, runner: &Runner, job: CiJob) {
         self.remove_waiting_job(&job);
-        runner.set_job(job);
+        if runner.set_job(job)
+            && let Some(key) = runner.lease_key.get()
+            && let Err(error) = self.store.save::<F>(key, &runner.registration.borrow())
+        {
+            tracing::warn!("{error}");
+        }
         self.changed.notify_one();
     }
 

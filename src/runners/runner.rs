@@ -9,10 +9,10 @@ mod monitor;
 mod output;
 mod start;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::time::Duration;
 
-use remuda_client::Lease;
+use remuda_client::{Lease, LeaseKey};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -52,6 +52,8 @@ pub(crate) struct Runner {
     pub(crate) registration: RefCell<RunnerRegistration>,
     /// The lease of a runner that an earlier `remuda runners` process started and this one took over.
     adopted: Option<Lease>,
+    /// The key of the runner's lease, which also identifies its state file. It is set once the runner has a worker.
+    pub(crate) lease_key: OnceCell<LeaseKey>,
     stage: Cell<RunnerStage>,
     is_dismissed: Cell<bool>,
     /// Whether an attempt to remove the runner was refused because it may be running a job.
@@ -86,6 +88,7 @@ impl Runner {
             is_dismissed: Cell::new(is_removal_refused),
             is_removal_refused: Cell::new(is_removal_refused),
             registration: RefCell::new(registration),
+            lease_key: OnceCell::from(lease.key().clone()),
             adopted: Some(lease),
             stage: Cell::new(RunnerStage::Started),
             ..Self::default()
@@ -129,12 +132,15 @@ impl Runner {
         }
     }
 
-    /// Records the runner's job. A known result is never overwritten, because a poll may return older data.
-    pub(crate) fn set_job(&self, job: CiJob) {
-        if self.job().is_none_or(|known| known != job && known.result.is_none()) {
+    /// Records the runner's job and returns `true` if that changed anything. A known result is never overwritten,
+    /// because a poll may return older data.
+    pub(crate) fn set_job(&self, job: CiJob) -> bool {
+        let is_new = self.job().is_none_or(|known| known != job && known.result.is_none());
+        if is_new {
             self.registration.borrow_mut().job = Some(job);
             self.wakeup.notify_one();
         }
+        is_new
     }
 
     pub(crate) fn output_tail(&self) -> String {

@@ -6,6 +6,8 @@ import subprocess
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from http.server import ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import urlsplit
 
 from farm import STAND_INS, TOOLS, QuietHandler, answers, fetch, until
 
@@ -75,11 +77,16 @@ class Proxy(ThreadingHTTPServer):
         self.unnamed = set()
         self.keeps_one_label = False
         self.refused_removals = 0
+        # Called before a message that announces a job's start is passed on, and after its acknowledgement.
+        self.before_job_started = self.after_job_started_acknowledged = lambda: None
+        self.job_started_messages = set()
 
     def respond(self, request):
         with closing(HTTPConnection(self.upstream, timeout=30)) as upstream:
             upstream.request(request.command, request.path, request.read_body(), dict(request.headers))
             response = upstream.getresponse()
+            if request.command == "DELETE" and Path(urlsplit(request.path).path).name in self.job_started_messages:
+                self.after_job_started_acknowledged()
             return response.status, self.edit(response.read().decode().replace(self.upstream, self.address)).encode()
 
     def edit(self, text):
@@ -90,5 +97,8 @@ class Proxy(ThreadingHTTPServer):
             return text
         message = json.loads(text)
         events = json.loads(message["body"])
+        if any(event["messageType"] == "JobStarted" for event in events):
+            self.job_started_messages.add(str(message["messageId"]))
+            self.before_job_started()
         events = [event | {"runnerName": ""} if event["messageType"] in self.unnamed else event for event in events]
         return json.dumps(message | {"body": json.dumps(events)})

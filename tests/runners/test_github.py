@@ -1,6 +1,7 @@
 """Scale sets, against the emulator of the crate `scaleset` and its faults."""
 
 import base64
+import signal
 import subprocess
 
 import pytest
@@ -43,9 +44,28 @@ def test_a_killed_engine_is_not_kept_out_by_its_own_session(farm):
     other = github.queue("ok")
     engine.says(f"{other} of org.repo on")
     second.kill()
-    farm.fails("exec", held, "--", "sh", "-c", 'touch "$HOME/go"')
+    farm.run("exec", held, "--", "sh", "-c", 'touch "$HOME/go"')
     github.settles()
     assert farm.jobs(repository="org.repo") == [(held, "succeeded"), (other, "succeeded")]
+
+
+@pytest.mark.parametrize("is_cluster_frozen", [False, True])
+def test_a_job_is_remembered_once_its_start_has_been_acknowledged(farm, proxied, is_cluster_frozen):
+    """GitHub names a runner's job only once, so a restarted engine can learn it only from its state file."""
+    github, proxy = proxied
+    engine = github.engine().says("ready")
+    if is_cluster_frozen:
+        proxy.before_job_started = lambda: farm.signal(1, signal.SIGSTOP)
+    proxy.after_job_started_acknowledged = engine.kill
+    held = github.queue("hold")
+    try:
+        engine.process.wait(60)
+    finally:
+        farm.signal(1, signal.SIGCONT)
+    proxy.before_job_started = proxy.after_job_started_acknowledged = lambda: None
+    github.engine().says(f"{held} of org.repo runs on")
+    assert farm.jobs(repository="org.repo") == [(held, "running")]
+    github.cancel(held)
 
 
 def test_a_refused_removal_is_tried_again(proxied):

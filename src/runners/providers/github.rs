@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! * The number of jobs comes from GitHub's statistics, never from counting messages, which may be lost or repeated.
-//! * A message is only acknowledged after its jobs have been acquired.
+//! * A message is only acknowledged after its jobs have been acquired and the engine has saved its events. GitHub says only
+//!   once which job a runner has taken.
 
 mod service;
 
@@ -62,6 +63,8 @@ pub(super) struct Github {
     set: Cell<u64>,
     session: RefCell<Option<MessageSession>>,
     last_message: Cell<u64>,
+    /// The ID of the message that the last poll returned. The next poll acknowledges it.
+    unacknowledged_message: Cell<Option<u64>>,
     assigned: Cell<usize>,
 }
 
@@ -108,6 +111,7 @@ impl Github {
             set,
             session,
             last_message,
+            unacknowledged_message: Cell::default(),
             assigned,
         })
     }
@@ -178,6 +182,7 @@ impl Github {
             })?;
         store.write_note(SESSION_NOTE_NAME, &format!("{path}/{}", session.session_id));
         self.last_message.set(0);
+        self.unacknowledged_message.set(None);
         self.assigned.set(session.statistics.unwrap_or_default().total_assigned_jobs);
         self.session.replace(Some(session));
         Ok(())
@@ -229,17 +234,23 @@ impl Github {
         }
         self.last_message.set(message.message_id);
         self.assigned.set(message.statistics.map_or(self.assigned.get(), |counts| counts.total_assigned_jobs));
-        let confirm = async |session: &MessageSession| {
+        self.unacknowledged_message.set(Some(message.message_id));
+        Ok(events)
+    }
+
+    /// Acknowledges the message that the last poll returned, if any. A failure is only logged, because the message is
+    /// then delivered again, which is harmless.
+    async fn acknowledge_last_message(&self) {
+        let Some(id) = self.unacknowledged_message.take() else { return };
+        let delete = async |session: &MessageSession| {
             let mut url =
                 Url::parse(&session.message_queue_url).map_err(|error| CiServerError::refusal(error.to_string()))?;
-            url.set_path(&format!("{}/{}", url.path(), message.message_id));
+            url.set_path(&format!("{}/{id}", url.path()));
             Ok(self.service.http.request(Method::DELETE, url.as_str()))
         };
-        // Do not lose the events if the acknowledgement fails. The message is redelivered, which is harmless.
-        if let Err(error) = self.call_in_session::<IgnoredAny>(confirm).await {
+        if let Err(error) = self.call_in_session::<IgnoredAny>(delete).await {
             tracing::warn!("{}", remuda_daemon::escape::line(&error.message));
         }
-        Ok(events)
     }
 
     /// Removes a runner and returns `true` if it existed. It is looked up by name, because the response that contained
@@ -326,6 +337,7 @@ impl CiSystem for Github {
         if self.session.borrow().is_none() {
             self.open_session(asked.store).await?;
         } else {
+            self.acknowledge_last_message().await;
             events = self.next_job_events(asked.capacity).await.inspect_err(|error| {
                 // The session has timed out, or the scale set was deleted.
                 if error.is_refusal {

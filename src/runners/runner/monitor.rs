@@ -62,8 +62,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         }
     }
 
-    /// Records the runner's job in the cluster and in its state file, and shuts the runner down when asked to. Returns
-    /// once the runner is removed or has to be given up on.
+    /// Records the runner's job in the cluster, and shuts the runner down when asked to. Returns once the runner is
+    /// removed or has to be given up on.
     async fn monitor(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> RunnerEnd {
         let mut described = None;
         let mut is_signalled = false;
@@ -77,9 +77,6 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             if described.as_ref() != Some(&known) && self.update_lease_job(lease, &known, expected.as_ref()).await {
                 if let Some(job) = known.job.as_ref().filter(|job| !job.name.is_empty() && job.result.is_none()) {
                     tracing::info!("{} runs on {}", job_title(job), short_name(lease.worker().as_str()));
-                }
-                if let Err(error) = self.store.save::<F>(lease.key(), &known) {
-                    tracing::warn!("{error}");
                 }
                 described = Some(known.clone());
             }
