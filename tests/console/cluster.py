@@ -9,6 +9,8 @@ import time
 from pathlib import Path
 
 READY = 90
+# `--root host` first takes a snapshot of this machine's system, whose size the tests do not control.
+HOST_SNAPSHOT_TIMEOUT = 600
 # Ports that `remuda dev` holds for its cluster, from that of the first replica on. Its own agents have none of the last.
 PORTS = 200
 CONSOLE = re.compile(r"^console: (http://\S+)\n", re.MULTILINE)
@@ -24,7 +26,7 @@ class Cluster:
         self.log, self.started, self.environment = self.folder / "log", [], None
         self.agents = 0
         self.start("dev", "--base-port", "0", "--data-dir", self.folder / "dev", *flags)
-        deadline = time.monotonic() + READY
+        deadline = time.monotonic() + (HOST_SNAPSHOT_TIMEOUT if "host" in flags else READY)
         # The address is written by another thread than the word, so that either can come first.
         while "ready\n" not in (log := self.log.read_text()) or not (console := CONSOLE.search(log)):
             if self.started[0].poll() is not None or time.monotonic() > deadline:
