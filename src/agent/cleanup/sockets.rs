@@ -28,8 +28,7 @@ pub(super) fn close_listening_sockets(
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
-    let started = Instant::now();
-    let mut backoff = Backoff::new();
+    let mut should_retry = socket_close_waiter(control);
     let mut peak_count = 0;
     loop {
         control.check()?;
@@ -43,23 +42,19 @@ pub(super) fn close_listening_sockets(
             return Ok(());
         }
         let holders = listeners::socket_holders(&found.iter().map(|listener| listener.inode).collect())?;
-        let timed_out = started.elapsed() >= limits::SOCKET_CLOSE_TIMEOUT;
-        for listener in &found {
-            let held = holders.get(&listener.inode).map(Vec::as_slice).unwrap_or_default();
-            for holder in held {
-                if process::has_user(holder.id.pid, uid)? {
-                    kill(scope, holder, "user", &mut tally.evidence)?;
-                }
+        for holder in holders.values().flatten() {
+            if process::has_user(holder.id.pid, uid)? {
+                kill(scope, holder, "user", &mut tally.evidence)?;
             }
-            if timed_out {
-                let names: Vec<String> = held.iter().map(process::Process::shown).collect();
+        }
+        if !should_retry()? {
+            for listener in &found {
+                let held = holders.get(&listener.inode).into_iter().flatten();
+                let names: Vec<String> = held.map(process::Process::shown).collect();
                 tally.evidence.note("socket-left", format!("{} held by {}", listener.shown, names.join(", ")));
             }
-        }
-        if timed_out {
             return Ok(());
         }
-        backoff.wait(control)?;
     }
 }
 
@@ -86,16 +81,44 @@ pub(super) fn verify_no_processes(
     }
 }
 
-/// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Each call
-/// sleeps briefly and returns `true`, or returns `false` once the timeout has passed.
+/// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Call it after
+/// each scan that found some. It sleeps briefly and returns `true`, or returns `false` if that scan is conclusive.
+///
+/// On a busy host, a single scan can take longer than the timeout. The timeout therefore starts after the first scan,
+/// and only a scan that began after the timeout is conclusive.
 pub(super) fn socket_close_waiter(control: &StepControl) -> impl FnMut() -> Result<bool, StepError> {
-    let until = Instant::now() + limits::SOCKET_CLOSE_TIMEOUT;
+    let mut deadline = None;
+    let mut has_timed_out = false;
     let mut backoff = Backoff::new();
     move || {
-        let should_retry = Instant::now() < until;
-        if should_retry {
-            backoff.wait(control)?;
+        if has_timed_out {
+            return Ok(false);
         }
-        Ok(should_retry)
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + limits::SOCKET_CLOSE_TIMEOUT);
+        backoff.wait(control)?;
+        has_timed_out = Instant::now() >= deadline;
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+
+    #[test]
+    fn slow_scans_do_not_use_up_the_time_for_closing_sockets() {
+        let control = StepControl::new(Duration::from_secs(600), &CancellationToken::new());
+        let slow_scan = || std::thread::sleep(limits::SOCKET_CLOSE_TIMEOUT);
+        let mut should_retry = socket_close_waiter(&control);
+        slow_scan();
+        assert!(should_retry().unwrap(), "the first scan has only just found the socket");
+        slow_scan();
+        // One more scan follows, unless this thread was so delayed that the second one began after the timeout.
+        let retries = std::iter::from_fn(|| should_retry().unwrap().then_some(())).take(2).count();
+        assert!(retries <= 1, "only one scan begins after the timeout");
     }
 }
