@@ -84,12 +84,11 @@ fn leader_does_not_spin_on_a_dead_follower() {
 #[test]
 fn watch_on_a_follower_survives_leader_failures() {
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
-        let mut dead = None;
         for _ in 0..LEADER_KILLS {
+            // A replica that is still starting cannot vote, and without a quorum the watch would rightly end.
+            cluster.wait_for_convergence().await?;
             let leader = cluster.leader(None).await?;
-            // Avoid the replica that was just restarted, which may not be serving yet.
-            let alive = (0..3).find(|replica| *replica != leader && Some(*replica) != dead);
-            let watched = alive.context("a follower that was not killed")?;
+            let watched = (leader + 1) % cluster.replicas.len();
             let request = v1::WatchEventsRequest { send_initial: true, ..Default::default() };
             let mut watch =
                 EventServiceClient::new(direct_channel(cluster, watched)?).watch_events(request).await?.into_inner();
@@ -107,7 +106,6 @@ fn watch_on_a_follower_survives_leader_failures() {
             let returned = cluster.begin_return(&lease).await?;
             cluster.wait_for_return(&returned.return_name).await?;
             cluster.replicas[leader].start("")?;
-            dead = Some(leader);
         }
         Ok(())
     });
