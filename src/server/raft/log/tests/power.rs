@@ -11,7 +11,7 @@ use super::damage::{copy_files, overwrite, wait_written, wal};
 use super::workload::{Model, Op, entry, run, script};
 use super::{new_store, runtime};
 use crate::raft::log::{LogOptions, LogStore, OpenError, Problem};
-use crate::raft::types::log_id;
+use crate::raft::types::{Vote, log_id};
 
 /// Returns options with a journal that is large enough for everything these tests write.
 fn options() -> LogOptions {
@@ -38,7 +38,10 @@ fn simulate_power_failure(seed: u64) -> PowerFailure {
     let mut store = open(directory.path()).unwrap();
     let before = tempfile::tempdir().unwrap();
     copy_files(directory.path(), before.path());
-    let ops = script(seed, 200);
+    let mut ops = script(seed, 200);
+    // A commit index is only written along with a later request. End with a vote, whose response means that all earlier
+    // requests are durable.
+    ops.push(Op::Vote(Vote::new(1_000, 1)));
     runtime().block_on(run(&mut store, &ops, |_| {}));
     for name in ["journal", "seal"] {
         fs::copy(directory.path().join(name), before.path().join(name)).unwrap();
