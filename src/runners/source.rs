@@ -44,7 +44,7 @@ pub(crate) trait CiSystem {
     }
 
     /// Waits for the poll interval or for an update, and returns the jobs that the CI server wants to run. Calls never
-    /// overlap.
+    /// overlap, and the engine saves the runners' jobs from one call before it makes the next.
     async fn poll(&self, request: PollRequest<'_>) -> Result<PolledJobs, CiServerError>;
 
     /// Registers a runner with the CI server and returns how to launch it, or `None` if its job is no longer available.

@@ -64,8 +64,9 @@ def test_a_job_is_remembered_once_its_start_has_been_acknowledged(farm, proxied,
         farm.signal(1, signal.SIGCONT)
     proxy.before_job_started = proxy.after_job_started_acknowledged = lambda: None
     github.engine().says(f"{held} of org.repo runs on")
-    assert farm.jobs(repository="org.repo") == [(held, "running")]
-    github.cancel(held)
+    farm.run("exec", held, "--", "sh", "-c", 'touch "$HOME/go"')
+    github.settles()
+    assert farm.jobs(repository="org.repo") == [(held, "succeeded")]
 
 
 def test_a_refused_removal_is_tried_again(proxied):

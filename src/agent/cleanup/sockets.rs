@@ -111,14 +111,16 @@ mod tests {
 
     #[test]
     fn slow_scans_do_not_use_up_the_time_for_closing_sockets() {
-        let control = StepControl::new(Duration::from_secs(600), &CancellationToken::new());
+        let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
         let slow_scan = || std::thread::sleep(limits::SOCKET_CLOSE_TIMEOUT);
         let mut should_retry = socket_close_waiter(&control);
         slow_scan();
-        assert!(should_retry().unwrap(), "the first scan has only just found the socket");
-        slow_scan();
-        // One more scan follows, unless this thread was so delayed that the second one began after the timeout.
-        let retries = std::iter::from_fn(|| should_retry().unwrap().then_some(())).take(2).count();
-        assert!(retries <= 1, "only one scan begins after the timeout");
+        let first_scan_ended = Instant::now();
+        let mut last_scan_began = first_scan_ended;
+        while should_retry().expect("the retries end before the step times out") {
+            last_scan_began = Instant::now();
+            slow_scan();
+        }
+        assert!(last_scan_began - first_scan_ended >= limits::SOCKET_CLOSE_TIMEOUT);
     }
 }
