@@ -6,7 +6,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 ## Start three replicas, run jobs, fail a health check and kill the leader (VERBOSE=1 for details)
 demo: deps
-	@[ -e "$(TARGET)/debug/remuda-demo" ] || echo "The first build compiles RocksDB and all crates, which takes 7 to 13 minutes on 2 cores; later ones take seconds."
+	@[ -e "$(TARGET)/debug/remuda-demo" ] || echo "The first build also compiles all Rust dependencies, which takes several more minutes. Later builds take seconds."
 	cargo build
 	@"$(TARGET)/debug/remuda-demo" $(if $(VERBOSE),--verbose)
 
