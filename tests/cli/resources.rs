@@ -114,8 +114,20 @@ fn usage_is_reported_without_cgroups() -> Result<()> {
 
 #[test]
 fn cpu_time_of_a_root_before_its_job_does_not_count() -> Result<()> {
-    let Some(host) = RootHost::bare()? else { return Ok(()) };
-    let lines = r#"echo "$burn; $burn; true" > ~/system/burn; dev --root ~/system; set_root 'root.start=["sh", "/burn"]'
-        when 'grep ready ~/dev/agent-1/workers/default.w-1/leases/*/root/made.json'; job true --job light; used light cpuTime"#;
-    host.shows(&[("a costly root.start", &format!("{WORKLOAD}{lines}"), "0\n")])
+    let Some(host) = RootHost::with_dev(None)? else { return Ok(()) };
+    // `root.start` uses two seconds of CPU time, but only while `~/gate/costly` exists. It fails if `~/gate/broken` does.
+    let set_up = r#"mkdir -m 755 ~/gate
+        echo "if [ -e ~/gate/costly ]; then $burn; $burn; fi; ! [ -e ~/gate/broken ]" | sed "s|~|$HOME|g" > ~/gate/start
+        set_root "root.show=['$HOME/gate']" "root.start=['sh', '$HOME/gate/start']""#;
+    let ready_in_advance = r#"touch ~/gate/costly; job true
+        when 'grep ready ~/dev/agent-1/workers/default.w-1/leases/*/root/made.json'; rm ~/gate/costly
+        job true --job late; used late cpuTime"#;
+    let on_demand = "set_root root.on_demand=true; touch ~/gate/costly; job true --job early; used early cpuTime";
+    let failed = r#"touch ~/gate/broken; remuda run --wait 20s --job rootless -- true 2> /dev/null; echo $?
+        echo "[$(used rootless cpuTime)]""#;
+    host.shows(&[
+        ("the root is ready before the job", &format!("{WORKLOAD}{set_up}\n{ready_in_advance}"), "0\n"),
+        ("the job waits for its root", &format!("{WORKLOAD}{on_demand}"), "0\n"),
+        ("the root fails to start", &format!("{WORKLOAD}{failed}"), "125\n[]\n"),
+    ])
 }

@@ -18,6 +18,7 @@ use std::collections::HashSet;
 use std::ffi::{CStr, CString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use rustix::fs::{Access, AtFlags, FileType, Mode, OFlags};
@@ -100,6 +101,13 @@ pub(crate) fn enable_controller_below(groups: &Path, controller: &str) {
 pub(crate) fn has_controller(groups: &Path, name: &str) -> bool {
     kernel::read_text(groups.join("cgroup.subtree_control"))
         .is_ok_and(|names| names.split_whitespace().any(|it| it == name))
+}
+
+/// Returns the CPU time of every process that was ever in a cgroup or its descendants. The kernel counts it even without
+/// a controller.
+pub(crate) fn cpu_time(group: &Path) -> Option<Duration> {
+    let stat = kernel::read_text(group.join("cpu.stat")).ok()?;
+    stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?.trim().parse().ok().map(Duration::from_micros)
 }
 
 /// Returns `true` if cgroups in `base` support `cgroup.kill`.

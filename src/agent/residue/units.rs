@@ -23,7 +23,7 @@ use std::{fs, io};
 
 use super::exited_units::ExitedUnitsCpuTime;
 use crate::os::cgroup::Cgroup;
-use crate::os::{cgroup, kernel, mounts};
+use crate::os::{cgroup, mounts};
 
 /// The directories under /run that hold transient unit files, for the system and for a user.
 const TRANSIENT_UNIT_DIRECTORIES: [&str; 2] = ["systemd/transient", "user/{uid}/systemd/transient"];
@@ -179,8 +179,7 @@ pub(crate) fn unit_containing_process(
 
 /// Returns the CPU time used by every process that was ever in a cgroup, in microseconds.
 pub(super) fn cpu_time_micros(group: &Path) -> Option<u64> {
-    let text = kernel::read_text(group.join("cpu.stat")).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("usage_usec "))?.trim().parse().ok()
+    cgroup::cpu_time(group)?.as_micros().try_into().ok()
 }
 
 #[cfg(test)]

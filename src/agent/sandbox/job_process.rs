@@ -6,7 +6,6 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use rustix::fs::{FileType, Gid, Mode, Uid};
 use serde::{Deserialize, Serialize};
@@ -42,9 +41,6 @@ pub(crate) struct Containment {
     /// The job's CPUs, or `None` if it may use all.
     #[serde(default)]
     pub(crate) cpus: Option<CpuLimit>,
-    /// The CPU time that the job's fresh root had used before the job got it, which does not count as the job's.
-    #[serde(default)]
-    pub(crate) cpu_time_before: Duration,
     /// The fresh root file system in which the job runs, if any. It replaces the settings for the user, privileges and
     /// file system view.
     #[serde(default)]

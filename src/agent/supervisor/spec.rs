@@ -21,7 +21,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers, terminal,
-    usage,
 };
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, Roots, ShortPaths, job_access, outcome_file};
@@ -423,8 +422,7 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRootFs) -> io:
     let uid = lease.roots().uid();
     let memory = root.spec.memory.clone();
     let cpus = root.spec.cpus.clone();
-    let cpu_time_before = usage::cgroup_cpu_time(&root.group.join("job")).unwrap_or_default();
-    Ok(Containment { uid, memory, cpus, cpu_time_before, root: Some(Box::new(root)), ..Containment::default() })
+    Ok(Containment { uid, memory, cpus, root: Some(Box::new(root)), ..Containment::default() })
 }
 
 /// Makes a job's user the owner of the extra directories that its pool configures, and returns those that exist.

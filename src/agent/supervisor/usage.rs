@@ -14,10 +14,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::host::oom::parse_counter;
-use crate::os::cgroup::Cgroup;
+use crate::os::cgroup::{self, Cgroup};
 use crate::os::process::Pid;
 use crate::os::{kernel, open, record};
 use crate::sandbox::Containment;
+use crate::sandbox::root::LeaseRootFs;
 
 /// The interval between two samples.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,7 +68,8 @@ pub(super) struct UsageMeter {
     lease: Option<File>,
     /// The job's cgroup. Without one, the descendants of this process are measured.
     group: Option<Cgroup>,
-    cpu_time_before: Duration,
+    /// The job's fresh root, which shares the job's cgroup and may still be starting.
+    root: Option<Box<LeaseRootFs>>,
     peak_memory_bytes: u64,
 }
 
@@ -78,15 +80,16 @@ impl UsageMeter {
         Self {
             lease: File::open(lease).ok(),
             group: group.map(|group| Cgroup::at(group.join("job"))),
-            cpu_time_before: containment.cpu_time_before,
+            root: containment.root.clone(),
             peak_memory_bytes: 0,
         }
     }
 
-    /// Returns the CPU time so far, or `None` if it cannot be read.
+    /// Returns the CPU time so far, or `None` if it cannot be read or the job never got its fresh root.
     pub(super) fn cpu_time(&self) -> Option<Duration> {
+        let before_job = self.root.as_ref().map_or(Some(Duration::ZERO), |root| root.start_cpu_time())?;
         match &self.group {
-            Some(group) => Some(cgroup_cpu_time(group.path())?.saturating_sub(self.cpu_time_before)),
+            Some(group) => Some(cgroup::cpu_time(group.path())?.saturating_sub(before_job)),
             None => own_process_tree().into_iter().filter_map(process_cpu_time).reduce(Duration::saturating_add),
         }
     }
@@ -110,11 +113,6 @@ impl UsageMeter {
             let _ = record::write_unsynced(&file, &merged);
         }
     }
-}
-
-/// Returns the CPU time of a cgroup and its descendants, which the kernel counts even without a controller.
-pub(super) fn cgroup_cpu_time(group: &Path) -> Option<Duration> {
-    parse_counter(&kernel::read_text(group.join("cpu.stat")).ok()?, "usage_usec").map(Duration::from_micros)
 }
 
 /// Returns a cgroup's anonymous and shared memory in bytes, or `None` if it lacks the memory controller.
@@ -156,13 +154,24 @@ fn own_process_tree() -> Vec<Pid> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sandbox::RootSpec;
 
     #[test]
     fn samples_keep_the_peak_without_the_page_cache_or_earlier_cpu_time() {
         let lease = tempfile::tempdir().unwrap();
         let group = lease.path().join("group");
         fs::create_dir_all(group.join("job")).unwrap();
-        let containment = Containment { cpu_time_before: Duration::from_secs(2), ..Containment::default() };
+        let root = LeaseRootFs {
+            folder: lease.path().to_owned(),
+            group: group.clone(),
+            spec: RootSpec::default(),
+            lease: lease.path().to_owned(),
+            outcome: PathBuf::new(),
+            has_caches: false,
+        };
+        fs::write(group.join("job/cpu.stat"), "usage_usec 2000000\n").unwrap();
+        root.record_start_cpu_time().unwrap();
+        let containment = Containment { root: Some(Box::new(root)), ..Containment::default() };
         let sample = |seconds: u64, anon: u64| {
             fs::write(group.join("job/cpu.stat"), format!("usage_usec {seconds}000000\nuser_usec 1\n")).unwrap();
             let stat = format!("anon {anon}\nfile 9000\nshmem 5\nanon_thp 70\nshmem_thp 80\n");

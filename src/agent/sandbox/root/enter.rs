@@ -18,6 +18,7 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags};
 use rustix::mount::{MountAttrFlags, UnmountFlags};
@@ -31,7 +32,7 @@ use super::{
     ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, OUTCOME_FILE_FOR_SEPARATE_DISK, RootCreationResult, RootSpec,
     WORK_DIRECTORY, cached_home, ids, resource_limits,
 };
-use crate::os::cgroup::Cgroup;
+use crate::os::cgroup::{self, Cgroup};
 use crate::os::process::Id;
 use crate::os::record;
 use crate::sandbox::unshare;
@@ -39,6 +40,8 @@ use crate::sandbox::unshare;
 /// The marker file in the directory of a fresh root file system which shows that the lease's directories have been
 /// mounted in it.
 const LEASE_MOUNTED_MARKER: &str = "given";
+/// The file in the same directory that holds the CPU time that the root had used when its job got it.
+const START_CPU_TIME_FILE: &str = "start-cpu-time.json";
 /// The temporary mount point of the lease's directory in the job's root file system. It is needed because an overlay's
 /// layers must all be in one mount namespace.
 const LEASE_MOUNT_POINT: &str = "/run/.remuda-lease";
@@ -80,9 +83,22 @@ impl LeaseRootFs {
             mounted
                 .unwrap_or_else(|_| Err(io::Error::other("the thread that mounts the lease's directories panicked")))?;
             crate::failpoint::hit("agent.root.after_folders");
+            // If this fails, the job still runs, and only its CPU time is unknown.
+            let _ = self.record_start_cpu_time();
             record::create_private_file(&self.folder.join(LEASE_MOUNTED_MARKER))?;
         }
         Ok(root_init)
+    }
+
+    /// Records the CPU time that the root has used so far, mostly for `root.start`, which does not count as the job's.
+    pub(crate) fn record_start_cpu_time(&self) -> io::Result<()> {
+        let used = cgroup::cpu_time(&self.group.join("job")).ok_or(io::ErrorKind::NotFound)?;
+        record::write_unsynced(&self.folder.join(START_CPU_TIME_FILE), &used)
+    }
+
+    /// Returns the CPU time that the root had used when its job got it, or `None` if the job has not got it.
+    pub(crate) fn start_cpu_time(&self) -> Option<Duration> {
+        record::read(&self.folder.join(START_CPU_TIME_FILE)).ok().flatten()
     }
 
     fn mount_lease_directories(&self, root_init: Id) -> io::Result<()> {
