@@ -38,8 +38,9 @@ PAUSE_MIN = 0.05
 PAUSE_MAX = 1.0
 # The question where the agent is; output must not wait for it.
 ASK = Patience(2.0, 2.0)
-# For a signal on its way, and for a command to end by it.
+# The timeout for a signal that is sent during cleanup.
 SIGNAL = 2.0
+# The time that a command has to exit after SIGTERM.
 AFTER_SIGNAL = 5.0
 # Bytes of input in one call: half of what an agent takes.
 INPUT = 512 << 10
@@ -75,28 +76,32 @@ class Execution:
         """Run a command to its end. None means that the time was over, and that the command was ended."""
         request.input = given is not None
         work = asyncio.create_task(self._start_and_follow(request, given))
+        is_killed = False
         try:
             await self.while_held(asyncio.wait({work}, timeout=timeout))
             if work.done():
                 return work.result()
-            await self._signal_started(work, SIGTERM)
+            is_reachable = True
+            if await self._wait_for_start(work):
+                is_reachable = await self.deliver_signal(SIGTERM, work)
             await asyncio.wait({work}, timeout=AFTER_SIGNAL)
+            if is_reachable and self._started.is_set():
+                is_killed = await self.deliver_signal(SIGKILL, work)
             return None
         finally:
-            if not work.done():
-                if not self._lease.trouble:
-                    await self._signal_started(work, SIGKILL)
-                work.cancel()
+            if not (work.done() or is_killed or self._lease.trouble) and await self._wait_for_start(work):
+                await self.signal(SIGKILL)
+            # If the task has failed since the timeout, this also keeps asyncio from logging its exception.
+            work.cancel()
             # See `remuda._loop.wait`: its exception knows this frame.
             del work
 
-    async def _signal_started(self, work: "asyncio.Task[Any]", number: int) -> None:
-        """Send a signal once the command has started. It would be lost before, and the command run on."""
+    async def _wait_for_start(self, work: "asyncio.Task[Any]") -> bool:
+        """Wait briefly for the command to start, and return whether it has. An earlier signal would be lost."""
         started = asyncio.create_task(self._started.wait())
         await asyncio.wait({work, started}, timeout=SIGNAL, return_when=asyncio.FIRST_COMPLETED)
         started.cancel()
-        if self._started.is_set():
-            await self.signal(number)
+        return self._started.is_set()
 
     async def _start_and_follow(
         self, request: execution_pb2.ExecuteRequest, given: bytes | Source | None
@@ -174,16 +179,41 @@ class Execution:
         if self._lease.trouble:
             raise self._lease.trouble
 
-    async def signal(self, number: int, *, close_stdout: bool = False, close_stderr: bool = False) -> None:
-        """Send a signal, unless the command cannot be reached soon: cleaning ends it too.
+    async def signal(self, number: int) -> None:
+        """Send a signal during cleanup, and give up soon if the agent is unreachable. The return ends the command too."""
+        request = execution_pb2.SignalExecutionRequest(**self._subject, signal=number)
+        with suppress(Error, asyncio.TimeoutError):
+            await asyncio.wait_for(self._call(request, execution_pb2.SignalExecutionResponse), SIGNAL)
 
-        With SIGPIPE, output may be closed: then the signal comes when the command next writes there.
+    async def deliver_signal(
+        self, number: int, following: "asyncio.Task[Any]", *, close_stdout: bool = False, close_stderr: bool = False
+    ) -> bool:
+        """Send a signal with the usual retries, and return whether the agent accepted it. Never raises `Error`.
+
+        The retries stop early if the lease is lost or `following`, the task that follows the command, ends. With SIGPIPE,
+        an output can be closed, so that the command gets the signal when it next writes there.
         """
+        if following.done():
+            return False
         request = execution_pb2.SignalExecutionRequest(
             **self._subject, signal=number, close_stdout=close_stdout, close_stderr=close_stderr
         )
-        with suppress(Error, asyncio.TimeoutError):
-            await asyncio.wait_for(self._call(request, execution_pb2.SignalExecutionResponse), SIGNAL)
+        sending = asyncio.create_task(self._call(request, execution_pb2.SignalExecutionResponse))
+        # Once the worker has been returned, cleaning ends the command.
+        timeout = SIGNAL if self._lease.is_over else None
+        try:
+            with suppress(Error):
+                await self.while_held(
+                    asyncio.wait({sending, following}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                )
+                if sending.done():
+                    sending.result()
+                    return True
+            return False
+        finally:
+            sending.cancel()
+            # See `remuda._loop.wait`: their exceptions refer to this frame.
+            del sending, following
 
     async def read(self) -> execution_pb2.ExitStatus:
         """Take the output until the command has ended, and give its end."""

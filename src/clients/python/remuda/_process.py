@@ -286,23 +286,27 @@ class Running:
         """Read no further. A command that writes on is ended by SIGPIPE, as in a pipeline."""
         pipe.is_left = True
         pipe.close()
-        if not self.is_over:
-            await self._execution.signal(SIGPIPE, close_stdout=pipe is self.out, close_stderr=pipe is self.err)
+        await self._execution.deliver_signal(
+            SIGPIPE, self._reading, close_stdout=pipe is self.out, close_stderr=pipe is self.err
+        )
 
     async def signal(self, number: int) -> None:
         """Send a signal, unless the command has ended."""
-        if not self.is_over:
-            await self._execution.signal(worker_number(number))
+        await self._execution.deliver_signal(worker_number(number), self._reading)
 
-    async def end(self) -> None:
-        """End the command."""
+    async def end(self, *, wait_for_agent: bool) -> None:
+        """End the command. Without `wait_for_agent`, give up soon if the agent is unreachable."""
         for pipe in self._pipes:
             # Nobody reads on, and a full pipe would hold the command up.
             pipe.is_left = True
             pipe.close()
         for number in (SIGTERM, SIGKILL):
             if not self.is_over:
-                await self.signal(number)
+                if wait_for_agent:
+                    # If the retries run out for the first signal, they are not repeated for the second.
+                    wait_for_agent = await self._execution.deliver_signal(number, self._reading)
+                else:
+                    await self._execution.signal(number)
                 await asyncio.wait({self._reading}, timeout=AT_END)
         self._reading.cancel()
 
@@ -402,7 +406,8 @@ class Process:
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """End the command."""
-        await self.running.end()
+        is_interrupted = isinstance(raised, KeyboardInterrupt | SystemExit | asyncio.CancelledError)
+        await self.running.end(wait_for_agent=not is_interrupted)
 
 
 def check_whole(execution: Execution, code: int) -> None:
