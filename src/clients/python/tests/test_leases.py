@@ -17,7 +17,7 @@ from fake import WORKER, Refusal, Replica, grant, renew
 from until import until
 
 import remuda
-from remuda import _acquire, _lease, _reach, aio
+from remuda import _acquire, _execution, _lease, _reach, aio
 from remuda._cluster import Cluster
 from remuda._output import Sink
 from remuda.agent.v1 import execution_pb2
@@ -104,6 +104,9 @@ def lease_of(endpoints, monkeypatch, pool="ci", **scripts):
         answer = grant(request, before)
         answer.lease.worker = f"pools/ci/workers/w-{before}"
         answer.lease.execution_endpoint = endpoints[before]
+        if endpoints[before] == f"http://{replica.endpoint}":
+            # This agent does respond, so the short timeout must not apply to it.
+            monkeypatch.setattr(_reach, "ANSWER", 60)
         return answer
 
     with Replica(AcquireWorker=acquire, **scripts) as replica, remuda.connect(replica.endpoint) as client:
@@ -155,12 +158,24 @@ def test_a_lease_that_ended_while_its_agent_was_waited_for_is_not_given_out(clos
 
 def test_a_return_that_nobody_needs_is_not_waited_for_long(closed, monkeypatch):
     monkeypatch.setattr(_reach, "RETURN", 0.3)
-    is_over = threading.Event()
+    has_arrived, is_over = threading.Event(), threading.Event()
+    give_back = _lease.Lease.give_back
+
+    async def give_back_until_it_arrives(*arguments, **options):
+        """Delay the effect of the timeout until the replica has the request."""
+        returning = asyncio.create_task(give_back(*arguments, **options))
+        try:
+            return await asyncio.shield(returning)
+        finally:
+            await asyncio.to_thread(has_arrived.wait, 60)
+            returning.cancel()
 
     def keep_silent(*_):
+        has_arrived.set()
         is_over.wait(60)
         return lease_pb2.ReturnWorkerResponse()
 
+    monkeypatch.setattr(_lease.Lease, "give_back", give_back_until_it_arrives)
     try:
         leased = lease_of([closed[0], ""], monkeypatch, ReturnWorker=keep_silent)
     finally:
@@ -234,11 +249,16 @@ def test_a_waiting_task_that_is_cancelled_leaves_the_queue():
 
 
 def test_the_loss_of_a_lease_is_an_error_unless_there_is_another():
+    claimed = set()
+
     def lose(request, before):
         answer = renew(request, before)
         answer.results[0].renew_after.FromMilliseconds(1)
-        if before % 2:
+        # The first renewal of each lease claims it, and any later one is refused.
+        secret = request.renewals[0].secret
+        if secret in claimed:
             answer.results[0].refused = "LEASE_ENDED"
+        claimed.add(secret)
         return answer
 
     lost = [Refusal("FAILED_PRECONDITION", "LEASE_ENDED", cause="LEASE_EXPIRED")]
@@ -432,7 +452,9 @@ def test_a_command_whose_output_cannot_be_written_is_ended():
     assert [asked.signal for asked in replica.asked["SignalExecution"]] == [9]
 
 
-def test_a_command_whose_time_is_over_at_once_is_ended_after_its_start():
+def test_a_command_whose_time_is_over_at_once_is_ended_after_its_start(monkeypatch):
+    monkeypatch.setattr(_execution, "SIGNAL", 60)
+    monkeypatch.setattr(_execution, "AFTER_SIGNAL", 60)
     has_started, signals = threading.Event(), []
 
     def start(*_):

@@ -281,12 +281,18 @@ def with_input(start):
 
 
 def with_a_late_answer(start):
-    process = start("read a; echo $a; sleep 2; echo two", shell=True, stdin=PIPE, stdout=PIPE, text=True)
+    script = "trap 'echo two; exit 0' USR1; read a; echo $a; for i in $(seq 1200); do sleep 0.05; done"
+    process = start(script, shell=True, stdin=PIPE, stdout=PIPE, text=True)
     with pytest.raises(subprocess.TimeoutExpired) as late:
         process.communicate("one\n", timeout=1)
+    while not late.value.output:
+        with pytest.raises(subprocess.TimeoutExpired) as late:
+            process.communicate(timeout=1)
     with pytest.raises(ValueError, match="input"):
         process.communicate("more")
-    return late.value.output, late.value.timeout, process.poll(), process.communicate(), process.poll()
+    early_status = process.poll()
+    process.send_signal(signal.SIGUSR1)
+    return late.value.output, late.value.timeout, early_status, process.communicate(), process.poll()
 
 
 def with_a_conversation(start):
@@ -328,8 +334,9 @@ def with_commands_of_this_machine(start):
 
 
 def with_select(start):
-    with start("sleep 0.5; echo a; exec sleep 60", shell=True, stdout=PIPE, stderr=PIPE) as process:
+    with start("read go; echo a; exec sleep 60", shell=True, stdin=PIPE, stdout=PIPE, stderr=PIPE) as process:
         early = select.select([process.stdout, process.stderr], [], [], 0)[0]
+        process.stdin.close()
         readable = select.select([process.stdout, process.stderr], [], [], 20)[0]
         process.kill()
         return early, readable == [process.stdout], process.stdout.readline()
