@@ -1,4 +1,7 @@
-"""A cluster for the tests: `remuda dev` from the executable that REMUDA_TEST_EXECUTABLE names. All processes share it."""
+"""Clusters for the tests: `remuda dev` from the executable that REMUDA_TEST_EXECUTABLE names.
+
+All pytest processes share one cluster. A test that kills replicas or agents gets its own.
+"""
 
 import json
 import os
@@ -7,6 +10,7 @@ import signal
 import subprocess
 import tempfile
 import time
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -19,17 +23,22 @@ pytest_plugins = ["pytester"]
 FOLDER = "REMUDA_TEST_FOLDER"
 
 
-def pytest_configure(config):
-    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
-    # Processes of pytest-xdist find the cluster of the first one in their environment, and tests of the plugin that of theirs.
-    if not executable or FOLDER in os.environ:
-        return
+@contextmanager
+def dev_cluster(executable, port="0"):
+    """Run `remuda dev`, and yield the environment variables that lead to it."""
     folder = Path(tempfile.mkdtemp(prefix="remuda-python-"))
-    command = [executable, "dev", "--base-port", os.environ.get("REMUDA_TEST_PORT", "0"), "--data-dir", folder / "dev"]
+    command = [executable, "dev", "--base-port", port, "--data-dir", folder / "dev"]
     with (folder / "log").open("w") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
-
-    def stop():
+    try:
+        deadline = time.monotonic() + 60
+        while "ready\n" not in (log := (folder / "log").read_text()):
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"remuda dev is not ready:\n{log}")
+            time.sleep(0.05)
+        endpoints = " ".join(line for line in log.splitlines() if line.startswith("127.0.0.1:"))
+        yield {"REMUDA_ENDPOINTS": endpoints, FOLDER: str(folder)}
+    finally:
         process.terminate()
         try:
             process.wait(60)
@@ -39,21 +48,29 @@ def pytest_configure(config):
             process.wait()
             shutil.rmtree(folder, ignore_errors=True)
 
-    config.add_cleanup(stop)
-    deadline = time.monotonic() + 60
-    while "ready\n" not in (log := (folder / "log").read_text()):
-        if process.poll() is not None or time.monotonic() > deadline:
-            pytest.exit(f"remuda dev is not ready:\n{log}", 1)
-        time.sleep(0.05)
-    os.environ["REMUDA_ENDPOINTS"] = " ".join(line for line in log.splitlines() if line.startswith("127.0.0.1:"))
-    os.environ[FOLDER] = str(folder)
+
+def pytest_configure(config):
+    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
+    # Processes of pytest-xdist find the cluster of the first one in their environment, and tests of the plugin that of theirs.
+    if not executable or FOLDER in os.environ:
+        return
+    cleanup = ExitStack()
+    config.add_cleanup(cleanup.close)
+    try:
+        os.environ.update(cleanup.enter_context(dev_cluster(executable, os.environ.get("REMUDA_TEST_PORT", "0"))))
+    except RuntimeError as failed:
+        pytest.exit(str(failed), 1)
 
 
 class Cluster:
-    """The cluster, whose processes can be killed; `remuda dev` starts them again."""
+    """A cluster and a client of it."""
 
     def __init__(self, client):
         self.client = client
+
+
+class KillableCluster(Cluster):
+    """A cluster whose processes can be killed. `remuda dev` starts them again."""
 
     def kill(self, role, number):
         children = json.loads((Path(os.environ[FOLDER]) / "dev/dev.json").read_text())["children"]
@@ -64,7 +81,7 @@ class Cluster:
 
     def kill_leader(self):
         deadline = time.monotonic() + 20
-        # Another test may have killed the last one.
+        # An election may be in progress.
         while not self.kill("replica", self.client.call(GetClusterStatusRequest(), GetClusterStatusResponse).leader_id):
             assert time.monotonic() < deadline, "there is no leader"
             time.sleep(0.1)
@@ -76,6 +93,19 @@ def cluster():
         pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
     with remuda.connect() as client:
         yield Cluster(client)
+
+
+@pytest.fixture
+def killable_cluster(monkeypatch):
+    """Start a cluster for one test and its subprocesses. Kills in the shared one would make other tests log warnings."""
+    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
+    if not executable:
+        pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
+    with dev_cluster(executable) as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        with remuda.connect() as client:
+            yield KillableCluster(client)
 
 
 @pytest.fixture

@@ -150,7 +150,8 @@ def test_this_very_worker_and_two_at_once(cluster):
         assert worker.labels["os"] == "linux"
 
 
-def test_events_are_told_once_and_go_on_from_a_token(cluster):
+def test_events_are_told_once_and_go_on_from_a_token(killable_cluster):
+    cluster = killable_cluster
     with cluster.client.lease(wait=60) as worker:
         pass
     events = cluster.client.events(worker.name, since=1)
@@ -189,7 +190,9 @@ def test_a_watch_from_now_on_has_no_old_events(cluster):
         others.result(60)
 
 
-def test_a_command_outlives_the_leader_and_its_agent(cluster, worker, tmp_path):
+def test_a_command_outlives_the_leader_and_its_agent(killable_cluster, tmp_path):
+    cluster = killable_cluster
+    worker = cluster.client.lease(wait=60)
     script = "until [ -e go ]; do i=$((i + 1)); echo $i; sleep 0.05; done"
     log = tmp_path / "log"
     with log.open("wb") as file, ThreadPoolExecutor() as threads:

@@ -103,7 +103,8 @@ def test_a_cluster_that_is_away_in_the_end_is_asked_once():
     assert [(worker, verdict[:7]) for worker, _, verdict, _ in leases.rows] == [("w-1", "unknown"), ("w-2", "unknown")]
 
 
-def test_a_large_suite_while_the_leader_and_an_agent_die(pytester, cluster):
+def test_a_large_suite_while_the_leader_and_an_agent_die(pytester, killable_cluster):
+    cluster = killable_cluster
     pytester.makepyfile("""
         import pytest
 
@@ -130,7 +131,6 @@ def test_a_large_suite_while_the_leader_and_an_agent_die(pytester, cluster):
     killing.start()
     result = pytester.runpytest_subprocess("-n8", "-v")
     result.assert_outcomes(passed=50)
-    # Other tests may hold some of the four meanwhile.
     result.stdout.fnmatch_lines(["50 leases of [1-4] workers, 50 returned clean"])
     killing.join(30)
     assert not killing.is_alive(), "nobody was killed"
