@@ -73,7 +73,8 @@ def test_why_did_my_build_fail(secure, signed_in):
     console.shows("1 job runs")
     console.click("main a", "build-17")
     console.until(f"{OUTPUT}?.includes('done')")
-    secure.run("exec", "build-17", "--", "touch", "go")
+    # The file ends the job and its lease, possibly before this command has reported its status.
+    secure.shell("remuda exec build-17 -- touch go || true")
     console.shows("build-17 failed with status 2")
     text = console.until(f"{OUTPUT}.includes('the end') && {OUTPUT}.includes('x\\n') && {OUTPUT}")
     assert text.startswith("<img src=x onerror=alert(1)><b>bold</b>\nred plain\ndone\n\n")

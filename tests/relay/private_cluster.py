@@ -113,6 +113,16 @@ class PrivateCluster:
         subprocess.run(["ip", "-batch", "-"], input=laptop, text=True, check=True)
         subprocess.run([*self.inside, "ip", "-batch", "-"], input=site, text=True, check=True)
 
+    @contextmanager
+    def slow_uplink(self):
+        """Limits the link between the laptop and the cluster to 4 MB/s in each direction."""
+        limit = ["tbf", "rate", "32mbit", "burst", "128kb", "latency", "100ms"]
+        with ExitStack() as cleanup:
+            for tc in (["tc"], [*self.inside, "tc"]):
+                subprocess.run([*tc, "qdisc", "add", "dev", "uplink", "root", *limit], check=True)
+                cleanup.callback(subprocess.run, [*tc, "qdisc", "delete", "dev", "uplink", "root"], check=True)
+            yield
+
     def start_haproxy(self):
         certs = self.directory / "certs"
         (certs / "balancer.pem").write_text(

@@ -6,6 +6,7 @@ import select
 import signal
 import socket
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -27,11 +28,28 @@ def check_counter_output(lines):
     assert numbers == [str(number) for number in range(1, len(numbers) + 1)]
 
 
+def stop_counter(cluster, job):
+    # The file ends the job and its lease, possibly before this command has reported its status.
+    cluster.try_run("exec", job, "--", "touch", "stop")
+
+
+def remaining_output(process):
+    """Reads a process's output to the end, and kills the process if that takes too long."""
+    watchdog = threading.Timer(TIMEOUT, process.kill)
+    watchdog.start()
+    try:
+        return process.stdout.read()
+    finally:
+        watchdog.cancel()
+
+
 def copy_while_killing_the_relay(cluster, *arguments, **options):
     before = transferred_bytes()
-    process = cluster.command(*arguments, **options)
-    until("the copy to start", lambda: transferred_bytes() > before + (2 << 20) or process.poll() is not None, 0.001)
-    process.send_signal(signal.SIGSTOP)
+    # At full speed, the copy could finish while this process is waiting for a CPU.
+    with cluster.slow_uplink():
+        process = cluster.command(*arguments, **options)
+        until("the copy to start", lambda: transferred_bytes() > before + (2 << 20) or process.poll() is not None)
+        process.send_signal(signal.SIGSTOP)
     try:
         assert process.poll() is None, process.communicate()
         cluster.kill_relaying_replica()
@@ -93,9 +111,9 @@ def test_run_and_logs_lose_no_output(cluster):
     first = run.stdout.readline()
     cluster.kill_relaying_replica()
     cluster.restart_killed_replicas()
-    cluster.run("exec", "counter", "--", "touch", "stop")
+    stop_counter(cluster, "counter")
     with run:
-        check_counter_output((first + run.stdout.read()).splitlines())
+        check_counter_output((first + remaining_output(run)).splitlines())
     assert run.returncode == 0
 
     cluster.run("run", "--pool", "ci", "--job", "detached", "--detach", "--", "sh", "-c", COUNTER)
@@ -103,9 +121,9 @@ def test_run_and_logs_lose_no_output(cluster):
     logs = cluster.command("logs", "-f", "detached")
     first = logs.stdout.readline()
     cluster.kill_relaying_replica()
-    cluster.run("exec", "detached", "--", "touch", "stop")
+    stop_counter(cluster, "detached")
     with logs:
-        check_counter_output((first + logs.stdout.read()).splitlines())
+        check_counter_output((first + remaining_output(logs)).splitlines())
     assert logs.returncode == 0
 
 
@@ -143,7 +161,7 @@ def test_copies_resume(cluster, tmp_path):
     copy_while_killing_the_relay(cluster, "cp", "copier:payload", results / "downloaded")
     assert (results / "downloaded").read_bytes() == PAYLOAD
     copy_while_killing_the_relay(cluster, "cp", project / "payload", "copier:result")
-    cluster.run("exec", "copier", "--", "touch", "stop")
+    stop_counter(cluster, "copier")
     cluster.run("logs", "-f", "copier")
     copy_while_killing_the_relay(cluster, "fetch", "copier", cwd=results)
     assert (results / "result").read_bytes() == PAYLOAD
@@ -162,9 +180,10 @@ def test_python_loses_no_output(cluster, tmp_path):
         cluster.restart_killed_replicas()
         before = transferred_bytes()
         with ThreadPoolExecutor() as threads:
-            upload = threads.submit(worker.upload, tmp_path / "payload")
-            until("the copy to start", lambda: transferred_bytes() > before + (2 << 20), 0.001)
-            cluster.kill_relaying_replica()
+            with cluster.slow_uplink():
+                upload = threads.submit(worker.upload, tmp_path / "payload")
+                until("the copy to start", lambda: transferred_bytes() > before + (2 << 20))
+                cluster.kill_relaying_replica()
             upload.result(TIMEOUT)
         worker.download("payload", tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == PAYLOAD

@@ -2,6 +2,7 @@
 
 import json
 import queue
+import ssl
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -16,6 +17,25 @@ from remuda.errors import from_rpc
 from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
 
 
+def complete_tls_handshake(requests, responses):
+    """Performs a TLS handshake with the agent over a relayed connection."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # The agent's certificate is self-signed, and no data is sent over this connection.
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = context.wrap_bio(incoming, outgoing)
+    while True:
+        try:
+            tls.do_handshake()
+            break
+        except ssl.SSLWantReadError:
+            if outgoing.pending:
+                requests.put(RelayToAgentRequest(data=outgoing.read()))
+            incoming.write(next(responses).data)
+    requests.put(RelayToAgentRequest(data=outgoing.read()))
+
+
 class Caller:
     """One connection through the balancer, and so to one replica."""
 
@@ -24,8 +44,11 @@ class Caller:
         self.metadata = [("authorization", f"Bearer {cluster.token(account).read_text().strip()}")] if account else []
 
     @contextmanager
-    def relay(self, proof, data=b""):
-        """Opens a relayed connection, and yields its responses. Raises remuda.Error if it is refused."""
+    def relay(self, proof, data=b"", *, keep_open=False):
+        """Opens a relayed connection, and yields its responses. Raises remuda.Error if it is refused.
+
+        `keep_open` completes the TLS handshake, without which the agent closes the connection after 5 seconds.
+        """
         requests = queue.Queue()
         requests.put(RelayToAgentRequest(lease=proof, data=data))
         path = "/remuda.v1.RelayService/RelayToAgent"
@@ -33,6 +56,8 @@ class Caller:
         responses = stub(iter(requests.get, None), metadata=self.metadata, timeout=TIMEOUT)
         try:
             assert next(responses).header.cluster_id
+            if keep_open:
+                complete_tls_handshake(requests, responses)
             yield responses
         except grpc.RpcError as failed:
             raise from_rpc(failed, PASSTHROUGH) from None
@@ -114,9 +139,9 @@ def test_removing_an_account_closes_its_connections(cluster, caller):
     cluster.admin("account", "create", "carol", "--role", "client", "--team", "alice", "--out", cluster.token("carol"))
 
     def relay_until_removed(proof):
-        with caller("carol").relay(proof) as responses:
+        with caller("carol").relay(proof, keep_open=True) as responses:
             cluster.admin("account", "remove", "carol")
-            next(responses)
+            list(responses)
 
     with lease(cluster, "ci") as proof, pytest.raises(remuda.Error, match="TOKEN_UNKNOWN"):
         relay_until_removed(proof)
@@ -124,14 +149,9 @@ def test_removing_an_account_closes_its_connections(cluster, caller):
 
 def test_one_job_cannot_take_every_connection(cluster, caller):
     alice = caller("alice")
-    with (
-        lease(cluster, "ci") as proof,
-        lease(cluster, "ci") as other,
-        ExitStack() as connections,
-        ThreadPoolExecutor(8) as threads,
-    ):
-        # The agent closes connections that stay silent for a few seconds, so they are opened concurrently.
-        list(threads.map(lambda _: connections.enter_context(alice.relay(proof)), range(32)))
+    with lease(cluster, "ci") as proof, lease(cluster, "ci") as other, ExitStack() as connections:
+        for _ in range(32):
+            connections.enter_context(alice.relay(proof, keep_open=True))
         assert alice.refusal(proof).reason == "TOO_MANY_RELAYS"
         assert alice.refusal(other) is None
 
