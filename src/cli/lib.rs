@@ -138,8 +138,7 @@ async fn run_until_signal(command: impl Future<Output = Result<(), Failure>>) ->
     tokio::select! {
         done = command => done,
         _ = signals.next() => {
-            // Give the background task time to cancel the pending request, which takes one call.
-            tokio::time::sleep(signals::CANCEL_GRACE_PERIOD).await;
+            signals.finish_cancellation().await;
             Err(Failure::Interrupted)
         }
     }

@@ -16,13 +16,18 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::TaskTracker;
 
 use crate::commands::run::EXIT_REMUDA_FAILED;
 use crate::error::{EXIT_INTERRUPTED, Failure};
 use crate::os::{is_in_foreground, is_signal_ignored};
 
-/// How long an interrupted command has to send a final request. This is enough for one call to a responsive cluster.
+/// How long an interrupted command has to withdraw its request for a worker. This is enough for one call to a responsive
+/// cluster, which otherwise drops the request a little later.
 pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
+/// How long a command waits for a final request whose loss would leave a process running or a worker leased.
+const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The signal number of SIGHUP.
 pub(crate) const SIGHUP: i32 = SignalKind::hangup().as_raw_value();
 
@@ -38,6 +43,15 @@ static INTERRUPT_HANDLED: AtomicBool = AtomicBool::new(false);
 /// Whether the process was in the foreground when it started listening for signals. If Ctrl-C kills a wrapper such as
 /// `make` first, the shell takes the terminal back before this process exits.
 static STARTED_IN_FOREGROUND: OnceLock<bool> = OnceLock::new();
+
+/// The final requests that are being sent in the background.
+static FINAL_REQUESTS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
+
+/// Sends a final request from a future that a signal is cancelling. [`TerminationSignals::finish_cancellation`] waits
+/// for it.
+pub(crate) fn spawn_final_request(request: impl Future<Output: Send + 'static> + Send + 'static) {
+    FINAL_REQUESTS.spawn(request);
+}
 
 /// Re-raises SIGINT if Ctrl-C ended the command, and otherwise returns `code`. This only happens in a terminal, because
 /// programs that call us rely on the exit status.
@@ -93,6 +107,25 @@ impl TerminationSignals {
     /// Returns the number of the first signal received, or SIGINT if there was none.
     pub(crate) fn first(&self) -> i32 {
         self.first.map_or(SIGINT, |(signal, _)| signal)
+    }
+
+    /// Waits for the response to a final request, but only for a few seconds or until another signal arrives.
+    pub(crate) async fn wait_for_final_request(&mut self, request: impl Future) {
+        let another_signal = async {
+            // Even an impatient user's request gets the time that it usually needs.
+            sleep(CANCEL_GRACE_PERIOD).await;
+            self.next().await
+        };
+        tokio::select! {
+            _ = timeout(FINAL_REQUEST_TIMEOUT, request) => {}
+            _ = another_signal => {}
+        }
+    }
+
+    /// Waits for the background requests that undo the work of a future that a signal has cancelled.
+    pub(crate) async fn finish_cancellation(&mut self) {
+        FINAL_REQUESTS.close();
+        tokio::join!(sleep(CANCEL_GRACE_PERIOD), self.wait_for_final_request(FINAL_REQUESTS.wait()));
     }
 
     /// Waits for the next signal and returns its number. This method is cancel safe.

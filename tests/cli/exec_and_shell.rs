@@ -23,13 +23,39 @@ fn exec_and_shell_work_with_and_without_a_running_job() -> Result<()> {
     named_shell_survives_closing_its_terminal(&machine).context("`remuda shell --id`")
 }
 
+/// Returns the process ID of the first agent of the machine's `remuda dev`.
+fn agent_pid(machine: &Machine) -> Result<Pid> {
+    let running: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("dev/dev.json"))?)?;
+    let children = running["children"].as_array().context("children")?;
+    let agent = children.iter().find(|child| child["role"] == "agent").context("an agent")?;
+    agent["pid"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).context("a process")
+}
+
+/// The lease outlives these commands, so nothing else would end them. The agent is paused to make its response late.
+#[test]
+fn interrupted_command_is_ended_although_its_agent_responds_late() -> Result<()> {
+    let machine = Machine::with_dev(&["--workers", "1"])?;
+    let agent = agent_pid(&machine)?.as_raw_nonzero();
+    let interrupt = |command: &str, signals: &str| {
+        format!(
+            r#"{ACQUIRE}; echo 'echo $$ > pid; exec remuda {command} -- sh -c "trap \"\" INT TERM; echo up; exec sleep 98763"' > start
+            script -qefc 'exec sh start' /dev/null > out & when 'grep up out'
+            kill -STOP {agent}; for name in {signals}; do kill -$name $(cat pid); done; sleep 1; kill -CONT {agent}; wait $!; echo $?
+            when "remuda exec -n -- sh -c '! grep -a 9876[3] /proc/[0-9]*/cmdline'"; remuda return > /dev/null"#
+        )
+    };
+    machine
+        .shows(&[("exec", &interrupt("exec -n", "INT TERM"), "130\n"), ("shell", &interrupt("shell", "TERM"), "143\n")])
+}
+
 fn exec_can_inspect_a_hung_job(machine: &Machine) -> Result<()> {
     let mut job = machine.command("remuda");
     job.args(["run", "--pool", "default", "--", "sh", "-c", "echo clue > file; until [ -e go ]; do sleep 0.05; done"]);
     let mut job = job.stdin(Stdio::null()).spawn()?;
     // `remuda exec` finds the lease by the worker's name as soon as the lease exists.
     until("the job's file", || Ok(machine.types("remuda exec w-1 -- cat file")?.out == "clue\n"))?;
-    machine.ok("remuda exec w-1 -- touch go")?;
+    // The file ends the job, so the lease may end before this command does.
+    machine.types("remuda exec w-1 -- touch go")?;
     ensure!(end(&mut job, "remuda run")?.success(), "it ends well");
     let said = machine.types("remuda exec w-1 -- true")?;
     ensure!(said.status.code() == Some(125) && said.err.contains("no lease file for w-1"), "{said:?}");
@@ -45,13 +71,13 @@ fn commands_run_in_sequence_under_one_lease(machine: &Machine) -> Result<()> {
     ))?;
     ensure!(said == "3\nin\n127\nb\nb\n125\nreason: EXECUTION_EXISTS\n", "{said}");
     // A second Ctrl-C ends a command that ignores the first.
+    let count_sleepers = "cat /proc/[0-9]*/cmdline | tr \"\\0\" \" \" | grep -ac \"sleep 9876[5]\"";
     let said = machine.ok(&format!(
         "{ACQUIRE}; set -m; remuda exec -- sh -c 'trap \"\" INT; echo up; sleep 98765' > out & \
          until grep -q up out; do sleep 0.05; done; kill -INT $!; sleep 0.2; kill -INT $!; wait $!; echo $?; \
-         remuda exec -- sh -c 'cat /proc/[0-9]*/cmdline | tr \"\\0\" \" \" | grep -ac \"sleep 9876[5]\"'; \
-         remuda return > /dev/null"
+         until [ \"$(remuda exec -- sh -c '{count_sleepers}')\" = 0 ]; do sleep 0.1; done; remuda return > /dev/null"
     ))?;
-    ensure!(said.starts_with("130\n0\n"), "{said}");
+    ensure!(said == "130\n", "{said}");
     Ok(())
 }
 
@@ -171,10 +197,7 @@ fn editor_survives_a_resize_and_a_ten_second_agent_stall() -> Result<()> {
         })?;
     }
 
-    let running: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("dev/dev.json"))?)?;
-    let children = running["children"].as_array().context("children")?;
-    let agent = children.iter().find(|child| child["role"] == "agent").context("an agent")?;
-    let agent = agent["pid"].as_i64().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)).context("a process")?;
+    let agent = agent_pid(&machine)?;
     kill_process(agent, Signal::STOP)?;
     screen.types(&["osecond line", "Escape"])?;
     // The length of the outage is what is being tested, so this has to be a real sleep.

@@ -13,6 +13,7 @@ use crate::error::Failure;
 use crate::output::formatting::format_size;
 use crate::output::streams::print_note;
 use crate::output::terminal::{StatusLine, stderr_is_terminal};
+use crate::signals::spawn_final_request;
 
 /// Prepares the root of a lease that is being renewed. Does nothing if `options` are the default.
 pub(crate) async fn prepare_root(client: &Client, lease: &Lease, options: &RootOptions) -> Result<(), Failure> {
@@ -66,7 +67,7 @@ pub(crate) async fn prepare_roots_or_return(
     prepared.map(drop)
 }
 
-/// Returns workers in the background when a signal interrupts the command, which waits briefly for that.
+/// Returns workers in the background when a signal interrupts the command, which waits for that before it exits.
 struct ReturnOnDrop<'a> {
     client: &'a Client,
     leases: Vec<Lease>,
@@ -76,7 +77,7 @@ impl Drop for ReturnOnDrop<'_> {
     fn drop(&mut self) {
         for lease in self.leases.drain(..) {
             let client = self.client.clone();
-            tokio::spawn(async move { client.return_unused(lease.key()).await });
+            spawn_final_request(async move { client.return_unused(lease.key()).await });
         }
     }
 }

@@ -115,7 +115,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let lease = tokio::select! {
         lease = acquire_worker(&client, &wanted, &files, times) => lease?,
         signal = signals.next() => {
-            tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
+            signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
         }
     };

@@ -49,10 +49,11 @@ const STALLED_PULLS: &str = r#"cluster; next() { push ci:$1 base "random r$1 200
 
 #[test]
 fn pull_survives_its_agent_and_ends_with_its_client() -> Result<()> {
-    let lines = r#"echo "the client"; start 1 --ttl 3s; remuda exec 1 -- echo ran 2>&1 | grep ^reason
+    let lines = r#"echo "the client"; start 1 --ttl 8s; remuda exec 1 -- echo ran 2>&1 | grep ^reason
         kill -9 $CLIENT; wait $CLIENT 2> /dev/null; nothing_left; layers; in_image $FAULTY/ci:1 'cat /v'
         echo "an interrupted acquire"; all_free; next 2; fault stall; remuda acquire --ttl 1h --image $FAULTY/ci:2 2> /dev/null & CLIENT=$!
-        stalled; kill $CLIENT; wait $CLIENT; nothing_left
+        replica=$(jq '.children[] | select(.role == "replica") | .pid' ~/dev/dev.json)
+        stalled; kill -STOP $replica; kill $CLIENT; sleep 1; kill -CONT $replica; wait $CLIENT; nothing_left
         echo "the agent"; start 3; kill_agent; agent; wait $CLIENT; nothing_left"#;
     let expected = "the client\nreason: ROOT_NOT_READY\n1\n1\nan interrupted acquire\nthe agent\n3\n";
     shows(&format!("{STALLED_PULLS}\n{lines}"), expected)

@@ -35,7 +35,7 @@ use super::exit_status::shell_status;
 use super::forward::wait_until_lost;
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
 use crate::error::Failure;
-use crate::signals::{CANCEL_GRACE_PERIOD, TerminationSignals};
+use crate::signals::TerminationSignals;
 
 mod chunks;
 mod errors;
@@ -112,7 +112,7 @@ impl CopyContext<'_> {
         };
         if copied.is_err() {
             // Stop the worker's side, and let both sides remove their partial files.
-            let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(SIGTERM)).await;
+            self.signals.wait_for_final_request(execution.signal(SIGTERM)).await;
             let _ = tokio::time::timeout(PARTIAL_COPY_CLEANUP_TIMEOUT, idle.recv()).await;
         }
         remove_remote_output(&execution).await;

@@ -64,7 +64,7 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     };
     if should_kill {
         // Kill the command explicitly, because no return will follow to stop it.
-        let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, execution.signal(SIGKILL)).await;
+        signals.wait_for_final_request(execution.signal(SIGKILL)).await;
     }
     let ended = match ended? {
         JobEnd::Exited(exit) => exit.final_status(files.fetch((&client, &lease), &mut signals).await, "command")?,

@@ -88,7 +88,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let held = tokio::select! {
         held = acquired => held?,
         signal = signals.next() => {
-            tokio::time::sleep(crate::signals::CANCEL_GRACE_PERIOD).await;
+            signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
         }
     };

@@ -34,7 +34,7 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::waiting;
-use crate::signals::{CANCEL_GRACE_PERIOD, SIGHUP, TerminationSignals};
+use crate::signals::{SIGHUP, TerminationSignals};
 use crate::state::lease_file::LeaseFileGuard;
 
 /// The default command, which starts bash if the worker has it and sh otherwise.
@@ -92,7 +92,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
     let lease = tokio::select! {
         lease = acquire_worker(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT), None)) => lease?,
         signal = signals.next() => {
-            tokio::time::sleep(CANCEL_GRACE_PERIOD).await;
+            signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
         }
     };
@@ -145,7 +145,7 @@ async fn run_remote_shell(
 
     let is_reattachable = args.id.is_some();
     if !is_reattachable && !matches!(&end, Ok(JobEnd::Exited(_) | JobEnd::Signalled(_, Some(_)))) {
-        let _ = tokio::time::timeout(CANCEL_GRACE_PERIOD, execution.signal(SIGHUP)).await;
+        signals.wait_for_final_request(execution.signal(SIGHUP)).await;
     }
     let ended = match end {
         Ok(JobEnd::Exited(ended)) => {
