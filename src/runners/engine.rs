@@ -31,7 +31,7 @@ use crate::frontend::Frontend;
 use crate::http::CiServerError;
 use crate::metrics::RunnerMetrics;
 use crate::plan::{RunnerState, RunnerSummary, plan_scaling};
-use crate::runner::{FAILED_START_WINDOW, Runner, RunnerStage};
+use crate::runner::{ConditionTimer, FAILED_START_WINDOW, Runner, RunnerStage};
 use crate::settings::{EngineSettings, OnStop};
 use crate::source::{CiJob, CiSystem, PollRequest, PolledJobs};
 use crate::store::StateStore;
@@ -49,7 +49,8 @@ const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long after a runner was last seen running a job the runner software is still assumed to work. Running jobs are
 /// confirmed more often than this.
 const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
-/// How long shutdown waits for idle runners to exit, and then again for the CI server to be notified.
+/// How long shutdown waits for idle runners to exit or for the last ones to be unregistered, and then again for the CI
+/// server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct AutoscalingEngine<S, F> {
@@ -61,12 +62,16 @@ pub(crate) struct AutoscalingEngine<S, F> {
     runners: RefCell<Vec<Rc<Runner>>>,
     /// The jobs that the CI server reported in the last poll, or `None` while it is unreachable.
     demand: RefCell<Option<PolledJobs>>,
+    /// The IDs of the jobs that have been taken since the current poll began, whose response may still list them.
+    taken_during_poll: RefCell<HashSet<String>>,
     /// The backoff state of each group of interchangeable jobs: its number of consecutive failures, and the time until
     /// which no runner is started for it.
     paused: RefCell<HashMap<String, (u32, Instant)>>,
     /// The time at which a runner was last known to be running a job.
     last_success: Cell<Option<Instant>>,
     stopping: Cell<Option<Instant>>,
+    /// Measures how long all workers have been returned during a shutdown.
+    all_returned: ConditionTimer,
     /// Wakes the control loop so that it adjusts the number of runners immediately.
     pub(crate) changed: Notify,
     frontend: PhantomData<F>,
@@ -85,19 +90,20 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         if let Some(address) = settings.admin {
             metrics.serve(address, client.clone(), settings.pool.clone()).await?;
         }
-        let (runners, demand, paused, last_success, stopping, changed) = Default::default();
         Ok(Self {
             client,
             source,
             settings,
             store,
             metrics,
-            runners,
-            demand,
-            paused,
-            last_success,
-            stopping,
-            changed,
+            runners: RefCell::default(),
+            demand: RefCell::default(),
+            taken_during_poll: RefCell::default(),
+            paused: RefCell::default(),
+            last_success: Cell::default(),
+            stopping: Cell::default(),
+            all_returned: ConditionTimer::default(),
+            changed: Notify::new(),
             frontend: PhantomData,
         })
     }
@@ -165,12 +171,15 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
     fn is_shutdown_complete(&self) -> bool {
         let Some(since) = self.stopping.get() else { return false };
-        match (self.settings.on_stop, since.elapsed() > SHUTDOWN_TIMEOUT) {
-            (OnStop::Leave, true) => true,
-            (OnStop::Leave, false) => self.count_runners(|runner| !runner.is_working()) == 0,
-            // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
-            (OnStop::Finish, is_late) => {
-                self.count_runners(|runner| !is_late || runner.stage() != RunnerStage::Returned) == 0
+        match self.settings.on_stop {
+            OnStop::Leave => {
+                since.elapsed() > SHUTDOWN_TIMEOUT || self.count_runners(|runner| !runner.is_working()) == 0
+            }
+            OnStop::Finish => {
+                let are_all_returned = self.count_runners(|runner| runner.stage() != RunnerStage::Returned) == 0;
+                let unregistering_for = self.all_returned.update_and_get_duration(are_all_returned);
+                // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
+                self.runners.borrow().is_empty() || unregistering_for.is_some_and(|time| time > SHUTDOWN_TIMEOUT)
             }
         }
     }
@@ -283,9 +292,13 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS_WINDOW)
     }
 
-    /// Removes a job from the waiting list, in case the last poll still included it.
+    /// Removes a job from the waiting list, in case the last poll or the current one still includes it.
     pub(crate) fn remove_waiting_job(&self, job: &CiJob) {
-        if let Some(demand) = self.demand.borrow_mut().as_mut().filter(|_| !job.id.is_empty()) {
+        if job.id.is_empty() {
+            return;
+        }
+        self.taken_during_poll.borrow_mut().insert(job.id.clone());
+        if let Some(demand) = self.demand.borrow_mut().as_mut() {
             demand.waiting.retain(|other| other.id != job.id);
         }
     }
@@ -334,6 +347,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 }
                 workers = self.count_workers().await.unwrap_or(workers);
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
+                self.taken_during_poll.borrow_mut().clear();
                 self.source.poll(PollRequest { capacity, runners: self.registrations(), store: &self.store }).await
             };
             match polled.await {
@@ -367,6 +381,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
     fn apply_polled_jobs(&self, mut demand: PolledJobs) {
         let taken = std::mem::take(&mut demand.taken);
+        demand.waiting.retain(|job| !self.taken_during_poll.borrow().contains(&job.id));
         self.demand.replace(Some(demand));
         let by_name = |runner: &Rc<Runner>| (runner.registration.borrow().name.clone(), Rc::clone(runner));
         let runners: HashMap<_, _> = self.runners.borrow().iter().map(by_name).collect();

@@ -150,6 +150,10 @@ class Farm(Cluster):
         done = subprocess.run([self.remuda, *words], capture_output=True, text=True, check=False, **how)
         return done.returncode, done.stdout + done.stderr
 
+    def release(self, job):
+        """Lets a job end that waits for the file `$HOME/go`. The status is ignored, since the lease may end first."""
+        self.fails("exec", job, "--", "sh", "-c", 'touch "$HOME/go"')
+
     def file(self, name, text):
         (self.folder / name).write_text(text)
         return self.folder / name

@@ -24,6 +24,8 @@ class Buildkite(ThreadingHTTPServer):
         # The endpoints whose next call exceeds the rate limit, and the job IDs of each call to reserve.
         self.limited, self.batches = set(), []
         self.issues_tokens = True
+        # A function that may delay the response to a poll, whose list of jobs has already been made.
+        self.before_sending_jobs = lambda: None
 
     def add(self, name, *rules, status=0, **more):
         listed = {
@@ -89,13 +91,16 @@ class Handler(QuietHandler):
         token = f"bkjat_{body['BUILDKITE_AGENT_ACQUIRE_JOB']}" if path == ["stand-in"] else self.server.token
         with self.server.lock:
             if self.headers["authorization"] != f"Token {token}":
-                self.respond(401, {"message": f"not known: {self.headers['authorization']}"})
+                response = (401, {"message": f"not known: {self.headers['authorization']}"})
             elif path and path[-1] in self.server.limited:
                 self.server.limited.remove(path[-1])
-                self.respond(429, {"message": "slow down"}, {"RateLimit-Reset": 1})
+                response = (429, {"message": "slow down"}, {"RateLimit-Reset": 1})
             else:
                 answer = self.server.answer(self.command, path, parse_qs(url.query), body)
-                self.respond(404 if answer is None else 200, answer)
+                response = (404 if answer is None else 200, answer)
+        if path[-1:] == ["scheduled-jobs"]:
+            self.server.before_sending_jobs()
+        self.respond(*response)
 
     do_GET = do_POST = do_PUT = answer  # noqa: N815
 
@@ -131,6 +136,32 @@ def test_each_job_is_reserved_once_and_listed_with_its_result(farm, buildkite):
     farm.keeps_no(TOKEN, "bkjat_")
     started.stop()
     assert not buildkite.stacks
+
+
+def test_a_slow_poll_does_not_bring_back_a_job_that_has_ended(new_farm):
+    farm = new_farm(workers=1)
+    farm.run("acquire", "--ttl", "5m", "--wait", "30s", "--job", "blocker")
+    with serving(Buildkite(next(farm.ports))) as buildkite:
+        job = buildkite.add("once")
+        engine(farm, buildkite)
+        buildkite.polled()
+        is_listed, has_ended = threading.Event(), threading.Event()
+
+        def delay():
+            is_listed.set()
+            has_ended.wait(60)
+
+        buildkite.before_sending_jobs = delay
+        try:
+            assert is_listed.wait(60)
+            farm.run("return")
+            until(lambda: job["agents"])
+            farm.settles()
+        finally:
+            has_ended.set()
+        buildkite.polled()
+        farm.settles()
+    assert farm.jobs() == [("blocker", "succeeded"), ("once", "succeeded")]
 
 
 def test_a_rate_limit_costs_a_job_neither_its_worker_nor_its_turn(new_farm):

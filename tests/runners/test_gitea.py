@@ -12,11 +12,6 @@ from farm import JsonServer, fetch, serving, until
 WAITS = 'echo begun; until [ -e "$HOME/go" ]; do sleep 0.1; done; echo ended'
 
 
-def go(farm, job):
-    # The lease may end before this command does.
-    farm.fails("exec", job, "--", "sh", "-c", 'touch "$HOME/go"')
-
-
 def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm, new_gitea):
     gitea = new_gitea(farm, below="/git")
     url, admin = gitea.repository("boss/app"), f"127.0.0.1:{next(farm.ports)}"
@@ -90,7 +85,7 @@ def test_the_runner_gets_the_users_configuration_and_its_repository_can_be_renam
     gitea.push("boss/app", long=f'echo "$GO_VERSION $QUOTED"; cat ~/runner/config.yaml; {WAITS}')
     engine.says("long of boss.app runs on")
     gitea.api("repos/boss/app", {"name": "shop"}, "PATCH")
-    go(farm, "long")
+    farm.release("long")
     gitea.ends("boss/shop", ("long", "success"))
     output = gitea.output("boss/shop")
     assert "1.20 it's $HOME" in output
@@ -127,7 +122,7 @@ def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm,
     engine.says("ready").stop()
     engine.says("left running: 1 runner")
     gitea.engine(farm, gitea.url)
-    go(farm, "long")
+    farm.release("long")
     gitea.ends("boss/app", ("long", "success"), ("after", "success"))
     assert re.search("begun\n.*ended\n", gitea.output("boss/app", 0))
     farm.settles()
@@ -202,7 +197,7 @@ def test_idle_runners_take_jobs_and_leave_nothing_behind(farm, gitea):
     engine.process.terminate()
     engine.says("stopping after 1 job")
     until(lambda: len(gitea.runners()) == 1)
-    go(farm, "long")
+    farm.release("long")
     assert engine.process.wait(60) == 0
     gitea.ends("boss/app", ("short", "success"), ("long", "success"))
     farm.settles()

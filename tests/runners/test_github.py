@@ -2,6 +2,7 @@
 
 import base64
 import signal
+import time
 import subprocess
 
 import pytest
@@ -44,7 +45,7 @@ def test_a_killed_engine_is_not_kept_out_by_its_own_session(farm):
     other = github.queue("ok")
     engine.says(f"{other} of org.repo on")
     second.kill()
-    farm.run("exec", held, "--", "sh", "-c", 'touch "$HOME/go"')
+    farm.release(held)
     github.settles()
     assert farm.jobs(repository="org.repo") == [(held, "succeeded"), (other, "succeeded")]
 
@@ -64,7 +65,7 @@ def test_a_job_is_remembered_once_its_start_has_been_acknowledged(farm, proxied,
         farm.signal(1, signal.SIGCONT)
     proxy.before_job_started = proxy.after_job_started_acknowledged = lambda: None
     github.engine().says(f"{held} of org.repo runs on")
-    farm.run("exec", held, "--", "sh", "-c", 'touch "$HOME/go"')
+    farm.release(held)
     github.settles()
     assert farm.jobs(repository="org.repo") == [(held, "succeeded")]
 
@@ -78,6 +79,19 @@ def test_a_refused_removal_is_tried_again(proxied):
     engine.process.terminate()
     until(lambda: proxy.refused_removals)
     github.cancel(stuck)
+    assert engine.process.wait(60) == 0
+    github.settles()
+
+
+def test_a_job_that_ends_long_after_the_stop_signal_leaves_nothing_behind(farm):
+    github = Github(farm)
+    engine = github.engine("--on-stop", "finish").says("ready")
+    held = github.queue("hold")
+    engine.says(f"{held} of org.repo runs on").process.terminate()
+    engine.says("stopping after 1 job")
+    # The job must outlast the ten seconds that the engine allows for unregistering runners.
+    time.sleep(11)
+    farm.release(held)
     assert engine.process.wait(60) == 0
     github.settles()
 
