@@ -5,15 +5,16 @@
 //! control the failpoints:
 //!
 //! ```text
-//! REMUDA_FAILPOINTS="name=action[*N][;...]"      actions: abort | error | pause | sleep(MILLISECONDS)
+//! REMUDA_FAILPOINTS="name=action[*N][;...]"      actions: abort | error | hold | pause | sleep(MILLISECONDS)
 //! REMUDA_FAILPOINT_MARKS=FILE                    each hit that triggers appends the line `name action pid` to FILE
 //! REMUDA_FAILPOINT_GATE=FILE                     if set, hits count only while FILE exists or, if FILE is a directory,
 //!                                                while it contains a file named after the failpoint
 //! ```
 //!
 //! With `*N`, only the N-th hit triggers the action. Otherwise every hit does. `abort` ends the process as `kill -9`
-//! would, and `pause` blocks the calling thread forever. `error` takes effect only at failpoints that call [`fails`],
-//! and `hit` ignores it. Supervisors inherit the agent's environment and therefore its failpoints, but jobs do not.
+//! would. `hold` blocks the calling thread until the gate is closed, and `pause` blocks it forever. `error` takes effect
+//! only at failpoints that call [`fails`], and `hit` ignores it. Supervisors inherit the agent's environment and
+//! therefore its failpoints, but jobs do not.
 //!
 //! # Invariants
 //! * The line is written to the marks file before the action runs.

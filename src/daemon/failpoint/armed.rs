@@ -9,11 +9,15 @@ use std::time::Duration;
 
 use super::places;
 
+/// How often a failpoint with the `hold` action checks whether its gate has been closed.
+const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The action that a failpoint performs when it triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailpointAction {
     Abort,
     Error,
+    Hold,
     Pause,
     Sleep(u64),
 }
@@ -23,6 +27,7 @@ impl FailpointAction {
         match self {
             FailpointAction::Abort => "abort",
             FailpointAction::Error => "error",
+            FailpointAction::Hold => "hold",
             FailpointAction::Pause => "pause",
             FailpointAction::Sleep(_) => "sleep",
         }
@@ -63,11 +68,16 @@ fn triggered_action(name: &'static str) -> Option<FailpointAction> {
     });
     let failpoint = armed.get(name)?;
     // Hits do not count until the gate file exists.
-    if std::env::var_os("REMUDA_FAILPOINT_GATE").is_some_and(|gate| !is_gate_open(Path::new(&gate), name)) {
+    if !is_enabled_by_gate(name) {
         return None;
     }
     let hits = failpoint.hits.fetch_add(1, Ordering::Relaxed) + 1;
     failpoint.only.is_none_or(|only| only == hits).then_some(failpoint.action)
+}
+
+/// Returns `true` if there is no gate, or if it is open for the failpoint `name`.
+fn is_enabled_by_gate(name: &str) -> bool {
+    std::env::var_os("REMUDA_FAILPOINT_GATE").is_none_or(|gate| is_gate_open(Path::new(&gate), name))
 }
 
 /// Returns `true` if the path in `REMUDA_FAILPOINT_GATE` currently allows the failpoint `name` to trigger. An existing
@@ -81,6 +91,11 @@ fn perform_action(name: &'static str, action: FailpointAction) {
     match action {
         FailpointAction::Error => {}
         FailpointAction::Abort => std::process::abort(),
+        FailpointAction::Hold => {
+            while is_enabled_by_gate(name) {
+                std::thread::sleep(GATE_POLL_INTERVAL);
+            }
+        }
         FailpointAction::Pause => loop {
             std::thread::park();
         },
@@ -115,9 +130,10 @@ fn parse_failpoint_entry(item: &str) -> Result<(String, Failpoint), String> {
     let action = match (word, sleep.map(str::parse)) {
         ("abort", _) => FailpointAction::Abort,
         ("error", _) => FailpointAction::Error,
+        ("hold", _) => FailpointAction::Hold,
         ("pause", _) => FailpointAction::Pause,
         (_, Some(Ok(millis))) => FailpointAction::Sleep(millis),
-        (_, Some(Err(_)) | None) => return Err("expected abort, error, pause or sleep(MILLISECONDS)".to_owned()),
+        (_, Some(Err(_)) | None) => return Err("expected abort, error, hold, pause or sleep(MILLISECONDS)".to_owned()),
     };
     Ok((name.to_owned(), Failpoint { action, only, hits: AtomicU64::new(0) }))
 }

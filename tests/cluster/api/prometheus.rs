@@ -232,7 +232,7 @@ async fn check_pool_metrics(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn reports_pending_proposals_while_quorum_is_lost() {
-    with_cluster(ClusterOptions::fast_elections(), async |cluster| {
+    with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let others: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         // Connect first, because the leader soon notices that it has lost its quorum and stops accepting writes.

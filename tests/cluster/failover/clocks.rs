@@ -221,7 +221,8 @@ fn is_unknown(status: &Status) -> bool {
     info.is_some_and(|info| info.metadata.get("outcome").is_some_and(|outcome| outcome == "unknown"))
 }
 
-/// Repeatedly sends `replica` the calls that need a quorum, for the duration `time`, and summarizes its responses.
+/// Repeatedly sends `replica` the calls that need a quorum, for the duration `time` and at least twice, and summarizes
+/// its responses.
 async fn call_partitioned_replica(
     cluster: &Cluster,
     replica: usize,
@@ -247,7 +248,7 @@ async fn call_partitioned_replica(
     let began = Instant::now();
     for round in 0.. {
         let early = began.elapsed() < LOG_TIME_OVERRUN;
-        if began.elapsed() > time {
+        if round >= 2 && began.elapsed() > time {
             break;
         }
         let acquire = v1::AcquireWorkerRequest {

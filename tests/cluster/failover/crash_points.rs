@@ -31,10 +31,7 @@ async fn single_event(cluster: &Cluster, kind: &str, key: &LeaseKey) -> Result<v
 
 #[test]
 fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
-    let options = ClusterOptions {
-        agent_failpoints: "agent.clean.before_files=sleep(2000)*1",
-        ..ClusterOptions::fast_elections()
-    };
+    let options = ClusterOptions { agent_failpoints: "agent.clean.before_files=hold*1", ..ClusterOptions::default() };
     with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         cluster.run_job(&key, "echo dirt > dirt").await?;
@@ -44,6 +41,7 @@ fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
         let leader = cluster.leader(None).await?;
         cluster.replicas[leader].kill()?;
         ensure!(cluster.leader(Some(leader)).await? != leader);
+        cluster.agents[0].close_gate();
         let ret = cluster.wait_for_return(&answer.return_name).await?;
         ensure!(ret.result() == v1::r#return::Result::Accepted, "{ret:?}");
         cluster.replicas[leader].start("")?;
@@ -52,15 +50,14 @@ fn new_leader_accepts_a_report_for_a_return_begun_by_the_old_one() {
         let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
         ensure!(ended.term > began.term, "returned in term {}, clean in term {}", began.term, ended.term);
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
-        ensure!(cluster.agents[0].marks() == ["agent.clean.before_files sleep"]);
+        ensure!(cluster.agents[0].marks() == ["agent.clean.before_files hold"]);
         Ok(())
     });
 }
 
 #[test]
 fn return_is_retried_if_the_leader_dies_before_committing_it() {
-    let options =
-        ClusterOptions { replica_failpoints: "propose.before_write=abort*1", ..ClusterOptions::fast_elections() };
+    let options = ClusterOptions { replica_failpoints: "propose.before_write=abort*1", ..ClusterOptions::default() };
     with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
@@ -81,8 +78,7 @@ fn return_is_retried_if_the_leader_dies_before_committing_it() {
 
 #[test]
 fn return_keeps_its_response_if_the_leader_dies_after_committing_it() {
-    let options =
-        ClusterOptions { replica_failpoints: "propose.after_commit=abort*1", ..ClusterOptions::fast_elections() };
+    let options = ClusterOptions { replica_failpoints: "propose.after_commit=abort*1", ..ClusterOptions::default() };
     with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
@@ -180,23 +176,24 @@ fn report_counts_once_if_the_agent_dies_before_the_response() {
 /// exactly once, in the same cleaning run. The old leader must have accepted it if `committed` is set, and the new
 /// leader otherwise.
 fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str, committed: bool) {
-    // The delay is long enough to open the leader's gate before the report arrives, but well within the second in which
-    // nothing else is written.
     let options = ClusterOptions {
         replica_failpoints: failpoints,
-        agent_failpoints: "agent.report.before_send=sleep(300)*1",
-        ..ClusterOptions::fast_elections()
+        agent_failpoints: "agent.report.before_send=hold*1",
+        ..ClusterOptions::default()
     };
     with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
-        let leader = cluster.leader(None).await?;
         cluster.agents[0].open_gate()?;
-        // The agent reports no progress for a second after a heartbeat, and the leader writes no tick for a second
-        // after the return. The next log entry is therefore the report.
-        wait_for_heartbeat(cluster).await?;
         let answer = cluster.begin_return(&key).await?;
         cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
+        // The agent reports its last progress with a heartbeat, and the leader writes nothing for a second after a
+        // tick. The next log entry is therefore the report.
+        wait_for_heartbeat(cluster).await?;
+        wait_for_heartbeat(cluster).await?;
+        let leader = cluster.leader(None).await?;
+        cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
+        cluster.agents[0].close_gate();
         cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
         cluster.wait_for_return(&answer.return_name).await?;
         let began = single_event(cluster, "WORKER_RETURNING", &key).await?;
@@ -254,8 +251,7 @@ fn report_counts_once_if_the_leader_dies_after_committing_it() {
 #[test]
 fn new_leader_admits_a_worker_left_in_ready() {
     // The first command after the gate opens is the uncordon, and the second is the admission that follows from it.
-    let options =
-        ClusterOptions { replica_failpoints: "propose.before_write=abort*2", ..ClusterOptions::fast_elections() };
+    let options = ClusterOptions { replica_failpoints: "propose.before_write=abort*2", ..ClusterOptions::default() };
     with_cluster(options, async |cluster| {
         let held = cluster.acquire().await?;
         let workers = cluster.client.list(v1::ListWorkersRequest { parent: POOL.into(), ..Default::default() }).await?;
@@ -286,10 +282,9 @@ fn new_leader_admits_a_worker_left_in_ready() {
 
 #[test]
 fn paused_agent_cleans_its_lost_worker_again() {
-    // The sleep only has to last until the agent is stopped. It will have elapsed by the time the agent continues.
     let options = ClusterOptions {
         agents: &[1],
-        agent_failpoints: "agent.clean.before_receipt=sleep(2000)*1",
+        agent_failpoints: "agent.clean.before_receipt=hold*1",
         ..ClusterOptions::default()
     };
     with_cluster(options, async |cluster| {
@@ -299,6 +294,7 @@ fn paused_agent_cleans_its_lost_worker_again() {
         cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         // The agent is stopped just before it reports, and its run will have been replaced long before it continues.
         cluster.agents[0].signal(Signal::STOP)?;
+        cluster.agents[0].close_gate();
         let lost = until("the worker to be Lost", limits::WAIT, async || {
             let events = cluster.events_of("WORKER_LOST", &key).await?;
             Ok(events.into_iter().next())
@@ -315,7 +311,7 @@ fn paused_agent_cleans_its_lost_worker_again() {
         let clean = single_event(cluster, "WORKER_CLEANED", &key).await?;
         ensure!(lost.revision < reconnected.revision && reconnected.revision < clean.revision, "{reconnected:?}");
         ensure!(clean.run == reconnected.run && clean.run > returning.run, "{returning:?} {clean:?}");
-        ensure!(cluster.agents[0].marks() == ["agent.clean.before_receipt sleep"]);
+        ensure!(cluster.agents[0].marks() == ["agent.clean.before_receipt hold"]);
         Ok(())
     });
 }

@@ -83,7 +83,7 @@ fn leader_does_not_spin_on_a_dead_follower() {
 /// If a watch ended with its leader, each election would make all agents and waiting clients reconnect at once.
 #[test]
 fn watch_on_a_follower_survives_leader_failures() {
-    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::fast_elections() }, async |cluster| {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         for _ in 0..LEADER_KILLS {
             // A replica that is still starting cannot vote, and without a quorum the watch would rightly end.
             cluster.wait_for_convergence().await?;

@@ -1,7 +1,7 @@
 //! Defines the builder for invalid-input cases, and the code that runs the cases of a method and checks the results.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use prost_reflect::MethodDescriptor;
@@ -21,9 +21,9 @@ mod limits {
 
     /// The timeout for a call. Responses are normally immediate, but the machine may be heavily loaded.
     pub(super) const CALL: Duration = Duration::from_secs(10);
-    /// The initial timeout for a call that waits for an unreachable revision. The server responds just before the
-    /// deadline, so this is kept short.
-    pub(super) const LOG_BEHIND: Duration = Duration::from_millis(60);
+    /// The timeout for a call that waits for an unreachable revision. The server responds 20 ms before the deadline,
+    /// however late that is, so a longer timeout would only make the test slower.
+    pub(super) const LOG_BEHIND: Duration = Duration::from_millis(80);
 }
 
 /// The documented gRPC code for each error reason. This list deliberately duplicates the server's, as an independent
@@ -276,13 +276,13 @@ fn refused(reason: &'static str) -> Expect {
 
 async fn send(world: &Fixture, method: &Method, row: &Case, bytes: Vec<u8>) -> Result<Vec<u8>, Status> {
     let behind = matches!(&row.expect, Expect::Refused("LOG_BEHIND", _));
-    let mut timeout: Duration = if behind { limits::LOG_BEHIND } else { limits::CALL };
+    let timeout = if behind { limits::LOG_BEHIND } else { limits::CALL };
+    let began = Instant::now();
     loop {
         match call(world.channel(row.target), &method.name, None, bytes.clone(), timeout).await {
             Ok(answer) => return embedded_error(&method.name, &answer).map_or(Ok(answer), Err),
-            // An error without details means that the client timed out first. Allow more time, as the machine may be
-            // busy.
-            Err(status) if status.details().is_empty() && timeout < limits::CALL => timeout *= 2,
+            // An error without details means that the client timed out first. Try again, as the machine may be busy.
+            Err(status) if status.details().is_empty() && began.elapsed() < limits::CALL => {}
             Err(status) => return Err(status),
         }
     }

@@ -108,7 +108,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
     const LAG_DURATION: Duration = Duration::from_millis(2_500);
     let options = ClusterOptions {
         agents: &[1],
-        agent_failpoints: "agent.clean.before_receipt=sleep(700)*1",
+        agent_failpoints: "agent.clean.before_receipt=hold*1",
         pool: pool_with_extra_directory,
         proxied: true,
         ..ClusterOptions::default()
@@ -125,6 +125,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         wait_for_state_on_replica(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
         // Block connections from the leader to this follower. The follower's own requests to the leader still work.
         cluster.links.as_ref().context("links")?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
+        cluster.agents[0].close_gate();
 
         cluster.wait_for_return(&answer.return_name).await?;
         let second = cluster.acquire().await?;
