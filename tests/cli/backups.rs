@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::fixture::machine::{Machine, end, signal, until};
-use crate::fixture::manual_cluster::Cluster;
+use crate::fixture::manual_cluster::{Cluster, figure};
 
 /// Returns a command prefix that makes a replica write its backups to `directory`.
 fn backup_env_prefix(directory: &Path, extra_env: &[&str]) -> Vec<String> {
@@ -92,6 +92,9 @@ fn newest_backup_contains_the_latest_state() -> Result<()> {
         signal(&replica, Signal::TERM)?;
         end(&mut replica, "remuda server").map(drop)
     };
+    let applied = |replica| figure(&cluster.ports.admin(replica), "remuda_raft_applied_index");
+    let newest = applied(1)?.max(applied(2)?);
+    until("the third replica to have the first pool", || Ok(applied(3)? >= newest))?;
     stop(&mut cluster, 2)?;
     cluster.types("remuda pool create after; remuda pool create last")?;
     // Make the backups a day old, so that any replica that starts writes a new one.

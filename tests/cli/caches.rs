@@ -60,7 +60,7 @@ fn caches_come_back_at_the_same_paths() -> Result<()> {
         remuda run . --wait-clean -- sh -c "$record"
         for turn in 1 2; do remuda run . --wait-clean -- sh -c 'cat "$(cat build/work)/README" "$(cat build/cache)/file"'; done"#;
     // A container that one job leaves behind must not find another cache at its path.
-    let paths_on_host = r#"cp -r . ../blog; remuda acquire --job-label job-key=shop > /dev/null 2>&1
+    let paths_on_host = r#"cp -r . ../blog; remuda acquire --wait 20s --job-label job-key=shop > /dev/null 2>&1
         path=$(remuda exec . -- pwd -P); cat $path/README; remuda return > /dev/null
         [ "$(remuda run ../blog --wait-clean -- sh -c "test -e $path || pwd -P")" ] && echo different; ls $path 2> /dev/null"#;
     let package_managers = r#"print='echo $UV_LINK_MODE ${pnpm_config_store_dir#$HOME} ${npm_config_store_dir#$HOME}'

@@ -36,7 +36,7 @@ fn every_command_that_leases_a_worker_takes_an_image() -> Result<()> {
         all_free; remuda acquire --count 2 --image $image > /dev/null 2>&1
         for worker in w-1 w-2; do remuda exec $worker -- cat /version; remuda return $worker > /dev/null; done
         echo shell; when '[ -e ended ]' | (script -qec "remuda shell --wait 20s --image $image -- cat /version" /dev/null; touch ended) | grep -ao 'one\b'
-        echo runner; all_free; remuda runners command --count 1 --image $image -- sh -c 'cat /version; sleep 99' 2> /dev/null &
+        echo runner; all_free; remuda runners command --count 1 --image $image -- sh -c 'cat /version; sleep 999' 2> /dev/null &
         runners=$!; when 'remuda logs $(remuda jobs -o json | jq -r ".jobs[] | select(.state == \"STATE_RUNNING\") | .jobId") | grep one'
         kill $runners; wait $runners; echo done"#;
     let expected = "remuda: pulling localhost:5000/ci:1 ({})\nremuda: pulled localhost:5000/ci:1@DIGEST\none\nx\n\

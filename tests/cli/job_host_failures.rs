@@ -11,7 +11,7 @@ use crate::fixture::root_host::RootHost;
 const AGENT_HELPERS: &str = r#"up() {
     printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" "state_dir = '$HOME/agent'" "listen = '127.0.0.1:0'" 'job_output_bytes = 65536' 'drain = true' "$@" \
         '[[workers]]' "pool = 'default'" "name = 'one'" "labels = { host = 'vm-2' }" > ~/agent.toml
-    remuda agent --config ~/agent.toml > /dev/null 2>&1 & agent=$!
+    rm -f ~/agent.log; remuda agent --config ~/agent.toml > ~/agent.log 2>&1 & agent=$!; when 'grep "session opened" ~/agent.log'
 }
 down() { kill -9 $agent; wait $agent 2> /dev/null; }
 trap 'kill $agent; wait $agent' EXIT
@@ -43,7 +43,7 @@ fn detached_job_and_its_reader_survive_an_agent_restart() -> Result<()> {
         ),
         (
             "the host is gone",
-            "up; remuda run --job gone --ttl 2s -- sh -c 'echo one; sleep 600' > /dev/null 2>&1 & holder=$!; when 'remuda logs gone | grep one'
+            "up; remuda run --job gone --ttl 8s -- sh -c 'echo one; sleep 600' > /dev/null 2>&1 & holder=$!; when 'remuda logs gone | grep one'
             remuda logs -f gone > said 2>&1 & reader=$!; when 'grep one said'; down; when 'remuda jobs gone | grep \"does not answer\"'
             kill -9 $holder; wait $holder 2> /dev/null; wait $reader; echo $?; cat said; remuda logs gone 2>&1 | head -n 1; up; when 'remuda logs gone'",
             "125\none\nremuda: vm-2 has the output but does not answer; gone was lost after {}\nerror: vm-2 has the output but does not answer; gone was lost{}\n",

@@ -192,7 +192,7 @@ fn detached_job_runs_without_a_client() -> Result<()> {
         (
             "`fetch` waits for the end, and replaces nothing that was changed here meanwhile",
             "remuda run . -d --job late --fetch README --fetch nosuch -- sh -c 'until [ -e go ]; do sleep 0.05; done; echo job > README'
-            sleep 0.1; echo mine > README; remuda fetch late > said 2>&1 & remuda exec late -- touch go; wait $!; echo $?; cat README README.late; grep -c nosuch said",
+            sleep 0.1; echo mine > README; remuda fetch late > said 2>&1 & remuda exec late -- touch go 2> /dev/null; wait $!; echo $?; cat README README.late; grep -c nosuch said",
             "late\n0\nmine\njob\n1\n",
         ),
         (

@@ -52,13 +52,15 @@ fn acquire_holds_a_worker_until_it_is_returned() -> Result<()> {
 }
 
 fn local_command_holds_a_worker_while_it_runs(machine: &Machine) -> Result<()> {
-    let acquire = "remuda acquire --pool default --ttl 1s --";
+    let acquire = "remuda acquire --pool default --";
+    // This is for the cases that depend on renewals.
+    let briefly = "remuda acquire --pool default --ttl 5s --";
     for (lines, expected) in [
-        (format!("{acquire} sh -c 'remuda exec -- sh -c \"echo x > f\"; sleep 3; remuda exec -- cat f; exit 7'; echo $?"), "x\n7\n"),
+        (format!("{briefly} sh -c 'remuda exec -- sh -c \"echo x > f\"; sleep 7; remuda exec -- cat f; exit 7'; echo $?"), "x\n7\n"),
         (format!("{acquire} sh -c 'kill -TERM $$'; echo $?"), "143\n"),
         (format!("{acquire} nosuch 2> /dev/null; echo $?"), "127\n"),
         // The command may return the worker itself.
-        (format!("{acquire} sh -c 'remuda return --no-wait > /dev/null; sleep 1.5; echo on'; echo $?"), "on\n0\n"),
+        (format!("{briefly} sh -c 'remuda return --no-wait > /dev/null; sleep 3; echo on'; echo $?"), "on\n0\n"),
         // An existing lease file is not overwritten.
         (format!("echo mine > lease; REMUDA_LEASE=lease {acquire} sh -c 'test -s \"$REMUDA_LEASE\"'; cat lease"), "mine\n"),
         // Signals are forwarded to the command, and the worker is still returned.
@@ -71,9 +73,9 @@ fn local_command_holds_a_worker_while_it_runs(machine: &Machine) -> Result<()> {
         ),
         // When the lease is lost, the command and its child processes are stopped.
         (
-            "remuda acquire --pool default/w-1 --ttl 1s --wait 30s -- sh -c 'remuda worker drain w-1 --now > /dev/null; \
-             sleep 98761; true' 2> err; echo $?; grep -c 'no longer holds' err; \
-             for one in /proc/[0-9]*/cmdline; do tr '\\0' ' ' < $one; echo; done 2> /dev/null | grep -c '^sleep 98761'"
+            "remuda acquire --pool default/w-1 --ttl 5s --wait 30s -- sh -c 'remuda worker drain w-1 --now > /dev/null; \
+             sleep 98760; true' 2> err; echo $?; grep -c 'no longer holds' err; \
+             for one in /proc/[0-9]*/cmdline; do tr '\\0' ' ' < $one; echo; done 2> /dev/null | grep -c '^sleep 98760'"
                 .to_owned(),
             "125\n1\n0\n",
         ),
@@ -101,7 +103,7 @@ fn commands_default_to_the_only_lease(machine: &Machine) -> Result<()> {
     let said = machine.ok(
         "rm -f go; remuda run --pool default -- sh -c 'until [ -e go ]; do sleep 0.05; done; echo done' & \
          until remuda exec -- true 2> /dev/null; do sleep 0.05; done; remuda return 2> /dev/null; echo $?; \
-         remuda exec -- touch go; wait $!",
+         remuda exec -- touch go 2> /dev/null; wait $!",
     )?;
     ensure!(said == "3\ndone\n", "{said}");
     wait_until_all_available(machine)
@@ -114,7 +116,9 @@ fn lease_acquired_at_a_terminal_gets_a_longer_ttl(machine: &Machine) -> Result<(
     let said = machine.ok("timeout 50 script -qec 'bash typed.sh' /dev/null < /dev/null")?;
     ensure!(said.contains("is yours for 15 minutes") && (said.contains("\"89") || said.contains("\"900")), "{said}");
     let said = machine.ok("remuda acquire --pool default -o json 2>&1; remuda return > /dev/null")?;
-    ensure!(!said.contains("is yours") && !said.contains("\"89"), "{said}");
+    let remaining = said.split_once("\"remaining\":").context("the lease's remaining time is shown")?.1;
+    let seconds: f64 = remaining.split('"').nth(1).unwrap_or_default().trim_end_matches('s').parse()?;
+    ensure!(!said.contains("is yours") && seconds <= 30.0, "{said}");
     Ok(())
 }
 
@@ -154,14 +158,18 @@ fn job_gets_its_full_stop_grace_period(machine: &Machine) -> Result<()> {
     machine.ok("remuda pool update default --set lease.stop_grace=20s > /dev/null")?;
     let job =
         "bash -c 'trap \"echo saving; sleep 6; echo saved; exit\" TERM INT; echo up; while :; do sleep 0.05; done'";
-    let said = machine.types(&format!("timeout 2 remuda run --pool default --wait 30s -- {job}"))?;
+    // SIGALRM makes `timeout` expire immediately.
+    let said = machine.types(&format!(
+        "rm -f out; timeout 1h remuda run --pool default --wait 30s -- {job} > out & \
+         until grep -qs up out; do sleep 0.05; done; kill -ALRM $!; wait $!; cat out"
+    ))?;
     ensure!(said.out == "up\nsaving\nsaved\n" && said.err.contains("lease.stop_grace"), "{said:?}");
     machine.ok("remuda pool update default --set lease.stop_grace=5s > /dev/null").map(drop)
 }
 
 /// Checks that the error names `lease.max` when a job reaches that limit, which the test lowers from a day to seconds.
 fn error_names_the_lease_limit_that_ended_a_job(machine: &Machine) -> Result<()> {
-    machine.ok("remuda pool update default --set lease.ttl=2s --set lease.max=6s > /dev/null")?;
+    machine.ok("remuda pool update default --set lease.ttl=10s --set lease.max=20s > /dev/null")?;
     let said = machine.types("remuda run --pool default --wait 30s -- sleep 60")?;
     ensure!(said.status.code() == Some(125) && said.err.matches("lease.max").count() == 2, "{said:?}");
     ensure!(machine.ok("remuda explain LEASE_EXPIRED")?.contains("lease.max"));

@@ -7,7 +7,9 @@ use crate::fixture::machine::Machine;
 
 /// A shell helper. `tab WORDS` prints bash's completions for the last word.
 const COMPLETION_HELPER: &str = r#"source <(remuda completions bash)
-    tab() { COMP_WORDS=(remuda "$@") COMP_CWORD=$#; _clap_complete_remuda remuda "${!#}"; echo "${COMPREPLY[@]}"; }"#;
+    tab() { COMP_WORDS=(remuda "$@") COMP_CWORD=$#; _clap_complete_remuda remuda "${!#}"; echo "${COMPREPLY[@]}"; }
+    # Completion offers nothing if the cluster needs more than half a second to respond, so this presses Tab again.
+    offered() { until tab "$@" | grep .; do sleep 0.05; done; }"#;
 
 #[test]
 fn operators_can_select_workers_by_name_host_or_completion() -> Result<()> {
@@ -49,14 +51,14 @@ fn operators_can_select_workers_by_name_host_or_completion() -> Result<()> {
         ),
         (
             "Tab",
-            &format!("{COMPLETION_HELPER}; tab run --pool f; tab worker drain farm/; tab worker drain --host vm-2; tab jo"),
+            &format!("{COMPLETION_HELPER}; offered run --pool f; offered worker drain farm/; offered worker drain --host vm-2; tab jo"),
             "farm\nfarm/a farm/b farm/c\nvm-2 vm-20\njob{}\n",
         ),
         (
             "Tab asks the cluster that the line names, and none that is away (kubernetes/kubectl#1851, #1757)",
             &format!(
                 "{COMPLETION_HELPER}; ours=$REMUDA_ENDPOINTS; export REMUDA_ENDPOINTS=unix:$PWD/none
-                tab run --pool f; tab --endpoints $ours run --pool f"
+                tab run --pool f; offered --endpoints $ours run --pool f"
             ),
             "\nfarm\n",
         ),

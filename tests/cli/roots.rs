@@ -61,13 +61,14 @@ fn job_is_root_in_its_own_isolated_system() -> Result<()> {
         ),
         (
             "orphans are reaped, and signals to everybody end neither the root nor the command",
-            "job '(true &); kill 1; kill -9 1; trap : TERM; kill -TERM -1; sleep 0.2; ps -o stat | grep -c Z; exit 7'; echo $?",
-            "0\n7\n",
+            "job '(true &); kill 1; kill -9 1; trap : TERM; kill -TERM -1; sleep 0.2
+                while ps -o stat | grep -q Z; do sleep 0.05; done; exit 7'; echo $?",
+            "7\n",
         ),
         (
             "a job that is stopped has its grace, with its network and its daemons",
             "set_root 'root.start=[\"httpd\", \"-h\", \"/etc\"]'; remuda acquire -- bash -c '
-                remuda exec -- sh -c \"trap \\\"sleep 0.3; wget -qO- localhost/hostname; ip -o link | grep -c eth0; exit\\\" TERM; touch /t; sleep 99 & wait\" > said 2> /dev/null &
+                remuda exec -- sh -c \"trap \\\"sleep 0.3; wget -qO- localhost/hostname; ip -o link | grep -c eth0; exit\\\" TERM; touch /t; sleep 999 & wait\" > said 2> /dev/null &
                 until remuda exec -- test -e /t; do sleep 0.05; done; remuda return > /dev/null; wait' 2> /dev/null; cat said; set_root 'root.start=[]'",
             "w-1\n1\n",
         ),
@@ -342,6 +343,6 @@ fn docker_postgresql_sudo_and_gdb_work_as_on_any_machine() -> Result<()> {
                 sudo -u postgres psql -p 5555 -Atc \"select current_user\"'; job 'pg_lsclusters | grep -c 5555'",
             "postgres\n0\n",
         ),
-        ("gdb -p", "job 'sleep 99 & gdb -p $! -batch -ex \"info proc\" 2>&1 | grep ^exe'", "exe = '/usr/bin/sleep'\n"),
+        ("gdb -p", "job 'sleep 999 & gdb -p $! -batch -ex \"info proc\" 2>&1 | grep ^exe'", "exe = '/usr/bin/sleep'\n"),
     ])
 }

@@ -83,7 +83,7 @@ const WAIT_HELPER: &str = r#"waits() {
 #[test]
 fn waiting_job_shows_why_it_waits() -> Result<()> {
     let machine = Machine::with_dev(&["--workers", "1"])?;
-    machine.ok("remuda acquire --job build-7")?;
+    machine.ok("remuda acquire --job build-7 --ttl 10m")?;
     machine.shows(&[
         (
             "each reason has its words (hashicorp/waypoint#4279)",

@@ -24,7 +24,7 @@ fn job_raises_its_limits_like_the_hosts_root_but_stays_within_job_processes() ->
         raise='for limit in "u unlimited" "l unlimited" "n 1048576"; do ulimit -$limit 2> /dev/null; ulimit -H -${limit% *}; done'
         bash -c "$raise" > on-host; job "$raise" | diff on-host -
         echo "$raise" > ~/system/raise; set_root 'root.start=["sh", "-c", "sh /raise > /raised"]'; job 'cat /raised' | diff on-host -
-        job 'ulimit -u $(ulimit -H -u); many="for n in $(seq -s " " 40); do sleep 99 & done"
+        job 'ulimit -u $(ulimit -H -u); many="for n in $(seq -s " " 40); do sleep 999 & done"
             sh -c "$many" && echo 40 fit; su joe -c "$many" 2> /dev/null || echo 80 do not'"#;
     host.shows(&[("in the job and in the start command", lines, "40 fit\n80 do not\n")])
 }
