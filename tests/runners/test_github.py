@@ -2,8 +2,8 @@
 
 import base64
 import signal
-import time
 import subprocess
+import time
 
 import pytest
 
