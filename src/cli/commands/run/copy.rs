@@ -30,7 +30,7 @@ use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
-use super::exec::{find_and_hold_lease_blocking, new_execution_id, remove_remote_output};
+use super::exec::{end_remote_command, find_and_hold_lease_blocking, new_execution_id, remove_remote_output};
 use super::exit_status::shell_status;
 use super::forward::wait_until_lost;
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
@@ -110,9 +110,9 @@ impl CopyContext<'_> {
             copied = work(&execution, cleanup_guard) => copied,
             failure = wait_until_lost(self.lease) => Err(failure),
         };
-        if copied.is_err() {
+        if let Err(failure) = &copied {
             // Stop the worker's side, and let both sides remove their partial files.
-            self.signals.wait_for_final_request(execution.signal(SIGTERM)).await;
+            end_remote_command(&execution, SIGTERM, Some(failure), self.signals).await;
             let _ = tokio::time::timeout(PARTIAL_COPY_CLEANUP_TIMEOUT, idle.recv()).await;
         }
         remove_remote_output(&execution).await;

@@ -12,6 +12,7 @@ use remuda_client::execution::Execution;
 use remuda_client::{Client, Lease};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
+use tonic::Code;
 
 use super::exit_status::{exit_status_for_signal, into_exit_code};
 use super::forward::{JobCommand, JobEnd, merge_output_if_shared};
@@ -64,7 +65,7 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     };
     if should_kill {
         // Kill the command explicitly, because no return will follow to stop it.
-        signals.wait_for_final_request(execution.signal(SIGKILL)).await;
+        end_remote_command(&execution, SIGKILL, ended.as_ref().err(), &mut signals).await;
     }
     let ended = match ended? {
         JobEnd::Exited(exit) => exit.final_status(files.fetch((&client, &lease), &mut signals).await, "command")?,
@@ -77,6 +78,27 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     };
     tokio::join!(cleanup, renew_if_stale(&client, &lease, began));
     Ok(ended)
+}
+
+/// Sends the signal that ends a command that this process is abandoning. `failure` is the cause, if there was one.
+pub(super) async fn end_remote_command(
+    execution: &Execution,
+    signal: i32,
+    failure: Option<&Failure>,
+    signals: &mut TerminationSignals,
+) {
+    let is_worth_waiting = match failure {
+        // The agent has already been retried for as long as it should be.
+        Some(Failure::Call(error)) => !matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded),
+        // Cleaning ends the command.
+        Some(Failure::JobLost { .. }) => false,
+        _ => true,
+    };
+    if is_worth_waiting {
+        signals.wait_for_final_request(execution.signal(signal)).await;
+    } else {
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, execution.signal(signal)).await;
+    }
 }
 
 /// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.

@@ -21,7 +21,9 @@ use remuda_client::{Client, Lease};
 use remuda_wire::v1::JobOutcome;
 use tokio::time::Instant;
 
-use super::exec::{find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project};
+use super::exec::{
+    end_remote_command, find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project,
+};
 use super::exit_status::{exit_status_for_signal, explain_exit, into_exit_code, shell_status};
 use super::forward::JobEnd;
 use super::relayed_signals::RelayedSignals;
@@ -145,7 +147,7 @@ async fn run_remote_shell(
 
     let is_reattachable = args.id.is_some();
     if !is_reattachable && !matches!(&end, Ok(JobEnd::Exited(_) | JobEnd::Signalled(_, Some(_)))) {
-        signals.wait_for_final_request(execution.signal(SIGHUP)).await;
+        end_remote_command(&execution, SIGHUP, end.as_ref().err(), signals).await;
     }
     let ended = match end {
         Ok(JobEnd::Exited(ended)) => {
