@@ -282,7 +282,7 @@ async fn send(world: &Fixture, method: &Method, row: &Case, bytes: Vec<u8>) -> R
         match call(world.channel(row.target), &method.name, None, bytes.clone(), timeout).await {
             Ok(answer) => return embedded_error(&method.name, &answer).map_or(Ok(answer), Err),
             // An error without details means that the client timed out first. Try again, as the machine may be busy.
-            Err(status) if status.details().is_empty() && began.elapsed() < limits::CALL => {}
+            Err(status) if behind && status.details().is_empty() && began.elapsed() < limits::CALL => {}
             Err(status) => return Err(status),
         }
     }
