@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use crate::fixture::machine::{HOST_SNAPSHOT_TIMEOUT, Machine};
 
 const CREATE_PROJECT: &str = r#"printf 'test: cart.o\n\t@echo 40 passed | tee report.xml; grep -q mended cart.c\ncart.o: cart.c\n\tcp cart.c $@\n' > Makefile
     touch cart.c; printf '*.o\nreport.xml\n' > .gitignore"#;
@@ -141,7 +141,10 @@ fn waiting_job_shows_an_estimated_wait() -> Result<()> {
 
 #[test]
 fn dev_says_what_to_type_next() -> Result<()> {
-    Machine::bare()?.shows(&[(
+    let mut machine = Machine::bare()?;
+    // In a terminal, `remuda dev` defaults to `--root host` for the root user.
+    machine.script_timeout = HOST_SNAPSHOT_TIMEOUT;
+    machine.shows(&[(
         "its lines, typed in another terminal",
         "printf 'test:\\n\\t@echo tested\\n' > Makefile; (
             when 'grep \"remuda run --git [.]\" ../seen'; eval \"$(tr -d '\\r' < ../seen | grep '^  ')\" > ../said 2>&1; printf '\\3'
