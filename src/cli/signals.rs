@@ -112,7 +112,7 @@ impl TerminationSignals {
     /// Waits for the response to a final request, but only for a few seconds or until another signal arrives.
     pub(crate) async fn wait_for_final_request(&mut self, request: impl Future) {
         let another_signal = async {
-            // Even an impatient user's request gets the time that it usually needs.
+            // A signal that is already pending must not cancel the request before it has been sent.
             sleep(CANCEL_GRACE_PERIOD).await;
             self.next().await
         };

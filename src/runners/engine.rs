@@ -70,7 +70,7 @@ pub(crate) struct AutoscalingEngine<S, F> {
     /// The time at which a runner was last known to be running a job.
     last_success: Cell<Option<Instant>>,
     stopping: Cell<Option<Instant>>,
-    /// Measures how long all workers have been returned during a shutdown.
+    /// During a shutdown, measures the time since the last runner returned its worker.
     all_returned: ConditionTimer,
     /// Wakes the control loop so that it adjusts the number of runners immediately.
     pub(crate) changed: Notify,

@@ -53,14 +53,13 @@ fn acquire_holds_a_worker_until_it_is_returned() -> Result<()> {
 
 fn local_command_holds_a_worker_while_it_runs(machine: &Machine) -> Result<()> {
     let acquire = "remuda acquire --pool default --";
-    // This is for the cases that depend on renewals.
-    let briefly = "remuda acquire --pool default --ttl 5s --";
+    let acquire_with_short_ttl = "remuda acquire --pool default --ttl 5s --";
     for (lines, expected) in [
-        (format!("{briefly} sh -c 'remuda exec -- sh -c \"echo x > f\"; sleep 7; remuda exec -- cat f; exit 7'; echo $?"), "x\n7\n"),
+        (format!("{acquire_with_short_ttl} sh -c 'remuda exec -- sh -c \"echo x > f\"; sleep 7; remuda exec -- cat f; exit 7'; echo $?"), "x\n7\n"),
         (format!("{acquire} sh -c 'kill -TERM $$'; echo $?"), "143\n"),
         (format!("{acquire} nosuch 2> /dev/null; echo $?"), "127\n"),
         // The command may return the worker itself.
-        (format!("{briefly} sh -c 'remuda return --no-wait > /dev/null; sleep 3; echo on'; echo $?"), "on\n0\n"),
+        (format!("{acquire_with_short_ttl} sh -c 'remuda return --no-wait > /dev/null; sleep 3; echo on'; echo $?"), "on\n0\n"),
         // An existing lease file is not overwritten.
         (format!("echo mine > lease; REMUDA_LEASE=lease {acquire} sh -c 'test -s \"$REMUDA_LEASE\"'; cat lease"), "mine\n"),
         // Signals are forwarded to the command, and the worker is still returned.

@@ -150,7 +150,7 @@ class Farm(Cluster):
         done = subprocess.run([self.remuda, *words], capture_output=True, text=True, check=False, **how)
         return done.returncode, done.stdout + done.stderr
 
-    def release(self, job):
+    def let_job_finish(self, job):
         """Lets a job end that waits for the file `$HOME/go`. The status is ignored, since the lease may end first."""
         self.fails("exec", job, "--", "sh", "-c", 'touch "$HOME/go"')
 

@@ -85,7 +85,7 @@ def test_the_runner_gets_the_users_configuration_and_its_repository_can_be_renam
     gitea.push("boss/app", long=f'echo "$GO_VERSION $QUOTED"; cat ~/runner/config.yaml; {WAITS}')
     engine.says("long of boss.app runs on")
     gitea.api("repos/boss/app", {"name": "shop"}, "PATCH")
-    farm.release("long")
+    farm.let_job_finish("long")
     gitea.ends("boss/shop", ("long", "success"))
     output = gitea.output("boss/shop")
     assert "1.20 it's $HOME" in output
@@ -122,7 +122,7 @@ def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm,
     engine.says("ready").stop()
     engine.says("left running: 1 runner")
     gitea.engine(farm, gitea.url)
-    farm.release("long")
+    farm.let_job_finish("long")
     gitea.ends("boss/app", ("long", "success"), ("after", "success"))
     assert re.search("begun\n.*ended\n", gitea.output("boss/app", 0))
     farm.settles()
@@ -197,7 +197,7 @@ def test_idle_runners_take_jobs_and_leave_nothing_behind(farm, gitea):
     engine.process.terminate()
     engine.says("stopping after 1 job")
     until(lambda: len(gitea.runners()) == 1)
-    farm.release("long")
+    farm.let_job_finish("long")
     assert engine.process.wait(60) == 0
     gitea.ends("boss/app", ("short", "success"), ("long", "success"))
     farm.settles()

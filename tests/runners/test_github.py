@@ -45,7 +45,7 @@ def test_a_killed_engine_is_not_kept_out_by_its_own_session(farm):
     other = github.queue("ok")
     engine.says(f"{other} of org.repo on")
     second.kill()
-    farm.release(held)
+    farm.let_job_finish(held)
     github.settles()
     assert farm.jobs(repository="org.repo") == [(held, "succeeded"), (other, "succeeded")]
 
@@ -65,7 +65,7 @@ def test_a_job_is_remembered_once_its_start_has_been_acknowledged(farm, proxied,
         farm.signal(1, signal.SIGCONT)
     proxy.before_job_started = proxy.after_job_started_acknowledged = lambda: None
     github.engine().says(f"{held} of org.repo runs on")
-    farm.release(held)
+    farm.let_job_finish(held)
     github.settles()
     assert farm.jobs(repository="org.repo") == [(held, "succeeded")]
 
@@ -91,7 +91,7 @@ def test_a_job_that_ends_long_after_the_stop_signal_leaves_nothing_behind(farm):
     engine.says("stopping after 1 job")
     # The job must outlast the ten seconds that the engine allows for unregistering runners.
     time.sleep(11)
-    farm.release(held)
+    farm.let_job_finish(held)
     assert engine.process.wait(60) == 0
     github.settles()
 

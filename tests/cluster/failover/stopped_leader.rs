@@ -63,11 +63,14 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
         for _ in 0..5 {
             let key = cluster.acquire().await?;
             for follower in &followers {
-                // A read fails if the leader is slow to confirm its quorum. Only a stale response would be wrong.
+                // A read is unavailable while the leader is slow to confirm its quorum. Any other error is a failure.
                 let answer = until("a follower's response", limits::WAIT, async || {
-                    Ok(Some(read(direct_channel(cluster, *follower)?, key.worker.to_string(), limits::WAIT).await?))
+                    match read(direct_channel(cluster, *follower)?, key.worker.to_string(), limits::WAIT).await {
+                        Err(status) if status.code() == tonic::Code::Unavailable => Ok(None),
+                        result => Ok(Some(result)),
+                    }
                 })
-                .await?;
+                .await??;
                 check_read_is_fresh(&answer, &key)?;
                 let served_by = answer.header.map_or(0, |header| header.served_by);
                 ensure!(served_by == *follower as u64 + 1, "replica {served_by} answered for {}", follower + 1);
