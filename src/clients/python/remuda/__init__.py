@@ -24,6 +24,6 @@ __all__ = [
     "connect",
 ]
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 connect = Client
