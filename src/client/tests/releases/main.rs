@@ -9,20 +9,22 @@
 mod release_00c7b759;
 mod release_23df20b;
 mod release_382ab7a2;
+mod release_deefe304;
 
 /// The names that the signatures in the generated modules use.
 mod prelude {
     pub(crate) use std::collections::{BTreeMap, HashMap};
     pub(crate) use std::ffi::OsString;
-    pub(crate) use std::path::PathBuf;
+    pub(crate) use std::path::{Path, PathBuf};
     pub(crate) use std::sync::Arc;
     pub(crate) use std::time::Duration;
 
     pub(crate) use remuda_client::endpoints::*;
-    pub(crate) use remuda_client::execution::*;
+    pub(crate) use remuda_client::execution::{RegistryLogin, *};
     pub(crate) use remuda_client::jobs::*;
     pub(crate) use remuda_client::pipe::*;
     pub(crate) use remuda_client::wire::agent::v1::*;
+    pub(crate) use remuda_client::wire::image::ImageName;
     pub(crate) use remuda_client::wire::v1::{self, CallFailure, JobOutcome, RenewalResult, ResponseHeader};
     pub(crate) use remuda_client::{Standing, *};
     pub(crate) use tonic::transport::Channel;
