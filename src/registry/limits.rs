@@ -117,7 +117,7 @@ pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 /// the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build supports.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 /// The feature level from which the voters of the latest Raft membership compare state digests. Below it, the voters of
 /// the bootstrap command do, because release 0.1.0 ignores membership entries.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
@@ -146,6 +146,9 @@ pub const IMAGES_LEVEL: u32 = 4;
 /// The feature level from which an agent can give up its workers and register them again later, and from which the name of a worker
 /// that was retired in its agent's absence can be released.
 pub const DEPARTURES_LEVEL: u32 = 4;
+/// The feature level from which the access token of a removed or expired account cannot be used to create it again, and from
+/// which creating an existing account with other settings is refused.
+pub(crate) const REVOKED_TOKENS_LEVEL: u32 = 5;
 /// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
 /// after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);

@@ -351,7 +351,7 @@ pub enum Refusal {
         /// The feature level that the command requires.
         needed: u32,
     },
-    /// An account with this name and a different secret already exists.
+    /// An account with this name already exists, with a different secret or different settings.
     #[error("account {account} exists already")]
     AccountExists {
         /// The existing account.
@@ -368,6 +368,12 @@ pub enum Refusal {
     #[error("account {account} admits no more agents, or is older than the removal of this one")]
     JoinSpent {
         /// The join account.
+        account: AccountId,
+    },
+    /// The secret belongs to an account of this name that was removed or has expired.
+    #[error("this access token of account {account} was revoked or has expired, and cannot be used again")]
+    TokenRevoked {
+        /// The requested account.
         account: AccountId,
     },
     /// The cluster has reached its limit on accounts.

@@ -296,9 +296,10 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
         Refusal::Diverged { mark } | Refusal::DigestNotWanted { mark } => failure.with("mark", mark),
         Refusal::NotDue { due_at } => failure.with("due_at_ms", due_at.0),
         Refusal::FeatureLevel { current } | Refusal::LevelTooLow { current, .. } => failure.with("current", current),
-        Refusal::AccountExists { account } | Refusal::AccountNotFound { account } | Refusal::JoinSpent { account } => {
-            failure.with("account", account)
-        }
+        Refusal::AccountExists { account }
+        | Refusal::AccountNotFound { account }
+        | Refusal::JoinSpent { account }
+        | Refusal::TokenRevoked { account } => failure.with("account", account),
         _ => failure,
     }
 }

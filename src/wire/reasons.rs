@@ -404,7 +404,7 @@ reasons! {
         "The leader proposed an internal follow-up command, but no work was pending for it."
         "No action is needed."
     ACCOUNT_EXISTS(AccountExists) AlreadyExists Absent 0
-        "An account with this name already exists."
+        "An account with this name already exists, with another access token or other settings."
         "Choose another name, or remove the account first."
     ACCOUNT_NOT_FOUND(AccountNotFound) NotFound Absent 0
         "There is no account with this name."
@@ -418,6 +418,9 @@ reasons! {
     TOO_MANY_ACCOUNTS(TooManyAccounts) FailedPrecondition Absent 0
         "The cluster has reached the maximum number of accounts."
         "Remove accounts that are not used any more."
+    TOKEN_REVOKED(TokenRevoked) FailedPrecondition Absent 0
+        "The account cannot be created with this access token, because the token was revoked or has expired."
+        "Create the account with a new token. If an expired account has the same name, remove it first."
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ problem() { "$@" 2> errors; echo "$? $(head -n 1 errors)"; }
 "#;
 
 /// The cases as name, script and expected output. The first one saves the login `prod`, which the others use.
-const CASES: [(&str, &str, &str); 9] = [
+const CASES: [(&str, &str, &str); 12] = [
     (
         "an invite that was wrapped in an email is saved privately",
         "admin account create alice --role client --invite | fold -w 60 | sed 's/^/  /; s/$/\r/' > ~/alice.invite
@@ -84,6 +84,32 @@ const CASES: [(&str, &str, &str); 9] = [
         "2 error: leaked contains an invite that is no longer valid{}\n2 error: brief contains an invite that is no{}\n",
     ),
     (
+        "repeating `account create` does not revive a revoked or expired token",
+        r#"create() { admin account create $1 --role client --out "$@" > /dev/null; }
+        works() { remuda --endpoints "$ours" --ca ~/dev/certs/ca.pem --token-file $1 pool list > /dev/null 2>&1; }
+        create bot; cp bot copy; admin account remove bot > /dev/null; problem create bot
+        rm bot; create bot; works bot && echo new; works copy && echo revived
+        create short --expires 1s; when '! works short'; problem create short --expires 1s; works short && echo revived"#,
+        "2 error: bot contains a token that is no longer valid{}\nnew\n2 error: short contains a token that is no{}\n",
+    ),
+    (
+        "repeating `account create` with other options is refused",
+        r#"create() { admin account create "$@" --out $1 > /dev/null; }
+        create ops --role admin; create ops --role admin; problem create ops --role viewer
+        for option in '--pools ci' '--team web' '--expires 1h'; do problem create ops --role admin $option; done
+        create racks --role join --invite; problem create racks --role join --invite --expires 90d
+        problem create racks --role join --invite --uses 2"#,
+        "2 error: account ops already exists with another value of --role{}\n2 {} of --pools{}\n2 {} of --team{}\n\
+         2 {} of --expires{}\n2 error: account racks {} of --expires{}\n2 {} of --uses{}\n",
+    ),
+    (
+        "the file of a removed account does not pass for its successor",
+        r#"admin account create twice --role client --out first > /dev/null; admin account remove twice > /dev/null
+        admin account create twice --role client --out second > /dev/null
+        problem admin account create twice --role client --out first"#,
+        "{} error: account twice exists already\n",
+    ),
+    (
         "logging out",
         "remuda --cluster prod account token | cut -c -13; remuda logout prod 2> /dev/null; problem remuda logout prod",
         "remuda_alice_\n3 error: there is no saved login named prod\n",
@@ -97,4 +123,16 @@ fn invites_become_logins_that_are_used_only_when_selected() -> Result<()> {
         machine.shows(&[(name, &format!("{PRELUDE}{script}"), expected)])?;
     }
     Ok(())
+}
+
+#[test]
+fn restarted_dev_cluster_does_not_revive_a_revoked_token() -> Result<()> {
+    let mut machine = Machine::with_dev(&["--secure"])?;
+    machine.ok(&format!("{PRELUDE} cp dev/admin.token leaked; remuda --endpoints unix:$HOME/dev/replica-1/admin.sock account remove admin"))?;
+    machine.stop_dev()?;
+    machine.start_dev(&["--secure"])?;
+    let script = format!(
+        "{PRELUDE} whoami admin; problem remuda --endpoints $ours --ca ~/dev/certs/ca.pem --token-file ~/leaked pool list"
+    );
+    machine.shows(&[("the admin has a new token", &script, "admin\n6 error: {}\n")])
 }

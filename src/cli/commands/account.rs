@@ -1,15 +1,14 @@
 //! The `remuda account` commands, which manage who may use the cluster.
 //!
 //! The CLI generates each access token itself and sends the cluster only the SHA-256 hash of its secret. The secret
-//! therefore never appears in a log, and an interrupted command can be repeated.
+//! therefore never appears in a log.
 
 mod invite;
+mod secret_file;
 
-use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use remuda_client::{AccessToken, Client, Outcome, Patience};
-use remuda_daemon::atomic_file::Durability;
+use remuda_client::{AccessToken, Client, Patience};
 use remuda_daemon::files;
 use remuda_wire::v1::{
     CreateAccountRequest, ListAccountsRequest, RemoveAccountRequest, RemoveAccountResponse, Role, WhoAmIRequest,
@@ -19,12 +18,12 @@ use serde_json::json;
 use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
 use crate::commands::cluster::{CACHES_FEATURE_LEVEL, require_feature_level};
 use crate::error::Failure;
-use crate::invite::Credentials;
 use crate::output::formatting::key_value_list;
 use crate::output::streams::print_note;
 use crate::output::{self, Format, terminal};
-use crate::state::atomic_file;
 use invite::InviteTemplate;
+use secret_file::create_with_secret_file;
+pub(crate) use secret_file::ensure_account_with_token_file;
 
 /// The default lifetime of an invite for hosts. It is short because a host that joins receives the secrets of jobs.
 const JOIN_INVITE_LIFETIME: Duration = Duration::from_secs(24 * 3_600);
@@ -133,85 +132,4 @@ async fn create_account(
 ) -> Result<(), remuda_client::Error> {
     let request = CreateAccountRequest { secret_sha256: token.hash().0.to_vec(), ..request };
     client.ask_with(Patience::default().with_effect(), request).await.map(drop)
-}
-
-/// Creates an account and stores its access token in the file at `path`.
-///
-/// If the file already contains a token for that account, the token is reused, so the command can be repeated.
-pub(crate) async fn create_with_token_file(
-    client: &Client,
-    request: CreateAccountRequest,
-    path: &Path,
-) -> Result<(), Failure> {
-    create_with_secret_file(client, request, path, None).await
-}
-
-/// Works like [`create_with_token_file`], but the file holds an invite if there is a `template`.
-async fn create_with_secret_file(
-    client: &Client,
-    request: CreateAccountRequest,
-    path: &Path,
-    template: Option<&InviteTemplate>,
-) -> Result<(), Failure> {
-    let path = &atomic_file::resolve_target(path)?;
-    let is_new = !path.exists();
-    let token = if is_new {
-        let token = AccessToken::new(request.name.as_str().into(), rand::random());
-        write_secret(path, &format_secret(&token, template))?;
-        token
-    } else {
-        let existing = files::read(path).ok().and_then(|text| match (template, Credentials::decode(&text)) {
-            (None, _) => AccessToken::parse(&text).ok(),
-            (Some(template), Ok(Credentials::Invite(invite))) if template.matches(&invite) => {
-                Some(invite.token().clone())
-            }
-            (Some(_), _) => None,
-        });
-        let existing = existing.filter(|token| token.account().as_str() == request.name);
-        existing.ok_or_else(|| Failure::usage(format!("{} already exists: choose another file", path.display())))?
-    };
-    // Creating the account again with the same token would bring a revoked or expired invite back to life.
-    if !is_new && template.is_some() && !has_valid_account(client, &request.name).await? {
-        return Err(Failure::usage(format!(
-            "{} contains an invite that is no longer valid: delete it, or choose another file",
-            path.display()
-        )));
-    }
-    let created = create_account(client, request, &token).await;
-    if is_new && created.as_ref().is_err_and(|error| error.outcome() == Outcome::Absent) {
-        // The account was not created, so remove the useless token file.
-        let _ = std::fs::remove_file(path);
-    }
-    Ok(created?)
-}
-
-/// Returns `true` if the account `name` exists and has not expired.
-async fn has_valid_account(client: &Client, name: &str) -> Result<bool, Failure> {
-    let accounts = client.list(ListAccountsRequest::default()).await?.accounts;
-    let has_passed =
-        |time: prost_types::Timestamp| SystemTime::try_from(time).is_ok_and(|time| time <= SystemTime::now());
-    Ok(accounts.iter().any(|account| account.name == name && !account.expires_at.is_some_and(has_passed)))
-}
-
-fn write_secret(path: &Path, secret: &str) -> Result<(), Failure> {
-    atomic_file::write(path, &format!("{secret}\n"), 0o600, Durability::Content)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-    use std::os::unix::fs::PermissionsExt as _;
-
-    use super::*;
-
-    #[test]
-    fn token_file_is_private_and_leaves_other_files_alone() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("ci.token");
-        let notes = directory.path().join("ci.new");
-        fs::write(&notes, "notes").expect("written");
-        write_secret(&path, &AccessToken::new("ci".into(), [7; 32]).text()).expect("written");
-        assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_to_string(notes).ok().as_deref(), Some("notes"));
-    }
 }

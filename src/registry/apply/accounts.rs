@@ -8,6 +8,7 @@
 //! * An agent's account is tied to the agent's known key, so nobody can join under the ID of an existing agent.
 //! * A removed agent cannot rejoin with the join token that its host may still have. It needs a join account created
 //!   after the removal.
+//! * For any other account, a token that was revoked or has expired never becomes valid again.
 
 use std::sync::Arc;
 
@@ -34,6 +35,9 @@ impl Entry<'_> {
         let known = self.state.accounts.get(id).filter(|known| !known.is_removed());
         if known.is_some_and(|known| known.secret != new_account.secret) {
             return Err(Refusal::AccountExists { account: id.clone() });
+        }
+        if self.remembers_tokens_of(id) {
+            self.check_repeated_creation(new_account, team)?;
         }
         if known.is_some_and(|known| !known.has_expired(now)) {
             return Ok(Outcome::AccountMade { account: id.clone() });
@@ -76,11 +80,46 @@ impl Entry<'_> {
         if !known && !agent.as_ref().is_some_and(has_trusted_key) {
             return Err(Refusal::AccountNotFound { account: id.clone() });
         }
-        self.state.remove_account(id);
+        self.delete_account(id);
         if let Some(agent) = agent {
             self.revoke_agent(id, &agent);
         }
         Ok(Outcome::AccountRemoved { account: id.clone() })
+    }
+
+    /// Returns `true` if the account's tokens are remembered once they stop working. An agent's are not, because its token is
+    /// its key, which it keeps when it joins again.
+    fn remembers_tokens_of(&self, id: &AccountId) -> bool {
+        self.state.feature_level() >= limits::REVOKED_TOKENS_LEVEL && id.agent().is_none()
+    }
+
+    /// Deletes an account, and remembers its token so that the token cannot create the account again.
+    fn delete_account(&mut self, id: &AccountId) {
+        if let Some(account) = self.state.accounts.get(id).filter(|_| self.remembers_tokens_of(id)) {
+            let mut revoked = self.state.revoked_tokens.get(id).cloned().unwrap_or_default();
+            revoked.push(account.secret);
+            self.state.revoked_tokens.put(id.clone(), revoked);
+        }
+        self.state.remove_account(id);
+    }
+
+    /// Refuses a token that has stopped working, and a repeated request whose settings differ from the existing account's.
+    fn check_repeated_creation(&self, new_account: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
+        let id = &new_account.account;
+        let known = self.state.accounts.get(id);
+        let was_revoked = self.state.revoked_tokens.get(id).is_some_and(|hashes| hashes.contains(&new_account.secret));
+        if was_revoked || known.is_some_and(|known| known.has_expired(self.now())) {
+            return Err(Refusal::TokenRevoked { account: id.clone() });
+        }
+        let Some(known) = known else { return Ok(()) };
+        // The account stores only the uses that remain, which may be fewer than were requested.
+        let has_same_uses = known.uses.is_some() == new_account.uses.is_some() && known.uses <= new_account.uses;
+        let is_same = known.role == new_account.role
+            && known.pools == new_account.pools
+            && known.expires_at == new_account.lifetime.map(|lifetime| known.made.at + lifetime)
+            && has_same_uses
+            && self.state.team(id) == team.map_or(id.as_str(), |team| &**team);
+        if is_same { Ok(()) } else { Err(Refusal::AccountExists { account: id.clone() }) }
     }
 
     /// Clears an agent's key and stores a tombstone for its account, so that the agent cannot rejoin on its own. If the
@@ -133,7 +172,7 @@ impl Entry<'_> {
             return Err(Refusal::TooManyAccounts { limit: limit as u64 });
         }
         for id in expired {
-            self.state.remove_account(&id);
+            self.delete_account(&id);
         }
         Ok(())
     }

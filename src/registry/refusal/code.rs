@@ -76,6 +76,7 @@ codes! {
     AccountNotFound,
     JoinSpent,
     TooManyAccounts,
+    TokenRevoked,
 }
 
 impl std::fmt::Display for RefusalCode {

@@ -106,6 +106,8 @@ impl StateLoader {
             load_table_row(&mut state.accounts, parts.text().map(AccountId), row)
         } else if is(Tag::Team) {
             load_table_row(&mut state.teams, parts.text().map(AccountId), row)
+        } else if is(Tag::RevokedTokens) {
+            load_table_row(&mut state.revoked_tokens, parts.text().map(AccountId), row)
         } else if is(Tag::Warm) {
             load_table_row(&mut state.warm, parts.worker(), row)
         } else if is(Tag::Visit) {

@@ -88,6 +88,8 @@ pub enum Table {
     PoolChecks = 24,
     /// The recent successes and failures of a pool's jobs.
     JobResults = 25,
+    /// The hashes of the access tokens that each account name had before its account was deleted.
+    RevokedTokens = 26,
     /// The events of each log entry, by revision. This table is kept only on disk.
     Event = 32,
     /// The history of worker returns, by worker and return ID. This table is kept only on disk.

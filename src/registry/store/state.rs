@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, Token, WaiterId, WorkerId};
+use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, SecretHash, Token, WaiterId, WorkerId};
 use crate::limits;
 use crate::model::account::Account;
 use crate::model::agent::Agent;
@@ -49,7 +49,7 @@ macro_rules! each_table {
     ($state:ident, $method:ident $arguments:tt) => {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
-            visits since asked usage failed_checks pool_checks job_results)
+            visits since asked usage failed_checks pool_checks job_results revoked_tokens)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -81,6 +81,8 @@ pub struct State {
     pub(crate) accounts: Table<AccountId, Account>,
     /// The team of each account that was given one. Any other account is its own team.
     pub(crate) teams: Table<AccountId, Arc<str>>,
+    /// The hashes of the access tokens that each account name had before its account was deleted. They are never removed.
+    pub(crate) revoked_tokens: Table<AccountId, Vec<SecretHash>>,
     /// The caches that each worker recently had, newest first.
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
     /// The most recent visits (temporary access without the lease) to each worker's jobs, oldest first.
@@ -155,6 +157,7 @@ impl Default for State {
             lineage: Table::new(Tag::Lineage),
             accounts: Table::new(Tag::Account),
             teams: Table::new(Tag::Team),
+            revoked_tokens: Table::new(Tag::RevokedTokens),
             warm: Table::new(Tag::Warm),
             visits: Table::new(Tag::Visit),
             since: Table::new(Tag::Since),

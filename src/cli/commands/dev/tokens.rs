@@ -11,7 +11,7 @@ use remuda_server::serve::SOCKET;
 use remuda_wire::v1::{CreateAccountRequest, Role};
 
 use super::pause_before_retry;
-use crate::commands::account::create_with_token_file;
+use crate::commands::account::ensure_account_with_token_file;
 use crate::error::Failure;
 
 /// The name of the file in the data directory that holds the admin's access token.
@@ -29,7 +29,7 @@ pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Resu
         let name = name.to_owned();
         let pools = vec!["*".to_owned()];
         let request = CreateAccountRequest { name, role: role.into(), pools, ..Default::default() };
-        while let Err(failure) = create_with_token_file(&client, request.clone(), &directory.join(file)).await {
+        while let Err(failure) = ensure_account_with_token_file(&client, request.clone(), &directory.join(file)).await {
             pause_before_retry(failure, deadline).await?;
         }
     }
@@ -48,7 +48,7 @@ pub(super) async fn sign_in_link(
         let pools = vec!["*".to_owned()];
         let request =
             CreateAccountRequest { name: "dev".to_owned(), role: Role::Admin.into(), pools, ..Default::default() };
-        create_with_token_file(client, request, &file).await?;
+        ensure_account_with_token_file(client, request, &file).await?;
     }
     let token =
         std::fs::read_to_string(&file).map_err(|error| Failure::other(format!("{}: {error}", file.display())))?;

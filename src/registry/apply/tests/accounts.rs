@@ -1,4 +1,4 @@
-//! Tests the limits on accounts, and which join accounts can admit a removed agent.
+//! Tests the limits on accounts, repeated requests to create one, and which join accounts can admit a removed agent.
 
 use super::Group;
 use crate::command::{Command, NewAccount};
@@ -8,7 +8,7 @@ use crate::limits;
 use crate::model::account::{Role, Scope};
 use crate::model::pool::PoolSpec;
 use crate::refusal::{Refusal, RefusalCode};
-use crate::time::LogTime;
+use crate::time::{LogTime, Millis};
 
 pub(super) fn create(name: &str, role: Role) -> Command {
     Command::CreateAccount(Box::new(NewAccount {
@@ -76,4 +76,70 @@ fn account_scope_allows_longest_pool_name_plus_wildcard() {
     let refused = group.run(with(limits::NAME_BYTES_MAX + 2)).map_err(|refusal| refusal.code());
     assert_eq!(refused, Err(RefusalCode::Invalid));
     group.ok(with(limits::NAME_BYTES_MAX + 1));
+}
+
+/// Builds the command that creates the client account `bot`, after `change` has edited the request.
+fn create_bot(change: impl FnOnce(&mut NewAccount)) -> Command {
+    let Command::CreateAccount(mut account) = create("bot", Role::Client) else {
+        unreachable!("it creates an account")
+    };
+    change(&mut account);
+    Command::CreateAccount(account)
+}
+
+#[test]
+fn revoked_tokens_cannot_create_their_account_again() {
+    let mut group = Group::upgraded(PoolSpec::default(), 0);
+    let with_token = |byte: u8| create_bot(|bot| bot.secret = SecretHash([byte; 32]));
+    for byte in [1, 2] {
+        group.ok(with_token(byte));
+        group.ok(Command::RemoveAccount { account: "bot".into() });
+    }
+    group.reload();
+    for byte in [1, 2] {
+        assert_eq!(group.run(with_token(byte)), Err(Refusal::TokenRevoked { account: "bot".into() }));
+    }
+    group.ok(with_token(3));
+}
+
+#[test]
+fn expired_token_stays_invalid_after_its_account_is_deleted_to_make_room() {
+    let mut group = Group::upgraded(PoolSpec::default(), 0);
+    let brief = || create_bot(|bot| bot.lifetime = Some(Millis::secs(1)));
+    let refused = Err(Refusal::TokenRevoked { account: "bot".into() });
+    group.ok(brief());
+    group.wait(Millis::secs(1));
+    assert_eq!(group.run(brief()), refused);
+    for number in 0..=limits::ACCOUNTS_MAX {
+        let _ = group.run(create(&format!("agents/agent-{number}"), Role::Agent));
+    }
+    assert!(group.state.account(&"bot".into()).is_none(), "the expired account was deleted");
+    assert_eq!(group.run(brief()), refused);
+}
+
+#[test]
+fn repeated_creation_must_match_the_existing_account() {
+    let mut group = Group::upgraded(PoolSpec::default(), 0);
+    let original = |change: fn(&mut NewAccount)| {
+        create_bot(|bot| {
+            bot.lifetime = Some(Millis::hours(24));
+            change(bot);
+        })
+    };
+    group.ok(original(|_| {}));
+    group.wait(Millis::mins(1));
+    group.ok(original(|_| {}));
+    let changes: [fn(&mut NewAccount); 5] = [
+        |bot| bot.role = Role::Viewer,
+        |bot| bot.pools = Scope(vec!["ci".into()]),
+        |bot| bot.lifetime = Some(Millis::hours(48)),
+        |bot| bot.lifetime = None,
+        |bot| bot.uses = Some(1),
+    ];
+    let refused = Err(Refusal::AccountExists { account: "bot".into() });
+    for change in changes {
+        assert_eq!(group.run(original(change)), refused, "{:?}", original(change));
+    }
+    let Command::CreateAccount(account) = original(|_| {}) else { unreachable!("it creates an account") };
+    assert_eq!(group.run(Command::CreateTeamAccount { account, team: "web".into() }), refused);
 }

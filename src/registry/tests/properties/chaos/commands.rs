@@ -358,10 +358,13 @@ impl Chaos {
             return Command::RemoveAccount { account };
         }
         let wrong_secret = !is_agent && self.accounts.is_multiple_of(17);
+        // A removed account needs a new token, so each round of creations and removals has its own.
+        let mut token = secret(if wrong_secret { 99 } else { number });
+        token.0[8..16].copy_from_slice(&(self.accounts / 60).to_be_bytes());
         let joins = is_agent && self.accounts.is_multiple_of(3);
         let account = Box::new(NewAccount {
             account,
-            secret: secret(if wrong_secret { 99 } else { number }),
+            secret: if is_agent { secret(number) } else { token },
             role: if is_agent { Role::Agent } else { Role::Join },
             pools: Scope(vec!["pool-*".into()]),
             lifetime: self.accounts.is_multiple_of(5).then_some(Millis::mins(1)),
