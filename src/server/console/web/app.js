@@ -1,30 +1,30 @@
 // The frame around the pages: addresses, the way to find things, and how old what is seen is.
 import { copyable } from "./actions.js";
-import { call, isLogin, Refused } from "./api.js";
-import { h, refill, s, say } from "./dom.js";
-import { find } from "./finder.js";
-import { brief, isLoopback, keepAges, poolId } from "./format.js";
-import { unstoppable } from "./jobs.js";
-import { help } from "./keys.js";
-import { quit, want } from "./live.js";
+import { ApiError, call, needsProxyLogin } from "./api.js";
+import { announce, h, refill, s } from "./dom.js";
+import { openFinder } from "./finder.js";
+import { formatBriefDuration, isLoopback, poolId, refreshAges } from "./format.js";
+import { stopDisabledReason } from "./jobs.js";
+import { showShortcuts } from "./keys.js";
+import { disconnect, subscribe } from "./live.js";
 import { cluster } from "./pages/cluster.js";
 import { events } from "./pages/events.js";
 import { job } from "./pages/job.js";
 import { jobs } from "./pages/jobs.js";
 import { overview } from "./pages/overview.js";
 import { pool } from "./pages/pool.js";
-import { ret } from "./pages/return.js";
+import { returnPage } from "./pages/return.js";
 import { worker } from "./pages/worker.js";
-import { followSignInLink, isUnknown, signIn, signOut } from "./session.js";
+import { followSignInLink, isUnauthenticated, signIn, signOut } from "./session.js";
 import { glyph } from "./states.js";
-import { again, begin, follow, old, renewPage, soon, state } from "./store.js";
+import { addListener, initStore, poll, reloadPage, staleness, state, throttle } from "./store.js";
 
 /** @typedef {import("./types.d.ts").Page} Page */
 
 /** A page that could not be read is tried again after this long. */
 const RETRY_MS = 2000;
 /** How often it is asked where the other replicas are; and, while the stream is broken, whether anybody may look at all. */
-const [REPLICAS_MS, BROKEN_MS] = [30_000, 5000];
+const [REPLICAS_POLL_MS, DISCONNECTED_POLL_MS] = [30_000, 5000];
 
 const NAVIGATION = [
   ["jobs", "#/jobs", "Jobs"],
@@ -36,7 +36,7 @@ const NAVIGATION = [
 const main = /** @type {HTMLElement} */ (document.getElementById("main"));
 const links = NAVIGATION.map(([page, href, label]) => h("a", { href, "data-page": page }, label));
 const status = h("a", { class: "status", href: "#/cluster" });
-const person = h("button", {
+const accountButton = h("button", {
   type: "button",
   class: "quiet",
   onclick: () => state.account ? signOut() : signIn(main, true),
@@ -45,27 +45,27 @@ const person = h("button", {
 /** @type {Page} */
 let page = { title: "", element: main };
 /** Counts how often a page was asked for: one that comes late is dropped. */
-let turn = 0;
-let retrying = 0;
+let navigationId = 0;
+let retryTimer = 0;
 /** The last line of a page is the command that prints the same. */
-const line = copyable("");
+const commandLine = copyable("");
 /** How far each entry of the browser's history was scrolled, for the way back. @type {Map<string, number>} */
-const scrolled = new Map();
-let here = "";
+const scrollPositions = new Map();
+let currentEntry = "";
 /** @type {import("./types.d.ts").Replica[]} */
 let replicas = [];
 
 /** What the address names. */
-function address() {
-  const [path = "", asked] = location.hash.replace(/^#\/?/, "").split("?");
+function currentRoute() {
+  const [path = "", search] = location.hash.replace(/^#\/?/, "").split("?");
   const [name = "", ...rest] = path.split("/");
   // Whoever is no operator has come for a job.
-  const first = !location.hash && state.account && !state.write ? "jobs" : "overview";
-  return { name: name || first, rest, query: new URLSearchParams(asked) };
+  const defaultPage = !location.hash && state.account && !state.write ? "jobs" : "overview";
+  return { name: name || defaultPage, rest, query: new URLSearchParams(search) };
 }
 
 /** A part of an address. A `%` that was typed, or cut off from its digits, stands for itself. @param {string} part */
-function decoded(part) {
+function decodeSegment(part) {
   try {
     return decodeURIComponent(part);
   } catch {
@@ -73,16 +73,16 @@ function decoded(part) {
   }
 }
 
-/** The page of this address. @param {ReturnType<typeof address>} at @returns {Promise<Page> | undefined} */
-function make({ name, rest, query }) {
-  const [first = "", second = "", third = ""] = rest.map(decoded);
+/** The page of this address. @param {ReturnType<typeof currentRoute>} at @returns {Promise<Page> | undefined} */
+function loadPage({ name, rest, query }) {
+  const [first = "", second = "", third = ""] = rest.map(decodeSegment);
   /** @type {Record<string, () => Promise<Page>>} */
   const pages = {
     overview,
     jobs: () => first ? job(first, second, third) : jobs(query),
     pools: () => pool(first || "-", query),
     workers: () => worker(first, second, query),
-    returns: () => ret(first, second, third),
+    returns: () => returnPage(first, second, third),
     events: () => events(query),
     cluster,
   };
@@ -90,23 +90,23 @@ function make({ name, rest, query }) {
 }
 
 /** The entry of the browser's history at which it stands. */
-function entry() {
+function historyEntryId() {
   const known = history.state?.entry ?? `${performance.now()}`;
   history.replaceState({ entry: known }, "");
   return known;
 }
 
 /** Instead of a page. @param {string} title @param {string} text @returns {Page} */
-function blank(title, text) {
+function messagePage(title, text) {
   const back = h("p", {}, text, " ", h("a", { href: "#/" }, "Overview"));
   return { title, element: h("section", { class: "blank" }, h("h1", {}, title), back) };
 }
 
 /**
  * Instead of what this account may not see: what it may, with the same filters.
- * @param {string} why @param {ReturnType<typeof address>} at @returns {Page}
+ * @param {string} why @param {ReturnType<typeof currentRoute>} at @returns {Page}
  */
-function closed(why, { name, query }) {
+function forbiddenPage(why, { name, query }) {
   const to = (/** @type {string} */ pool) => {
     if (name === "events") return `#/events?${new URLSearchParams({ ...Object.fromEntries(query), pool })}`;
     return `#/pools/${pool}${name === "pools" && query.size ? `?${query}` : ""}`;
@@ -117,86 +117,89 @@ function closed(why, { name, query }) {
   return { title, element: h("section", { class: "blank" }, h("h1", {}, title), known) };
 }
 
-let ended = false;
+let signInRequired = false;
 /** Nobody knows who asks, or not any more. Nothing is read until somebody signs in, which loads the page anew. */
-function end() {
-  if (!ended) {
-    quit();
+function requireSignIn() {
+  if (!signInRequired) {
+    disconnect();
     page.close?.();
     page = { title: "Sign in", element: main };
   }
-  ended = true;
+  signInRequired = true;
   signIn(main);
-  banner();
+  updateStatus();
 }
 
 /** Shows the page that the address names. What was there stays until that is read. */
-async function go() {
-  const mine = ++turn;
-  clearTimeout(retrying);
-  scrolled.set(here, scrollY);
-  here = entry();
+async function navigate() {
+  const id = ++navigationId;
+  clearTimeout(retryTimer);
+  scrollPositions.set(currentEntry, scrollY);
+  currentEntry = historyEntryId();
   main.setAttribute("aria-busy", "true");
-  const at = address();
+  const route = currentRoute();
   /** @type {Page} */
   let next;
   try {
-    want([]);
-    next = await make(at) ?? blank("There is no such page", "Go to the");
-  } catch (problem) {
-    if (isUnknown(problem)) {
-      if (mine === turn) end();
+    subscribe([]);
+    next = await loadPage(route) ?? messagePage("There is no such page", "Go to the");
+  } catch (error) {
+    if (isUnauthenticated(error)) {
+      if (id === navigationId) requireSignIn();
       return main.removeAttribute("aria-busy");
     }
-    if (isLogin(problem)) renewPage();
-    const text = (problem instanceof Error ? problem.message : `${problem}`).replace(/\.?$/, ".");
-    const isClosed = problem instanceof Refused && problem.code === "permission_denied";
-    if (isClosed) next = closed(text, at);
-    else if (problem instanceof Refused && problem.reason === "INVALID_FIELD") {
-      next = blank("There is no such page", text);
+    if (needsProxyLogin(error)) reloadPage();
+    const text = (error instanceof Error ? error.message : `${error}`).replace(/\.?$/, ".");
+    const isForbidden = error instanceof ApiError && error.code === "permission_denied";
+    if (isForbidden) next = forbiddenPage(text, route);
+    else if (error instanceof ApiError && error.reason === "INVALID_FIELD") {
+      next = messagePage("There is no such page", text);
     } else {
-      next = blank("This page cannot be read", `${text} Retrying.`);
-      if (mine === turn) retrying = setTimeout(go, RETRY_MS);
+      next = messagePage("This page cannot be read", `${text} Retrying.`);
+      if (id === navigationId) retryTimer = setTimeout(navigate, RETRY_MS);
     }
   }
-  if (mine !== turn) return next.close?.();
+  if (id !== navigationId) return next.close?.();
   page.close?.();
   page = next;
   main.removeAttribute("aria-busy");
-  main.replaceChildren(page.element, ...(page.command ? [line.element] : []));
-  if (page.command) line.set(page.command());
+  main.replaceChildren(page.element, ...(page.command ? [commandLine.element] : []));
+  if (page.command) commandLine.set(page.command());
   document.title = `${page.title} · Remuda`;
-  const tab = { workers: "pools", returns: "pools" }[at.name] ?? at.name;
+  const tab = { workers: "pools", returns: "pools" }[route.name] ?? route.name;
   for (const link of links) {
     if (link.dataset.page === tab) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
   page.shown?.();
-  scrollTo(0, scrolled.get(here) ?? 0);
+  scrollTo(0, scrollPositions.get(currentEntry) ?? 0);
 }
 
 /** Consoles of other replicas that this browser may reach: one on loopback is on its own machine. */
-function others() {
+function otherConsoles() {
   return replicas.filter(({ id, adminEndpoint = "" }) => {
     const [, host = ""] = adminEndpoint.split("://");
-    const there = host && host !== location.host && id !== state.header.servedBy;
-    return there && (!isLoopback(host) || isLoopback(location.host));
+    const isOther = host && host !== location.host && id !== state.header.servedBy;
+    return isOther && (!isLoopback(host) || isLoopback(location.host));
   });
 }
 
-function banner() {
-  const why = ended ? null : old();
+function updateStatus() {
+  const stale = signInRequired ? null : staleness();
   const { servedBy } = state.header;
-  const word = !why ? "Live" : why.why === "leader" ? "No leader" : "Reconnecting";
-  const about = ` replica ${servedBy}${state.write === false && unstoppable() ? ", read only" : ""}`;
-  refill(person, ended ? "" : state.account ? `Sign out ${state.account}` : "Sign in");
-  refill(status, ended ? "" : [h("span", { class: why ? "old" : "live" }), word, h("span", { class: "dim" }, about)]);
-  const place = /** @type {HTMLElement} */ (document.getElementById("banner"));
-  if (!why) return refill(place);
-  const text = why.why === "leader"
+  const label = !stale ? "Live" : stale.why === "leader" ? "No leader" : "Reconnecting";
+  const about = ` replica ${servedBy}${state.write === false && stopDisabledReason() ? ", read only" : ""}`;
+  refill(accountButton, signInRequired ? "" : state.account ? `Sign out ${state.account}` : "Sign in");
+  refill(
+    status,
+    signInRequired ? "" : [h("span", { class: stale ? "old" : "live" }), label, h("span", { class: "dim" }, about)],
+  );
+  const container = /** @type {HTMLElement} */ (document.getElementById("banner"));
+  if (!stale) return refill(container);
+  const text = stale.why === "leader"
     ? ` Replica ${servedBy} cannot reach a leader. It cannot change anything, and what changed elsewhere is not here.`
     : ` Replica ${servedBy} does not answer this browser. Reconnecting automatically.`;
-  const elsewhere = others().map(({ id, adminEndpoint }, i) => [
+  const elsewhere = otherConsoles().map(({ id, adminEndpoint }, i) => [
     i ? " or " : "Try ",
     h(
       "a",
@@ -204,12 +207,12 @@ function banner() {
       `replica ${id}`,
     ),
   ]);
-  const age = h("b", { "aria-live": "off" }, `What you see is ${brief(Math.max(1, why.seconds))} old.`);
-  refill(place, h("div", { class: "banner" }, glyph("LOST"), h("p", {}, age, text), h("p", {}, elsewhere)));
+  const age = h("b", { "aria-live": "off" }, `What you see is ${formatBriefDuration(Math.max(1, stale.seconds))} old.`);
+  refill(container, h("div", { class: "banner" }, glyph("LOST"), h("p", {}, age, text), h("p", {}, elsewhere)));
 }
 
 /** What stands above and below all pages. */
-function frame() {
+function renderFrame() {
   const full = s("path", { d: "M1 1h6v6H1zM9 9h6v6H9z" });
   const hollow = s("path", { class: "hollow", d: "M9.7 1.7h4.6v4.6H9.7zM1.7 9.7h4.6v4.6H1.7z" });
   const mark = h(
@@ -219,33 +222,33 @@ function frame() {
     "Remuda",
   );
   const label = h("span", {}, "Find a worker, job, host or pool");
-  const search = h("button", { type: "button", class: "find", onclick: find }, label, h("kbd", {}, "/"));
+  const search = h("button", { type: "button", class: "find", onclick: openFinder }, label, h("kbd", {}, "/"));
   document.getElementById("top")?.append(mark, h("nav", { "aria-label": "Pages" }, links), search, status);
   // The address names a page, and no place in one.
   document.querySelector(".skip")?.addEventListener("click", (event) => {
     event.preventDefault();
     main.focus();
   });
-  const keys = h("button", { type: "button", class: "quiet", onclick: help }, "Keys");
-  document.getElementById("foot")?.append(keys, person);
+  const keys = h("button", { type: "button", class: "quiet", onclick: showShortcuts }, "Keys");
+  document.getElementById("foot")?.append(keys, accountButton);
 }
 
 async function start() {
-  frame();
+  renderFrame();
   try {
     if (await followSignInLink()) return;
-  } catch (problem) {
-    const reason = h("p", {}, problem instanceof Error ? problem.message : String(problem));
+  } catch (error) {
+    const reason = h("p", {}, error instanceof Error ? error.message : String(error));
     const next = h("button", { type: "button", onclick: () => location.reload() }, "Continue without signing in");
     return main.replaceChildren(h("section", { class: "blank" }, h("h1", {}, "This link does not work"), reason, next));
   }
   for (;;) {
     try {
-      await begin();
+      await initStore();
       break;
-    } catch (problem) {
-      if (isUnknown(problem)) return end();
-      const text = problem instanceof Error ? problem.message : String(problem);
+    } catch (error) {
+      if (isUnauthenticated(error)) return requireSignIn();
+      const text = error instanceof Error ? error.message : String(error);
       main.replaceChildren(
         h("section", { class: "blank" }, h("h1", {}, "This replica cannot be read yet"), h("p", {}, text)),
       );
@@ -253,45 +256,45 @@ async function start() {
     }
   }
   const readReplicas = async () => {
-    if (ended) return;
+    if (signInRequired) return;
     const known = new Map(replicas.map((replica) => [replica.id, replica]));
     /** @type {import("./types.d.ts").ClusterStatus} */
-    const now = await call("ClusterService/GetClusterStatus").catch((problem) => {
-      if (isUnknown(problem)) end();
-      if (isLogin(problem)) renewPage();
-      throw problem;
+    const now = await call("ClusterService/GetClusterStatus").catch((error) => {
+      if (isUnauthenticated(error)) requireSignIn();
+      if (needsProxyLogin(error)) reloadPage();
+      throw error;
     });
     // One that does not answer the others right now may answer this browser.
     replicas = (now.replicas ?? []).map((replica) => ({ ...known.get(replica.id), ...replica }));
   };
   readReplicas().catch(() => {});
-  again(readReplicas, REPLICAS_MS);
-  const ask = soon(readReplicas, BROKEN_MS);
-  follow((news) => {
-    page.changed?.(news);
-    if (news.state) banner();
+  poll(readReplicas, REPLICAS_POLL_MS);
+  const checkAccess = throttle(readReplicas, DISCONNECTED_POLL_MS);
+  addListener((update) => {
+    page.changed?.(update);
+    if (update.state) updateStatus();
     // A stream does not tell why it is refused.
-    if (old()?.why === "connection") ask();
+    if (staleness()?.why === "connection") checkAccess();
   });
   setInterval(() => {
     if (document.hidden) return;
-    keepAges(document.body);
+    refreshAges(document.body);
     page.each?.();
-    banner();
+    updateStatus();
   }, 1000);
   history.scrollRestoration = "manual";
   addEventListener("hashchange", async () => {
-    if (ended || address().name === "sign-in") return location.reload();
-    await go();
+    if (signInRequired || currentRoute().name === "sign-in") return location.reload();
+    await navigate();
     main.focus({ preventScroll: true });
-    say(page.title);
+    announce(page.title);
   });
-  main.addEventListener("command", () => page.command && line.set(page.command()));
+  main.addEventListener("command", () => page.command && commandLine.set(page.command()));
   main.addEventListener("again", () => {
-    if (!main.hasAttribute("aria-busy")) go();
+    if (!main.hasAttribute("aria-busy")) navigate();
   });
-  banner();
-  await go();
+  updateStatus();
+  await navigate();
 }
 
 start();

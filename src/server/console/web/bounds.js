@@ -28,7 +28,7 @@ const MEASURES = /** @type {[string, string, "least" | "most", (n: number) => st
   ["roundTripMs", "Round trip", "most", ms],
 ]);
 /** These are left out of a message where they are zero; others then were not measured. */
-const PLAIN = new Set([
+const ZERO_IF_ABSENT = new Set([
   "diskFreeBytes",
   "diskFreePermille",
   "inodesFreePermille",
@@ -36,42 +36,47 @@ const PLAIN = new Set([
   "runnablePerCpuPermille",
 ]);
 /** As `Worker.recovering` names them. @param {string} name */
-const snake = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 
 /**
- * @param {Record<string, any> | undefined} seen what was measured
+ * @param {Record<string, any> | undefined} measured what was measured
  * @param {Record<string, any>} bounds the pool's
  * @param {string[]} recovering what must be better than its bound to count as well again
  */
-export function measures(seen, bounds, recovering = []) {
-  if (!seen) return h("p", { class: "dim" }, "Not measured yet.");
-  const value = (/** @type {string} */ field) => seen[field] ?? (PLAIN.has(field) ? 0 : undefined);
-  const judged = MEASURES.filter(([field]) => bounds[field] !== undefined).map(([field, label, side, write]) => {
+export function healthTable(measured, bounds, recovering = []) {
+  if (!measured) return h("p", { class: "dim" }, "Not measured yet.");
+  const value = (/** @type {string} */ field) => measured[field] ?? (ZERO_IF_ABSENT.has(field) ? 0 : undefined);
+  const rows = MEASURES.filter(([field]) => bounds[field] !== undefined).map(([field, label, side, format]) => {
     const [found, limit] = [value(field), Number(bounds[field])];
     const ratio = side === "least" ? Number(found) / Math.max(limit, 1e-9) : limit / Math.max(Number(found), 1e-9);
-    const place = Math.min(98, Math.max(3, 25 + (Math.log2(Math.max(ratio, 1e-3)) / 9) * 73));
+    const position = Math.min(98, Math.max(3, 25 + (Math.log2(Math.max(ratio, 1e-3)) / 9) * 73));
     const missed = found === undefined || (side === "least" ? Number(found) < limit : Number(found) > limit);
-    const back = recovering.includes(snake(field));
-    const word = missed ? "missed" : back ? "recovering" : "well";
-    const more = back ? `, ${(bounds.recoveryMarginPermille ?? 0) / 10} % margin to recover` : "";
+    const isRecovering = recovering.includes(snakeCase(field));
+    const status = missed ? "missed" : isRecovering ? "recovering" : "well";
+    const more = isRecovering ? `, ${(bounds.recoveryMarginPermille ?? 0) / 10} % margin to recover` : "";
     return h(
       "tr",
-      { class: word },
+      { class: status },
       h("th", { scope: "row" }, label),
-      h("td", { class: "num" }, found === undefined ? "not measured" : write(Number(found))),
-      h("td", { class: "gauge" }, h("span", { class: "dot", css: { left: `${place}%` } })),
-      h("td", { class: "bound" }, `${side === "least" ? "at least" : "at most"} ${write(limit)}`, h("small", {}, more)),
-      h("td", { class: "word" }, word),
+      h("td", { class: "num" }, found === undefined ? "not measured" : format(Number(found))),
+      h("td", { class: "gauge" }, h("span", { class: "dot", css: { left: `${position}%` } })),
+      h(
+        "td",
+        { class: "bound" },
+        `${side === "least" ? "at least" : "at most"} ${format(limit)}`,
+        h("small", {}, more),
+      ),
+      h("td", { class: "word" }, status),
     );
   });
-  const free = MEASURES.filter(([field]) => bounds[field] === undefined);
-  const others = free.filter(([field]) => value(field) !== undefined)
-    .map(([field, label, , write]) => `${label}: ${write(Number(value(field)))}`);
-  const missing = free.filter(([field]) => value(field) === undefined).map(([, label]) => label);
+  const unbounded = MEASURES.filter(([field]) => bounds[field] === undefined);
+  const others = unbounded.filter(([field]) => value(field) !== undefined)
+    .map(([field, label, , format]) => `${label}: ${format(Number(value(field)))}`);
+  const missing = unbounded.filter(([field]) => value(field) === undefined).map(([, label]) => label);
   return h(
     "div",
     {},
-    h("table", { class: "measures" }, h("tbody", {}, judged)),
+    h("table", { class: "measures" }, h("tbody", {}, rows)),
     h(
       "p",
       { class: "dim" },

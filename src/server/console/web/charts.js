@@ -1,6 +1,6 @@
 // Small charts, all drawn here: who is free and who waits, two percentiles over an hour, and a band of states.
 import { h, s } from "./dom.js";
-import { minute, number, seconds, span } from "./format.js";
+import { formatDuration, minute, number, seconds } from "./format.js";
 import { glyph, ORDER, STATES } from "./states.js";
 
 /**
@@ -14,13 +14,16 @@ import { glyph, ORDER, STATES } from "./states.js";
  * several, and what is there has at least one.
  * @param {Counts} counts
  */
-export function strip(counts, places = 40) {
+export function strip(counts, maxMarks = 40) {
   const total = ORDER.reduce((sum, state) => sum + counts[state], 0);
-  const each = total <= places ? 1 : total / places;
-  const marks = ORDER.map((state) => ({ state, n: counts[state] && Math.max(1, Math.round(counts[state] / each)) }));
+  const workersPerMark = total <= maxMarks ? 1 : total / maxMarks;
+  const marks = ORDER.map((state) => ({
+    state,
+    n: counts[state] && Math.max(1, Math.round(counts[state] / workersPerMark)),
+  }));
   const shown = () => marks.reduce((sum, { n }) => sum + n, 0);
-  while (total > places && shown() !== places) {
-    marks.reduce((a, b) => (b.n > a.n ? b : a)).n += shown() > places ? -1 : 1;
+  while (total > maxMarks && shown() !== maxMarks) {
+    marks.reduce((a, b) => (b.n > a.n ? b : a)).n += shown() > maxMarks ? -1 : 1;
   }
   const glyphs = marks.map(({ state, n }) => Array.from({ length: n }, () => glyph(state)));
   return h("span", { class: "strip", "aria-hidden": "true" }, glyphs);
@@ -33,17 +36,17 @@ export const extremes = (minutes) => ({
 });
 
 /** Minutes of a chart. Of a pool that is younger fewer are known: they stand at its end. */
-const HOUR = 60;
+const MINUTES_PER_HOUR = 60;
 
 /** Minute by minute: free workers above the line, waiting jobs below it. @param {Minute[]} minutes */
 export function headroom(minutes, { width = 180, up = 24, down = 12 } = {}) {
-  const [top, line] = ["free", "waiting"].map((key) =>
+  const [maxFree, maxWaiting] = ["free", "waiting"].map((key) =>
     Math.max(1, ...minutes.map((m) => m[/** @type {"free"} */ (key)] ?? 0))
   );
-  const step = width / HOUR;
+  const step = width / MINUTES_PER_HOUR;
   const bars = minutes.map(({ free = 0, waiting = 0 }, i) => {
-    const [above, below] = [(free / (top ?? 1)) * up, (waiting / (line ?? 1)) * down];
-    const x = (HOUR - minutes.length + i) * step;
+    const [above, below] = [(free / (maxFree ?? 1)) * up, (waiting / (maxWaiting ?? 1)) * down];
+    const x = (MINUTES_PER_HOUR - minutes.length + i) * step;
     const bar = (/** @type {string} */ name, /** @type {number} */ y, /** @type {number} */ height) =>
       s("rect", { class: name, x, width: Math.max(0.5, step - 0.8), y, height });
     return [
@@ -84,11 +87,11 @@ export function latency(minutes, median, tail, label) {
   const high = TICKS.find((t) => t > low && t >= Math.max(...values)) ?? 3600;
   const y = (/** @type {number} */ value) =>
     HEIGHT - 18 - (Math.log(Math.max(value, low) / low) / Math.log(high / low)) * (HEIGHT - 30);
-  const [first, end] = [HOUR - minutes.length, HOUR - 1];
+  const [first, end] = [MINUTES_PER_HOUR - minutes.length, MINUTES_PER_HOUR - 1];
   /** The place of a minute, which may be before the first that is known. */
   const x = (/** @type {number} */ i) => LEFT + ((first + i) / end) * (WIDTH - LEFT - 6);
   /** A line through the minutes in which something happened. One between two empty ones is a dot. */
-  const drawn = (/** @type {string} */ name, /** @type {Measure} */ key) => {
+  const series = (/** @type {string} */ name, /** @type {Measure} */ key) => {
     const has = (/** @type {number} */ i) => minutes[i]?.[key] !== undefined;
     let [line, dots] = ["", ""];
     minutes.forEach((m, i) => {
@@ -99,17 +102,19 @@ export function latency(minutes, median, tail, label) {
     });
     return [s("path", { class: name, d: line }), s("path", { class: `${name} dots`, d: dots })];
   };
-  const read = h("output", { class: "reading" });
+  const readout = h("output", { class: "reading" });
   const cursor = s("path", { class: "cursor" });
-  let place = minutes.length - 1;
-  const go = (/** @type {number} */ i) => {
-    place = Math.min(minutes.length - 1, Math.max(0, i));
-    const m = minutes[place];
-    const told = (/** @type {Measure} */ key) => (m?.[key] === undefined ? "none" : span(seconds(m[key])));
-    const mark = (/** @type {string} */ name, /** @type {Measure} */ key) => h("b", { class: name }, told(key));
+  let cursorIndex = minutes.length - 1;
+  const moveCursor = (/** @type {number} */ i) => {
+    cursorIndex = Math.min(minutes.length - 1, Math.max(0, i));
+    const m = minutes[cursorIndex];
+    const formatValue = (
+      /** @type {Measure} */ key,
+    ) => (m?.[key] === undefined ? "none" : formatDuration(seconds(m[key])));
+    const mark = (/** @type {string} */ name, /** @type {Measure} */ key) => h("b", { class: name }, formatValue(key));
     const at = h("span", { class: "dim" }, minute(m?.at));
-    read.replaceChildren(at, mark("key", median), " median", mark("key thin", tail), " 99 %");
-    cursor.setAttribute("d", `M${x(place)} 8V${HEIGHT - 18}`);
+    readout.replaceChildren(at, mark("key", median), " median", mark("key thin", tail), " 99 %");
+    cursor.setAttribute("d", `M${x(cursorIndex)} 8V${HEIGHT - 18}`);
   };
   const rules = TICKS.filter((t) => t >= low && t <= high).map((t) => [
     s("path", { class: "rule", d: `M${LEFT} ${y(t)}H${WIDTH}` }),
@@ -120,30 +125,30 @@ export function latency(minutes, median, tail, label) {
     const anchor = i === end ? "end" : i ? "middle" : "start";
     return s("text", { x: x(i - first), y: HEIGHT - 3, "text-anchor": anchor }, minute(last - (end - i) * 60_000));
   });
-  const about = `${label}, last hour. Arrow keys read each minute.`;
+  const description = `${label}, last hour. Arrow keys read each minute.`;
   const svg = s(
     "svg",
-    { class: "latency", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, tabindex: "0", role: "img", "aria-label": about },
+    { class: "latency", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, tabindex: "0", role: "img", "aria-label": description },
     rules,
     times,
     cursor,
-    drawn("tail", tail),
-    drawn("median", median),
+    series("tail", tail),
+    series("median", median),
   );
   svg.addEventListener("pointermove", (event) => {
     const box = svg.getBoundingClientRect();
     const along = ((event.clientX - box.left) / box.width) * WIDTH - LEFT;
-    go(Math.round((along / (WIDTH - LEFT - 6)) * end) - first);
+    moveCursor(Math.round((along / (WIDTH - LEFT - 6)) * end) - first);
   });
-  svg.addEventListener("pointerleave", () => go(end));
+  svg.addEventListener("pointerleave", () => moveCursor(end));
   svg.addEventListener("keydown", (event) => {
     const by = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
     if (!by) return;
     event.preventDefault();
-    go(place + by);
+    moveCursor(cursorIndex + by);
   });
-  go(place);
-  return h("figure", { class: "chart" }, h("figcaption", {}, h("h3", {}, label), read), svg);
+  moveCursor(cursorIndex);
+  return h("figure", { class: "chart" }, h("figcaption", {}, h("h3", {}, label), readout), svg);
 }
 
 /**
@@ -165,8 +170,8 @@ export function band(parts, from, to) {
     if (share <= 0) return null;
     // What is as short as a moment is in sight, at the end too.
     const css = { left: `min(${((begin - from) / length) * 100}%, 100% - 3px)`, width: `${share}%` };
-    const words = share > 7 ? [h("span", {}, label), long ? h("span", {}, long) : null] : null;
-    return h("span", { class: `part ${name.toLowerCase()}`, title, css }, words);
+    const labels = share > 7 ? [h("span", {}, label), long ? h("span", {}, long) : null] : null;
+    return h("span", { class: `part ${name.toLowerCase()}`, title, css }, labels);
   });
   const marks = Array.from({ length: 7 }, (_, i) => h("span", {}, minute(from + (length * i) / 6)));
   return h("div", { class: "bandbox" }, h("div", { class: "band" }, spans), h("div", { class: "times dim" }, marks));
@@ -176,6 +181,6 @@ export function band(parts, from, to) {
 export function tally(counts) {
   const total = ORDER.reduce((sum, state) => sum + counts[state], 0);
   const parts = ORDER.filter((state) => counts[state]);
-  const told = parts.map((state) => `${number(counts[state])} ${STATES[state].word.toLowerCase()}`).join(", ");
-  return total ? `${number(total)}: ${told}` : "no workers";
+  const summary = parts.map((state) => `${number(counts[state])} ${STATES[state].word.toLowerCase()}`).join(", ");
+  return total ? `${number(total)}: ${summary}` : "no workers";
 }

@@ -6,23 +6,23 @@ const SVG = "http://www.w3.org/2000/svg";
 /** @typedef {Record<string, any>} Props */
 
 /** Signs that turn or hide the text around them, by which a job's name could make a sentence say something else. */
-const TURNS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u206f\ufff9-\ufffb]/g;
+const BIDI_CONTROLS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u206f\ufff9-\ufffb]/g;
 
 /**
  * @template {Element} E
  * @param {E} element @param {Props | null} props @param {Child[]} children
  */
-function put(element, props, children) {
+function populate(element, props, children) {
   for (const [key, value] of Object.entries(props ?? {})) {
     if (value === undefined || value === null || value === false) continue;
     if (key.startsWith("on")) element.addEventListener(key.slice(2), value);
     else if (key === "css") {
       const { style } = /** @type {HTMLElement} */ (/** @type {unknown} */ (element));
       for (const [name, to] of Object.entries(value)) style.setProperty(name, to);
-    } else if (key === "title") element.setAttribute(key, String(value).replace(TURNS, "\ufffd"));
+    } else if (key === "title") element.setAttribute(key, String(value).replace(BIDI_CONTROLS, "\ufffd"));
     else element.setAttribute(key, value === true ? "" : String(value));
   }
-  element.append(...nodes(children));
+  element.append(...toNodes(children));
   return element;
 }
 
@@ -30,10 +30,10 @@ function put(element, props, children) {
  * What is to be shown of these; numbers are, nothing and `false` are not.
  * @param {Child[]} children @returns {(Node | string)[]}
  */
-function nodes(children) {
+function toNodes(children) {
   const flat = /** @type {Exclude<Child, Child[]>[]} */ (children.flat(20));
   return flat.filter((child) => child !== undefined && child !== null && typeof child !== "boolean" && child !== "")
-    .map((child) => (child instanceof Node ? child : String(child).replace(TURNS, "\ufffd")));
+    .map((child) => (child instanceof Node ? child : String(child).replace(BIDI_CONTROLS, "\ufffd")));
 }
 
 /**
@@ -43,16 +43,16 @@ function nodes(children) {
  */
 export const h = (tag, props, ...children) =>
   // Browsers that translate a page must leave commands as they are.
-  put(document.createElement(tag), tag === "code" ? { translate: "no", ...props } : props ?? null, children);
+  populate(document.createElement(tag), tag === "code" ? { translate: "no", ...props } : props ?? null, children);
 
 /** The same for SVG. @param {string} tag @param {Props | null} [props] @param {Child[]} children */
 export const s = (tag, props, ...children) =>
-  put(/** @type {SVGElement} */ (document.createElementNS(SVG, tag)), props ?? null, children);
+  populate(/** @type {SVGElement} */ (document.createElementNS(SVG, tag)), props ?? null, children);
 
 /** Says something to screen readers. @param {string} text */
-export function say(text) {
-  const said = document.getElementById("said");
-  if (said) said.textContent = text;
+export function announce(text) {
+  const liveRegion = document.getElementById("said");
+  if (liveRegion) liveRegion.textContent = text;
 }
 
 /**
@@ -61,17 +61,17 @@ export function say(text) {
  * @param {Element} element @param {Child[]} children
  */
 export function refill(element, ...children) {
-  const next = nodes(children).map((child) => child instanceof Node ? child : new Text(child));
+  const next = toNodes(children).map((child) => child instanceof Node ? child : new Text(child));
   next.forEach((node, i) => {
     const old = element.childNodes[i];
-    if (old) become(old, node);
+    if (old) patchNode(old, node);
     else element.append(node);
   });
   while (element.childNodes.length > next.length) element.lastChild?.remove();
 }
 
 /** @param {ChildNode} old @param {Node} next */
-function become(old, next) {
+function patchNode(old, next) {
   if (old.isEqualNode(next)) return;
   if (old instanceof Text && next instanceof Text) {
     old.data = next.data;

@@ -1,62 +1,68 @@
 // One field for everything that has a name: jobs, workers, hosts, pools.
-import { open } from "./actions.js";
+import { openDialog } from "./actions.js";
 import { h } from "./dom.js";
-import { address, hostOf, isOnHost, ofHost, poolId, shortName } from "./format.js";
-import { ended, everywhere, pageOf, standing, waiting } from "./jobs.js";
-import { glyph, kind, STATES } from "./states.js";
+import { hostOf, hostUrl, isOnHost, poolId, resourceUrl, shortName } from "./format.js";
+import { jobStatus, jobUrl, listEndedJobs, listInAllPools, waiterAsJob } from "./jobs.js";
+import { glyph, STATES, workerState } from "./states.js";
 import { state } from "./store.js";
 
 /** So many are shown: who sees more types more. */
-const SHOWN = 12;
+const MAX_RESULTS = 12;
 /** What is looked at of workers. */
 const FIELDS = "name,state,labels,agent,executionEndpoint,lease.jobId,lease.epoch";
 /** Of so many ended jobs a part of the name is enough. */
-const ENDED = 1000;
+const MAX_ENDED_JOBS = 1000;
 
 /** @typedef {{href: string, what: import("./types.d.ts").State, name: string, about: string}} Hit */
 
 /**
  * What has this text in its name.
  * @param {string} text @param {import("./types.d.ts").Worker[]} workers @param {import("./types.d.ts").Waiter[]} waiters
- * @param {import("./types.d.ts").Job[]} over jobs that have ended
+ * @param {import("./types.d.ts").Job[]} ended jobs that have ended
  */
-export function search(text, workers, waiters, over = []) {
+export function search(text, workers, waiters, ended = []) {
   /** @type {Hit[]} */
   const hits = [];
-  const add = (/** @type {Hit} */ hit) => hits.length < SHOWN && hits.push(hit);
+  const add = (/** @type {Hit} */ hit) => hits.length < MAX_RESULTS && hits.push(hit);
   for (const { name } of state.pools.values()) {
-    if (poolId(name).includes(text)) add({ href: address(name), what: "AVAILABLE", name: poolId(name), about: "pool" });
+    if (poolId(name).includes(text)) {
+      add({ href: resourceUrl(name), what: "AVAILABLE", name: poolId(name), about: "pool" });
+    }
   }
   for (const waiter of waiters) {
     const { jobId, pool, place } = waiter;
     const about = `waits in ${poolId(pool)}, place ${place}`;
-    if (jobId.toLowerCase().includes(text)) add({ href: pageOf(waiting(waiter)), what: "READY", name: jobId, about });
+    if (jobId.toLowerCase().includes(text)) {
+      add({ href: jobUrl(waiterAsJob(waiter)), what: "READY", name: jobId, about });
+    }
   }
   const hosts = new Map(workers.map((worker) => [worker.agent ?? "", worker]));
   for (const [agent, worker] of hosts) {
     if (isOnHost(worker, text)) {
-      add({ href: ofHost("-", agent), what: "AVAILABLE", name: hostOf(worker), about: "host" });
+      add({ href: hostUrl("-", agent), what: "AVAILABLE", name: hostOf(worker), about: "host" });
     }
   }
   for (const worker of workers) {
-    const [href, name] = [address(worker.name), shortName(worker.name)];
+    const [href, name] = [resourceUrl(worker.name), shortName(worker.name)];
     const job = worker.lease?.jobId ?? "";
-    const page = pageOf({ worker: worker.name, epoch: worker.lease?.epoch ?? "" });
+    const page = jobUrl({ worker: worker.name, epoch: worker.lease?.epoch ?? "" });
     if (job.toLowerCase().includes(text)) add({ href: page, what: "BUSY", name: job, about: `on ${name}` });
-    else if (name.includes(text)) add({ href, what: kind(worker), name, about: STATES[kind(worker)].word });
+    else if (name.includes(text)) {
+      add({ href, what: workerState(worker), name, about: STATES[workerState(worker)].word });
+    }
   }
-  for (const job of over.filter(({ jobId }) => jobId.toLowerCase().includes(text))) {
-    const about = `${standing(job).slice(1).join("")} on ${shortName(job.worker)}`;
-    add({ href: pageOf(job), what: "RETIRED", name: job.jobId, about });
+  for (const job of ended.filter(({ jobId }) => jobId.toLowerCase().includes(text))) {
+    const about = `${jobStatus(job).slice(1).join("")} on ${shortName(job.worker)}`;
+    add({ href: jobUrl(job), what: "RETIRED", name: job.jobId, about });
   }
   return hits;
 }
 
 /** Opens the field. */
-export function find() {
+export function openFinder() {
   const results = h("ul", { id: "found", role: "listbox", "aria-label": "Found" });
-  let [hits, at] = [/** @type {Hit[]} */ ([]), 0];
-  let [workers, waiters, over, known] = [[], [], [], false];
+  let [hits, selected] = [/** @type {Hit[]} */ ([]), 0];
+  let [workers, waiters, ended, loaded] = [[], [], [], false];
   const input = h("input", {
     type: "text",
     role: "combobox",
@@ -70,25 +76,25 @@ export function find() {
   const draw = () => {
     const options = hits.map(({ href, what, name, about }, i) => {
       const link = h("a", { href, tabindex: "-1" }, glyph(what), h("b", {}, name), h("span", { class: "dim" }, about));
-      return h("li", { role: "option", id: `hit${i}`, "aria-selected": String(i === at) }, link);
+      return h("li", { role: "option", id: `hit${i}`, "aria-selected": String(i === selected) }, link);
     });
-    const none = !input.value ? "Part of a name is enough." : known ? "Nothing has this name." : "Looking…";
+    const none = !input.value ? "Part of a name is enough." : loaded ? "Nothing has this name." : "Looking…";
     results.replaceChildren(...(options.length ? options : [h("li", { class: "nothing" }, none)]));
-    input.setAttribute("aria-activedescendant", hits.length ? `hit${at}` : "");
+    input.setAttribute("aria-activedescendant", hits.length ? `hit${selected}` : "");
   };
   const show = () => {
     const text = input.value.trim().toLowerCase();
-    hits = text ? search(text, workers, waiters, over) : [];
-    at = 0;
+    hits = text ? search(text, workers, waiters, ended) : [];
+    selected = 0;
     draw();
   };
   input.addEventListener("input", show);
   input.addEventListener("keydown", (event) => {
-    const by = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-    const hit = hits[at];
-    if (by) {
+    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    const hit = hits[selected];
+    if (step) {
       event.preventDefault();
-      at = (at + by + hits.length) % Math.max(1, hits.length);
+      selected = (selected + step + hits.length) % Math.max(1, hits.length);
       draw();
     } else if (event.key === "Enter" && hit) {
       // The button that opened this has the focus again, and the key would press it.
@@ -97,16 +103,20 @@ export function find() {
       dialog.close();
     }
   });
-  const dialog = open({ class: "finder", "aria-label": "Find" }, input, results);
+  const dialog = openDialog({ class: "finder", "aria-label": "Find" }, input, results);
   dialog.addEventListener("click", (event) => {
     if (event.target instanceof Element && event.target.closest("a")) dialog.close();
   });
   draw();
-  const all = everywhere("WorkerService/ListWorkers", "parent", { readMask: FIELDS }, "workers");
-  Promise.all([all, everywhere("PoolService/ListWaiters", "pool", {}, "waiters"), ended({}, ENDED)]).then((found) => {
-    [workers, waiters, over] = /** @type {any} */ (found);
+  const all = listInAllPools("WorkerService/ListWorkers", "parent", { readMask: FIELDS }, "workers");
+  Promise.all([
+    all,
+    listInAllPools("PoolService/ListWaiters", "pool", {}, "waiters"),
+    listEndedJobs({}, MAX_ENDED_JOBS),
+  ]).then((found) => {
+    [workers, waiters, ended] = /** @type {any} */ (found);
   }, () => {}).finally(() => {
-    known = true;
+    loaded = true;
     show();
   });
 }

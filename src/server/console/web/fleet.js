@@ -3,14 +3,14 @@
 // What the stream does not cover for a moment, because another tab had it or it was cut, is read anew. A worker stays the same
 // object while its fields change, so that maps and lists find it again.
 import { list, WORKER_FIELDS } from "./api.js";
-import { want } from "./live.js";
-import { comes, follow } from "./store.js";
+import { subscribe } from "./live.js";
+import { addListener, isStreamed } from "./store.js";
 
 /** @typedef {import("./types.d.ts").Worker} Worker */
 
 /** Without a stream they are read all the same after this long: old workers are better than none. */
-const PATIENCE_MS = 3000;
-const names = new Intl.Collator("en", { numeric: true });
+const STREAM_TIMEOUT_MS = 3000;
+const collator = new Intl.Collator("en", { numeric: true });
 /** All that a worker can lose by a change. */
 const EMPTY = {
   labels: undefined,
@@ -26,85 +26,85 @@ const EMPTY = {
 };
 
 /** The worker as it is by now: the same object, if there was one. @param {Worker | undefined} worker @param {Worker} next */
-const renew = (worker, next) => Object.assign(worker ?? {}, EMPTY, next);
+const updateWorker = (worker, next) => Object.assign(worker ?? {}, EMPTY, next);
 
 /**
  * Follows the workers of a pool, `-` for all. `tell` gets those that changed, or nothing if there are more or fewer than before.
- * @param {string} pool @param {(changed?: Worker[]) => void} tell
+ * @param {string} pool @param {(changed?: Worker[]) => void} onChange
  */
-export function fleet(pool, tell) {
+export function watchWorkers(pool, onChange) {
   /** @type {Map<string, Worker>} */
   let known = new Map();
   /** @type {Worker[]} */
   let all = [];
   /** What the stream said while they were read. @type {{workers: Worker[], gone: string[]}[] | null} */
-  let meanwhile = null;
-  let [lapsed, ended] = [true, false];
+  let buffered = null;
+  let [needsReload, closed] = [true, false];
   /** @type {PromiseWithResolvers<void>} */
   const first = Promise.withResolvers();
-  const mine = pool === "-" ? "" : `pools/${pool}/`;
+  const prefix = pool === "-" ? "" : `pools/${pool}/`;
 
   function sort() {
-    all = [...known.values()].sort((a, b) => names.compare(a.name, b.name));
+    all = [...known.values()].sort((a, b) => collator.compare(a.name, b.name));
   }
 
   /** @param {{workers: Worker[], gone: string[]}} said @returns {Worker[] | undefined} */
-  function take({ workers, gone }) {
+  function apply({ workers, gone }) {
     const changed = [];
-    let moved = false;
+    let membershipChanged = false;
     for (const next of workers) {
-      if (!next.name.startsWith(mine)) continue;
+      if (!next.name.startsWith(prefix)) continue;
       const worker = known.get(next.name);
-      if (!worker) moved = true;
-      known.set(next.name, renew(worker, next));
+      if (!worker) membershipChanged = true;
+      known.set(next.name, updateWorker(worker, next));
       if (worker) changed.push(worker);
     }
-    for (const name of gone) if (known.delete(name)) moved = true;
-    if (moved) sort();
-    return moved ? undefined : changed;
+    for (const name of gone) if (known.delete(name)) membershipChanged = true;
+    if (membershipChanged) sort();
+    return membershipChanged ? undefined : changed;
   }
 
   async function read() {
-    if (meanwhile || ended) return;
-    meanwhile = [];
-    lapsed = false;
+    if (buffered || closed) return;
+    buffered = [];
+    needsReload = false;
     try {
-      const request = { parent: mine.slice(0, -1), readMask: WORKER_FIELDS };
+      const request = { parent: prefix.slice(0, -1), readMask: WORKER_FIELDS };
       /** @type {Worker[]} */
       const workers = await list("WorkerService/ListWorkers", request, "workers");
       const before = known;
       known = new Map();
-      for (const next of workers) known.set(next.name, renew(before.get(next.name), next));
+      for (const next of workers) known.set(next.name, updateWorker(before.get(next.name), next));
       sort();
-      for (const said of meanwhile) take(said);
+      for (const message of buffered) apply(message);
       first.resolve();
-      tell();
+      onChange();
     } catch (error) {
-      lapsed = true;
+      needsReload = true;
       first.reject(error);
       // Tried again with the next message of the stream.
     } finally {
-      meanwhile = null;
+      buffered = null;
     }
   }
 
-  want([pool]);
-  const late = setTimeout(() => {
-    if (lapsed) read();
-  }, PATIENCE_MS);
+  subscribe([pool]);
+  const timeout = setTimeout(() => {
+    if (needsReload) read();
+  }, STREAM_TIMEOUT_MS);
   const check = () => {
-    if (!comes(pool)) lapsed = true;
-    else if (lapsed) read();
+    if (!isStreamed(pool)) needsReload = true;
+    else if (needsReload) read();
   };
-  const end = follow((news) => {
-    if (news.anew) lapsed = true;
-    if (news.state || news.anew) check();
-    if (!news.workers) return;
-    const said = { workers: news.workers, gone: news.gone ?? [] };
-    if (meanwhile) meanwhile.push(said);
+  const unsubscribe = addListener((update) => {
+    if (update.resync) needsReload = true;
+    if (update.state || update.resync) check();
+    if (!update.workers) return;
+    const message = { workers: update.workers, gone: update.gone ?? [] };
+    if (buffered) buffered.push(message);
     else {
-      const changed = take(said);
-      if (!changed || changed.length) tell(changed);
+      const changed = apply(message);
+      if (!changed || changed.length) onChange(changed);
     }
   });
   check();
@@ -113,9 +113,9 @@ export function fleet(pool, tell) {
     /** Once they are read the first time. */
     first: first.promise,
     close() {
-      ended = true;
-      clearTimeout(late);
-      end();
+      closed = true;
+      clearTimeout(timeout);
+      unsubscribe();
     },
   };
 }

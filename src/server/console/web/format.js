@@ -9,7 +9,7 @@ export const number = (n) => Number(n ?? 0).toLocaleString("en").replaceAll(",",
 export const plural = (n, one, many = `${one}s`) => `${number(n)} ${Number(n) === 1 ? one : many}`;
 
 /** 0.0043 → "4 ms", 75 → "1 min 15 s", 90000 → "1 d 1 h". @param {number} sec */
-export function span(sec) {
+export function formatDuration(sec) {
   if (sec < 0.001) return "0 ms";
   if (sec < 1) return `${Math.round(sec * 1000)} ms`;
   if (sec < 10) return `${sec.toFixed(sec < 3 ? 2 : 1)} s`;
@@ -22,66 +22,70 @@ export function span(sec) {
 }
 
 /** One unit only, for narrow columns. @param {number} sec */
-export function brief(sec) {
-  if (sec < 60) return sec < 1 ? span(sec) : `${Math.floor(sec)} s`;
+export function formatBriefDuration(sec) {
+  if (sec < 60) return sec < 1 ? formatDuration(sec) : `${Math.floor(sec)} s`;
   if (sec < 3600) return `${Math.floor(sec / 60)} min`;
   if (sec < 86400) return `${Math.floor(sec / 3600)} h`;
   return `${Math.floor(sec / 86400)} d`;
 }
 
 /** How far the replica's clock is ahead of this machine's, in milliseconds. */
-let ahead = 0;
+let clockOffsetMs = 0;
 /** Ages are by the replica's clock: that of a browser may be wrong. @param {string | null} date */
-export function heardDate(date) {
-  const differs = date ? Date.parse(date) - Date.now() : NaN;
+export function syncClock(date) {
+  const offset = date ? Date.parse(date) - Date.now() : NaN;
   // The date has whole seconds, and was on its way.
-  if (Number.isFinite(differs)) ahead = Math.abs(differs) > 3000 ? differs : 0;
+  if (Number.isFinite(offset)) clockOffsetMs = Math.abs(offset) > 3000 ? offset : 0;
 }
-export const now = () => Date.now() + ahead;
+export const now = () => Date.now() + clockOffsetMs;
 
 const CLOCK = /** @type {const} */ ({ hour: "2-digit", minute: "2-digit", hour12: false });
 const clock = new Intl.DateTimeFormat(undefined, { ...CLOCK, second: "2-digit" });
 const short = new Intl.DateTimeFormat(undefined, CLOCK);
-const whole = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
+const fullFormat = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 const day = new Intl.DateTimeFormat(undefined, { day: "numeric", month: "short" });
 
-/** @typedef {string | number | undefined} At a time as messages have it, or in milliseconds */
-/** @param {At} at */
+/** @typedef {string | number | undefined} Timestamp a time as messages have it, or in milliseconds */
+/** @param {Timestamp} at */
 export const time = (at) => (at === undefined ? "" : clock.format(new Date(at)));
-/** @param {At} at */
+/** @param {Timestamp} at */
 export const minute = (at) => (at === undefined ? "" : short.format(new Date(at)));
-/** Seconds since then; never less than none. @param {At} at */
+/** Seconds since then; never less than none. @param {Timestamp} at */
 export const age = (at) => (at === undefined ? 0 : Math.max(0, (now() - new Date(at).getTime()) / 1000));
-/** Seconds until then. @param {At} at */
-export const left = (at) => (at === undefined ? 0 : Math.max(0, (new Date(at).getTime() - now()) / 1000));
+/** Seconds until then. @param {Timestamp} at */
+export const secondsUntil = (at) => (at === undefined ? 0 : Math.max(0, (new Date(at).getTime() - now()) / 1000));
 
 /** Seconds after which a time needs its day. */
 export const DAY = 86400;
 
 /** "15:20:11" of today, "18 Dec" of another day; the whole of it as a title. @param {string | undefined} at */
-export function moment(at) {
+export function timestamp(at) {
   if (!at) return "";
   const text = age(at) < DAY ? time(at) : day.format(new Date(at));
-  return h("time", { datetime: at, title: whole.format(new Date(at)) }, text);
+  return h("time", { datetime: at, title: fullFormat.format(new Date(at)) }, text);
 }
 
 /** As `moment`, with the time of another day as well, "18 Dec 15:20". @param {string | undefined} at */
-export function momentThen(at) {
-  const then = moment(at);
+export function timestampWithTime(at) {
+  const then = timestamp(at);
   if (then && age(at) >= DAY) then.append(` ${minute(at)}`);
   return then;
 }
 
 /** "3 min", kept up to date by `keepAges`. @param {string | undefined} at */
-export function since(at, how = span) {
+export function since(at, format = formatDuration) {
   if (!at) return "";
-  const about = { datetime: at, title: whole.format(new Date(at)), "data-age": how === brief ? "brief" : "span" };
-  return h("time", about, how(age(at)));
+  const attributes = {
+    datetime: at,
+    title: fullFormat.format(new Date(at)),
+    "data-age": format === formatBriefDuration ? "brief" : "span",
+  };
+  return h("time", attributes, format(age(at)));
 }
 /** @param {Element} root */
-export function keepAges(root) {
+export function refreshAges(root) {
   for (const element of /** @type {NodeListOf<HTMLTimeElement>} */ (root.querySelectorAll("time[data-age]"))) {
-    const text = (element.dataset.age === "brief" ? brief : span)(age(element.dateTime));
+    const text = (element.dataset.age === "brief" ? formatBriefDuration : formatDuration)(age(element.dateTime));
     if (element.textContent !== text) element.textContent = text;
   }
 }
@@ -101,7 +105,7 @@ export const workerId = (name) => name.split("/")[3] ?? "";
 /** `pools/ci/workers/w` as `ci/w`, which every command takes. @param {string} name */
 export const shortName = (name) => name.split("/").filter((_, i) => i % 2).slice(0, 2).join("/");
 /** The address of the page about a pool, a worker or a return. @param {string} name */
-export function address(name) {
+export function resourceUrl(name) {
   const ids = name.split("/").filter((_, i) => i % 2).map(encodeURIComponent);
   return `#/${["", "pools", "workers", "returns"][ids.length]}/${ids.join("/")}`;
 }
@@ -120,30 +124,30 @@ export const hostOf = (worker) => worker.labels?.host || worker.labels?.hostname
 export const isOnHost = (worker, text) =>
   [hostOf(worker), endpointOf(worker)].some((host) => host.toLowerCase().includes(text));
 /** The address of the page about the workers of a host. @param {string} pool or `-` @param {string} agent */
-export const ofHost = (pool, agent) => `#/pools/${pool}?${new URLSearchParams({ labels: agent, by: "host" })}`;
+export const hostUrl = (pool, agent) => `#/pools/${pool}?${new URLSearchParams({ labels: agent, by: "host" })}`;
 /** Whether this is the machine itself. @param {string} host */
 export const isLoopback = (host) => /^(127(\.\d+){3}|\[::1\]|localhost)(:\d+)?$/.test(host);
 
 /** Names that people know by other words. */
-const SAID = new Map([
+const DISPLAY_NAMES = new Map([
   ["declared broken", "reported broken"],
   ["drained", "job stopped at its deadline"],
   ["revoked", "job stopped by an operator"],
   ["unclean", "not clean"],
 ]);
 /** @param {string} name in small letters, with spaces */
-const said = (name) => SAID.get(name) ?? name;
+const displayName = (name) => DISPLAY_NAMES.get(name) ?? name;
 
 /** `Failed(ProbeFailed(db))`, as the registry names a result, as "failed: probe failed: db". @param {string} name */
-export const told = (name) =>
+export const formatResult = (name) =>
   name.split(/[()]+/).filter(Boolean).map((part) =>
-    /^[A-Z][a-zA-Z]+$/.test(part) ? said(part.replace(/(?<=[a-z])(?=[A-Z])/g, " ").toLowerCase()) : part
+    /^[A-Z][a-zA-Z]+$/.test(part) ? displayName(part.replace(/(?<=[a-z])(?=[A-Z])/g, " ").toLowerCase()) : part
   ).join(": ");
 
 /** DISK_LOW as "disk low". @param {string | undefined} constant */
-export const words = (constant) => said((constant ?? "").toLowerCase().replaceAll("_", " "));
+export const formatEnum = (constant) => displayName((constant ?? "").toLowerCase().replaceAll("_", " "));
 /** "Disk low". @param {string} text */
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 /** Labels as a text, in an order of its own: messages have them in any. @param {Record<string, string> | undefined} labels */
-export const labelled = (labels, between = " ") =>
-  Object.entries(labels ?? {}).map(([key, value]) => (value ? `${key}=${value}` : key)).sort().join(between);
+export const formatLabels = (labels, separator = " ") =>
+  Object.entries(labels ?? {}).map(([key, value]) => (value ? `${key}=${value}` : key)).sort().join(separator);

@@ -1,45 +1,45 @@
 // All workers of a pool at once, on a canvas: 4 or 10,000. A worker keeps its place while states change, so that a person
 // learns where things are. One element has the focus; arrow keys walk, Enter opens, and the worker under it is told in words.
-import { h, say } from "./dom.js";
-import { address, workerId } from "./format.js";
-import { kind, ORDER, sprites, STATES } from "./states.js";
+import { announce, h } from "./dom.js";
+import { resourceUrl, workerId } from "./format.js";
+import { ORDER, sprites, STATES, workerState } from "./states.js";
 
 /** @typedef {import("./types.d.ts").Worker} Worker */
 
 /** Sizes of a place, of which the largest is taken that has all workers in sight. */
-const SIZES = [26, 22, 18, 15, 13, 11, 9, 8, 7];
+const CELL_SIZES = [26, 22, 18, 15, 13, 11, 9, 8, 7];
 /** Below this size there is no room for more than the state. */
-const SMALL = 10;
+const MIN_DETAIL_SIZE = 10;
 
 /** @param {{describe: (worker?: Worker) => void, open: (worker: Worker) => void}} options */
 export function grid({ describe, open }) {
-  const about = { class: "grid", tabindex: "0", role: "application", "aria-label": "Workers as a map" };
-  const canvas = h("canvas", about);
-  const pen = /** @type {CanvasRenderingContext2D} */ (canvas.getContext("2d", { willReadFrequently: true }));
+  const attributes = { class: "grid", tabindex: "0", role: "application", "aria-label": "Workers as a map" };
+  const canvas = h("canvas", attributes);
+  const context = /** @type {CanvasRenderingContext2D} */ (canvas.getContext("2d", { willReadFrequently: true }));
   /** @type {Worker[]} */
   let shown = [];
   /** Their places in the order of `shown`, as pairs of numbers. */
-  let places = new Float32Array();
+  let positions = new Float32Array();
   /** @type {Map<Worker, number>} */
-  let numbers = new Map();
+  let indexes = new Map();
   /** @type {[string, number][]} name and length of each group; one without a name if they are not grouped */
   let groups = [];
   /** @type {ReturnType<typeof sprites> | undefined} */
   let marks;
-  let [cell, scale, at, frame] = [22, 1, -1, 0];
+  let [cell, scale, selected, frame] = [22, 1, -1, 0];
   /** The width for which all have their places. */
-  let laid = 0;
+  let layoutWidth = 0;
   /** @type {Set<number>} */
   const dirty = new Set();
   const colours = { ink: "", dim: "" };
 
   /**
    * A name as far as there is room. Names of hosts differ at their ends, so the middle is left out.
-   * @param {string} name @param {number} room
+   * @param {string} name @param {number} maxWidth
    */
-  function fitting(name, room) {
+  function truncate(name, maxWidth) {
     let text = name;
-    for (let kept = name.length - 1; kept > 1 && pen.measureText(text).width > room; kept--) {
+    for (let kept = name.length - 1; kept > 1 && context.measureText(text).width > maxWidth; kept--) {
       text = `${name.slice(0, Math.ceil(kept / 2))}…${name.slice(-Math.floor(kept / 2))}`;
     }
     return text;
@@ -47,19 +47,19 @@ export function grid({ describe, open }) {
 
   /** Gives each worker its place. Returns where the names of groups stand. @param {number} width @param {number} gutter */
   function arrange(width, gutter) {
-    const tall = Math.min(520, innerHeight * 0.55);
+    const maxHeight = Math.min(520, innerHeight * 0.55);
     const gap = groups.length > 1 ? 0.35 : 0;
     const across = (/** @type {number} */ size) => Math.max(1, Math.floor((width - gutter) / size));
     const rows = (/** @type {number} */ size) =>
       groups.reduce((sum, [, length]) => sum + Math.ceil(length / across(size)) + gap, 0);
-    cell = SIZES.find((size) => rows(size) * size <= tall) ?? SIZES.at(-1) ?? 7;
-    places = new Float32Array(shown.length * 2);
+    cell = CELL_SIZES.find((size) => rows(size) * size <= maxHeight) ?? CELL_SIZES.at(-1) ?? 7;
+    positions = new Float32Array(shown.length * 2);
     let [y, i] = [0, 0];
     const heads = groups.map(([name, length]) => {
       const top = y;
       for (let n = 0; n < length; n++, i++) {
-        places[i * 2] = gutter + (n % across(cell)) * cell;
-        places[i * 2 + 1] = y + Math.floor(n / across(cell)) * cell;
+        positions[i * 2] = gutter + (n % across(cell)) * cell;
+        positions[i * 2 + 1] = y + Math.floor(n / across(cell)) * cell;
       }
       y += Math.ceil(length / across(cell)) * cell + gap * cell;
       return /** @type {const} */ ([name, top]);
@@ -67,15 +67,15 @@ export function grid({ describe, open }) {
     return { heads, height: Math.max(cell, Math.ceil(y)) };
   }
 
-  function lay() {
+  function layout() {
     const width = canvas.clientWidth;
     if (!width) return;
-    laid = width;
+    layoutWidth = width;
     scale = devicePixelRatio || 1;
     const css = getComputedStyle(canvas);
     const font = `12px ${css.fontFamily}`;
-    pen.font = font;
-    const widest = Math.max(0, ...groups.map(([name]) => (name ? pen.measureText(name).width + 16 : 0)));
+    context.font = font;
+    const widest = Math.max(0, ...groups.map(([name]) => (name ? context.measureText(name).width + 16 : 0)));
     const gutter = Math.min(width * 0.3, widest);
     const { heads, height } = arrange(width, gutter);
     canvas.style.height = `${height}px`;
@@ -83,12 +83,12 @@ export function grid({ describe, open }) {
     canvas.height = Math.round(height * scale);
     marks = sprites(cell - Math.max(2, cell * 0.22), scale);
     Object.assign(colours, { ink: css.getPropertyValue("--ink"), dim: css.getPropertyValue("--dim") });
-    pen.setTransform(scale, 0, 0, scale, 0, 0);
-    Object.assign(pen, { font, fillStyle: colours.dim, textBaseline: "top" });
+    context.setTransform(scale, 0, 0, scale, 0, 0);
+    Object.assign(context, { font, fillStyle: colours.dim, textBaseline: "top" });
     for (const [name, top] of heads) {
-      if (name) pen.fillText(fitting(name, gutter - 12), 0, top + Math.max(0, (cell - 14) / 2));
+      if (name) context.fillText(truncate(name, gutter - 12), 0, top + Math.max(0, (cell - 14) / 2));
     }
-    if (cell < SMALL) stamp(marks);
+    if (cell < MIN_DETAIL_SIZE) drawAllAsPixels(marks);
     else for (let i = 0; i < shown.length; i++) draw(i);
   }
 
@@ -96,8 +96,8 @@ export function grid({ describe, open }) {
    * All at once, copied as pixels: ten thousand separate drawings would take a tenth of a second.
    * @param {ReturnType<typeof sprites>} marks
    */
-  function stamp(marks) {
-    const whole = pen.getImageData(0, 0, canvas.width, canvas.height);
+  function drawAllAsPixels(marks) {
+    const whole = context.getImageData(0, 0, canvas.width, canvas.height);
     const to = new Uint32Array(whole.data.buffer);
     const size = marks.BUSY.width;
     const pixels = (/** @type {HTMLCanvasElement} */ mark) => {
@@ -107,33 +107,33 @@ export function grid({ describe, open }) {
     const from = new Map(ORDER.map((state) => [state, pixels(marks[state])]));
     const inset = Math.max(1, cell * 0.11);
     shown.forEach((worker, i) => {
-      const mark = from.get(kind(worker));
-      const left = Math.round(((places[i * 2] ?? 0) + inset) * scale);
-      let start = Math.round(((places[i * 2 + 1] ?? 0) + inset) * scale) * canvas.width + left;
+      const mark = from.get(workerState(worker));
+      const left = Math.round(((positions[i * 2] ?? 0) + inset) * scale);
+      let start = Math.round(((positions[i * 2 + 1] ?? 0) + inset) * scale) * canvas.width + left;
       for (let row = 0; mark && row < size && start + size <= to.length; row++, start += canvas.width) {
         to.set(mark.subarray(row * size, (row + 1) * size), start);
       }
     });
-    pen.putImageData(whole, 0, 0);
+    context.putImageData(whole, 0, 0);
   }
 
   /** @param {number} i */
   function draw(i) {
-    const [worker, x, y] = [shown[i], places[i * 2] ?? 0, places[i * 2 + 1] ?? 0];
-    const mark = worker && marks?.[kind(worker)];
+    const [worker, x, y] = [shown[i], positions[i * 2] ?? 0, positions[i * 2 + 1] ?? 0];
+    const mark = worker && marks?.[workerState(worker)];
     if (!mark) return;
-    pen.clearRect(x, y, cell, cell);
+    context.clearRect(x, y, cell, cell);
     const inset = Math.max(1, cell * 0.11);
     const size = mark.width / scale;
-    pen.drawImage(mark, x + inset, y + inset, size, size);
-    if (worker.cordon && cell >= SMALL) {
-      pen.fillStyle = colours.ink;
-      pen.fillRect(x + inset, y + cell - 1.5, size, 1.5);
+    context.drawImage(mark, x + inset, y + inset, size, size);
+    if (worker.cordon && cell >= MIN_DETAIL_SIZE) {
+      context.fillStyle = colours.ink;
+      context.fillRect(x + inset, y + cell - 1.5, size, 1.5);
     }
-    if (i !== at) return;
-    pen.strokeStyle = colours.ink;
-    pen.lineWidth = 1.5;
-    pen.strokeRect(x + 0.75, y + 0.75, cell - 1.5, cell - 1.5);
+    if (i !== selected) return;
+    context.strokeStyle = colours.ink;
+    context.lineWidth = 1.5;
+    context.strokeRect(x + 0.75, y + 0.75, cell - 1.5, cell - 1.5);
   }
 
   function paint() {
@@ -142,78 +142,78 @@ export function grid({ describe, open }) {
     dirty.clear();
   }
   /** @param {number | undefined} i */
-  const soon = (i) => {
+  const invalidate = (i) => {
     if (i === undefined || i < 0) return;
     dirty.add(i);
     frame ||= requestAnimationFrame(paint);
   };
 
   /** @param {number} i */
-  function choose(i, aloud = false) {
-    const before = at;
-    at = i;
-    soon(before);
-    soon(i);
+  function select(i, aloud = false) {
+    const before = selected;
+    selected = i;
+    invalidate(before);
+    invalidate(i);
     const worker = shown[i];
     describe(worker);
-    if (aloud && worker) say(`${workerId(worker.name)}, ${STATES[kind(worker)].word}`);
+    if (aloud && worker) announce(`${workerId(worker.name)}, ${STATES[workerState(worker)].word}`);
   }
   /** The number of the worker there, or -1. @param {PointerEvent | MouseEvent} event */
-  function under(event) {
+  function indexAt(event) {
     const box = canvas.getBoundingClientRect();
     const [x, y] = [event.clientX - box.left, event.clientY - box.top];
     for (let i = 0; i < shown.length; i++) {
-      const [left, top] = [places[i * 2] ?? 0, places[i * 2 + 1] ?? 0];
+      const [left, top] = [positions[i * 2] ?? 0, positions[i * 2 + 1] ?? 0];
       if (x >= left && x < left + cell && y >= top && y < top + cell) return i;
     }
     return -1;
   }
   canvas.addEventListener("pointermove", (event) => {
-    const i = under(event);
-    if (i !== at) choose(i);
+    const i = indexAt(event);
+    if (i !== selected) select(i);
     canvas.style.cursor = i < 0 ? "" : "pointer";
   });
-  canvas.addEventListener("pointerleave", () => choose(-1));
+  canvas.addEventListener("pointerleave", () => select(-1));
   /** Like a link: with the middle button, Ctrl or Cmd in a tab of its own. @param {MouseEvent} event */
   const clicked = (event) => {
-    const worker = shown[under(event)];
+    const worker = shown[indexAt(event)];
     if (!worker || event.button > 1) return;
-    if (event.button || event.ctrlKey || event.metaKey) window.open(address(worker.name));
+    if (event.button || event.ctrlKey || event.metaKey) window.open(resourceUrl(worker.name));
     else open(worker);
   };
   canvas.addEventListener("click", clicked);
   canvas.addEventListener("auxclick", clicked);
   canvas.addEventListener("focus", () => {
-    if (at < 0 && canvas.matches(":focus-visible")) choose(0, true);
+    if (selected < 0 && canvas.matches(":focus-visible")) select(0, true);
   });
-  canvas.addEventListener("blur", () => choose(-1));
+  canvas.addEventListener("blur", () => select(-1));
   canvas.addEventListener("keydown", (event) => {
-    const row = places.findIndex((place, i) => i % 2 === 1 && place > (places[1] ?? 0));
+    const row = positions.findIndex((place, i) => i % 2 === 1 && place > (positions[1] ?? 0));
     const across = row < 0 ? shown.length : (row - 1) / 2;
     const end = shown.length - 1;
     /** @type {Record<string, number>} */
     const moves = {
-      ArrowLeft: at - 1,
-      ArrowRight: at + 1,
-      ArrowUp: at - across,
-      ArrowDown: at + across,
+      ArrowLeft: selected - 1,
+      ArrowRight: selected + 1,
+      ArrowUp: selected - across,
+      ArrowDown: selected + across,
       Home: 0,
       End: end,
     };
     const to = moves[event.key];
-    const worker = shown[at];
+    const worker = shown[selected];
     if (to !== undefined) {
       event.preventDefault();
-      choose(Math.min(end, Math.max(0, to)), true);
+      select(Math.min(end, Math.max(0, to)), true);
     } else if (event.key === "Enter" && worker) open(worker);
   });
   // Its height follows from its width, and must not change while sizes are told.
-  const watcher = new ResizeObserver(() => {
-    if (canvas.clientWidth !== laid) requestAnimationFrame(lay);
+  const observer = new ResizeObserver(() => {
+    if (canvas.clientWidth !== layoutWidth) requestAnimationFrame(layout);
   });
-  watcher.observe(canvas);
+  observer.observe(canvas);
   const scheme = matchMedia("(prefers-color-scheme: dark)");
-  scheme.addEventListener("change", lay);
+  scheme.addEventListener("change", layout);
 
   return {
     element: canvas,
@@ -223,18 +223,18 @@ export function grid({ describe, open }) {
       if (by) parts.sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
       shown = parts.flatMap(([, part]) => part);
       groups = parts.map(([name, part]) => [name, part.length]);
-      numbers = new Map(shown.map((worker, i) => [worker, i]));
+      indexes = new Map(shown.map((worker, i) => [worker, i]));
       dirty.clear();
-      at = -1;
-      lay();
+      selected = -1;
+      layout();
     },
     /** Draws only these again. @param {Worker[]} workers */
     changed(workers) {
-      for (const worker of workers) soon(numbers.get(worker));
+      for (const worker of workers) invalidate(indexes.get(worker));
     },
     close() {
-      watcher.disconnect();
-      scheme.removeEventListener("change", lay);
+      observer.disconnect();
+      scheme.removeEventListener("change", layout);
       cancelAnimationFrame(frame);
     },
   };

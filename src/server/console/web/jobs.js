@@ -1,11 +1,11 @@
 // Jobs that wait, run and have ended, in one form; where their pages are; and the dialog that stops one.
-import { copyable, open } from "./actions.js";
-import { call, list, Refused, STALE } from "./api.js";
-import { h, refill, say } from "./dom.js";
+import { copyable, openDialog } from "./actions.js";
+import { ApiError, call, list, STALE } from "./api.js";
+import { announce, h, refill } from "./dom.js";
 import { hostOf, poolId, workerId } from "./format.js";
 import { quote } from "./orders.js";
 import { glyph } from "./states.js";
-import { locked, old, state } from "./store.js";
+import { readOnlyReason, staleness, state } from "./store.js";
 
 /**
  * @typedef {import("./types.d.ts").Job} Job
@@ -30,27 +30,27 @@ const STATES = {
 /** @param {Job} job */
 export const isLive = (job) => ["STATE_WAITING", "STATE_RUNNING"].includes(job.state);
 /** How it stands, with its shape. @param {Job} job */
-export function standing({ state, exitCode }) {
-  const [word, like] = STATES[state] ?? ["unknown", "RETIRED"];
-  return [glyph(like), word, state === "STATE_FAILED" && exitCode !== undefined ? ` (${exitCode})` : ""];
+export function jobStatus({ state, exitCode }) {
+  const [word, shape] = STATES[state] ?? ["unknown", "RETIRED"];
+  return [glyph(shape), word, state === "STATE_FAILED" && exitCode !== undefined ? ` (${exitCode})` : ""];
 }
 /** Whose job of a CI system it is: most of them are called `build` or `test`. @param {Job} job */
 export const origin = ({ jobLabels }) => jobLabels?.repository ?? jobLabels?.pipeline;
 /** The name that means no other job, as a shell takes it. @param {Job} job */
 export const exactName = ({ jobId, epoch }) => `${jobId.startsWith("-") ? "-- " : ""}${quote(`${jobId}@${epoch}`)}`;
 /** The address of its page. @param {Pick<Job, "worker" | "epoch" | "waiter">} job */
-export const pageOf = ({ worker, epoch, waiter }) =>
+export const jobUrl = ({ worker, epoch, waiter }) =>
   `#/jobs/${poolId(waiter?.pool ?? worker)}/${waiter ? "-" : workerId(worker)}/${epoch}`;
 
 /** In the order in which they will be served. In a pool that is not shared they come in that order. @param {Waiter[]} waiters */
-export function inTurn(waiters) {
-  const turn = (/** @type {Waiter} */ { heldBackBy, stuck, reason, ahead = 0 }) =>
+export function sortByServiceOrder(waiters) {
+  const rank = (/** @type {Waiter} */ { heldBackBy, stuck, reason, ahead = 0 }) =>
     !reason ? 0 : heldBackBy || stuck ? 2 ** 32 : ahead;
-  return waiters.toSorted((one, other) => one.pool.localeCompare(other.pool) || turn(one) - turn(other));
+  return waiters.toSorted((one, other) => one.pool.localeCompare(other.pool) || rank(one) - rank(other));
 }
 
 /** @param {Waiter} waiter @returns {Job} */
-export function waiting(waiter) {
+export function waiterAsJob(waiter) {
   const { jobId, holder, jobLabels, queuedAt } = waiter;
   return {
     jobId,
@@ -65,7 +65,7 @@ export function waiting(waiter) {
 }
 
 /** @param {Worker} worker @returns {Job[]} */
-export function running(worker) {
+export function runningJobs(worker) {
   if (!worker.lease) return [];
   const { jobId, epoch, holder, jobLabels, grantedAt: beganAt } = worker.lease;
   return [{
@@ -82,71 +82,71 @@ export function running(worker) {
 
 /**
  * All items of a list; an account that has only some pools asks for each of them.
- * @param {string} method @param {string} of the field of the request that names a pool
+ * @param {string} method @param {string} poolField the field of the request that names a pool
  * @param {object} request @param {string} field
  */
-export async function everywhere(method, of, request, field) {
+export async function listInAllPools(method, poolField, request, field) {
   try {
     return await list(method, request, field);
-  } catch (problem) {
-    if (!(problem instanceof Refused && problem.code === "permission_denied")) throw problem;
-    const lists = [...state.pools.keys()].map((pool) => list(method, { ...request, [of]: pool }, field));
+  } catch (error) {
+    if (!(error instanceof ApiError && error.code === "permission_denied")) throw error;
+    const lists = [...state.pools.keys()].map((pool) => list(method, { ...request, [poolField]: pool }, field));
     return (await Promise.all(lists)).flat();
   }
 }
 
 /** Those that wait in the order of their queues, then those that run, the newest first. @returns {Promise<Job[]>} */
-export async function live() {
-  const waiters = await everywhere("PoolService/ListWaiters", "pool", {}, "waiters");
-  const asked = { readMask: FIELDS, states: ["STATE_BUSY"] };
-  const busy = (await everywhere("WorkerService/ListWorkers", "parent", asked, "workers")).flatMap(running);
-  return [...waiters.map(waiting), ...busy.sort((a, b) => (BigInt(a.epoch) < BigInt(b.epoch) ? 1 : -1))];
+export async function listLiveJobs() {
+  const waiters = await listInAllPools("PoolService/ListWaiters", "pool", {}, "waiters");
+  const request = { readMask: FIELDS, states: ["STATE_BUSY"] };
+  const busy = (await listInAllPools("WorkerService/ListWorkers", "parent", request, "workers")).flatMap(runningJobs);
+  return [...waiters.map(waiterAsJob), ...busy.sort((a, b) => (BigInt(a.epoch) < BigInt(b.epoch) ? 1 : -1))];
 }
 
-/** The last so many that have ended and fit. @param {object} request @param {number} most @returns {Promise<Job[]>} */
-export async function ended(request, most) {
+/** The last so many that have ended and fit. @param {object} request @param {number} limit @returns {Promise<Job[]>} */
+export async function listEndedJobs(request, limit) {
   /** @type {Job[]} */
   const jobs = [];
   let pageToken = "";
   do {
-    const page = { ...request, ...STALE, pageSize: most - jobs.length, pageToken };
+    const page = { ...request, ...STALE, pageSize: limit - jobs.length, pageToken };
     // Behind an address of several replicas a further page may be refused.
-    const answer = await call("JobService/ListEndedJobs", page).catch((problem) => {
-      if (!pageToken) throw problem;
+    const response = await call("JobService/ListEndedJobs", page).catch((error) => {
+      if (!pageToken) throw error;
       return {};
     });
-    jobs.push(...answer.jobs ?? []);
-    pageToken = answer.nextPageToken ?? "";
-  } while (pageToken && jobs.length < most);
+    jobs.push(...response.jobs ?? []);
+    pageToken = response.nextPageToken ?? "";
+  } while (pageToken && jobs.length < limit);
   return jobs;
 }
 
 /** Why no job can be stopped here, or nothing. Whose jobs an account may stop is for the cluster to say. */
-export const unstoppable = () => (state.account && !old() ? "" : locked());
+export const stopDisabledReason = () => (state.account && !staleness() ? "" : readOnlyReason());
 
 /** Asks whether to stop a job. The order names its lease, so that it never meets the next one. @param {Job} job */
-export function stop(job) {
+export function confirmStop(job) {
   const refusal = h("div", { class: "refusal", role: "alert" });
   const line = copyable(`remuda stop ${exactName(job)}`);
   const oninput = () =>
     line.set(`remuda stop ${reason.value ? `--reason=${quote(reason.value)} ` : ""}${exactName(job)}`);
   const reason = h("input", { type: "text", maxlength: "256", autocomplete: "off", oninput });
-  const go = h("button", { type: "submit", class: "primary harsh" }, "Stop");
+  const submitButton = h("button", { type: "submit", class: "primary harsh" }, "Stop");
   const onsubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();
-    go.disabled = true;
+    submitButton.disabled = true;
     const which = job.waiter ? { waiter: job.epoch } : { worker: job.worker, epoch: job.epoch };
     try {
       await call("JobService/StopJob", { ...which, actor: "console", reason: reason.value.trim() });
       dialog.close();
-      say("Stop: done");
-    } catch (problem) {
-      go.disabled = false;
-      const isKnown = problem instanceof Refused && problem.code && problem.facts.outcome !== "unknown";
+      announce("Stop: done");
+    } catch (error) {
+      submitButton.disabled = false;
+      const isKnown = error instanceof ApiError && error.code && error.facts.outcome !== "unknown";
       refill(
         refusal,
         h("b", {}, isKnown ? "Refused." : "It may have been stopped."),
-        h("p", {}, `${problem}`.replace(/^Error: /, "")),
+        h("p", {}, `${error}`.replace(/^Error: /, "")),
       );
     }
   };
@@ -164,7 +164,7 @@ export function stop(job) {
     h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "visible to others"), reason),
     line.element,
     refusal,
-    h("div", { class: "buttons" }, cancel, go),
+    h("div", { class: "buttons" }, cancel, submitButton),
   );
-  const dialog = open({ "aria-labelledby": "asks" }, form);
+  const dialog = openDialog({ "aria-labelledby": "asks" }, form);
 }

@@ -1,10 +1,10 @@
 // Keys that work on every page, and the dialog that lists them. Single letters can be switched off: who speaks to the machine,
 // or hits keys by accident, would set them off.
-import { open } from "./actions.js";
+import { openDialog } from "./actions.js";
 import { h } from "./dom.js";
-import { find } from "./finder.js";
+import { openFinder } from "./finder.js";
 
-const STORED = "remuda-letters";
+const STORAGE_KEY = "remuda-letters";
 const KEYS = [
   ["/", "Find a worker, job, host or pool"],
   ["f", "Filter this page"],
@@ -21,51 +21,54 @@ const KEYS = [
 /** @type {Record<string, string>} */
 const PAGES = { "g j": "#/jobs", "g o": "#/", "g w": "#/pools/-", "g e": "#/events", "g c": "#/cluster" };
 
-let letters = true;
+let shortcutsEnabled = true;
 try {
-  letters = localStorage.getItem(STORED) !== "off";
+  shortcutsEnabled = localStorage.getItem(STORAGE_KEY) !== "off";
 } catch {
   // A browser that stores nothing begins with the keys each time.
 }
 
 /** Lists the keys. */
-export function help() {
+export function showShortcuts() {
   const onchange = () => {
-    letters = switched.checked;
+    shortcutsEnabled = checkbox.checked;
     try {
-      localStorage.setItem(STORED, letters ? "on" : "off");
+      localStorage.setItem(STORAGE_KEY, shortcutsEnabled ? "on" : "off");
     } catch {
       // They are as chosen until the page is closed.
     }
   };
-  const switched = h("input", { type: "checkbox", checked: letters, onchange });
-  open(
+  const checkbox = h("input", { type: "checkbox", checked: shortcutsEnabled, onchange });
+  openDialog(
     { "aria-label": "Keys" },
     h("h2", {}, "Keys"),
     h("dl", { class: "keys" }, KEYS.map(([key, text]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, text)])),
-    h("label", { class: "tick" }, switched, "Enable single-key shortcuts"),
+    h("label", { class: "tick" }, checkbox, "Enable single-key shortcuts"),
     h("form", { method: "dialog", class: "buttons" }, h("button", { class: "plain" }, "Close")),
   );
 }
 
-let before = "";
+let prefix = "";
 /** @type {Record<string, () => void>} */
-const ACTS = {
-  "/": find,
-  "?": help,
+const HANDLERS = {
+  "/": openFinder,
+  "?": showShortcuts,
   f: () => /** @type {HTMLElement | null} */ (document.querySelector("main [data-filter]"))?.focus(),
 };
 
 addEventListener("keydown", (event) => {
   const typing = event.target instanceof Element && event.target.matches("input, select, textarea");
-  if (!letters || typing || event.ctrlKey || event.metaKey || event.altKey || document.querySelector("dialog[open]")) {
+  if (
+    !shortcutsEnabled || typing || event.ctrlKey || event.metaKey || event.altKey ||
+    document.querySelector("dialog[open]")
+  ) {
     return;
   }
-  const page = PAGES[before + event.key];
-  const act = before ? undefined : ACTS[event.key];
-  before = event.key === "g" ? "g " : "";
-  if (!page && !act) return;
+  const page = PAGES[prefix + event.key];
+  const handler = prefix ? undefined : HANDLERS[event.key];
+  prefix = event.key === "g" ? "g " : "";
+  if (!page && !handler) return;
   event.preventDefault();
   if (page) location.hash = page;
-  act?.();
+  handler?.();
 });

@@ -2,13 +2,13 @@
 import { h, refill } from "./dom.js";
 
 /** Rows above and below those in sight. */
-const EXTRA = 8;
+const OVERSCAN_ROWS = 8;
 /** The height of a row of two lines on phones, see `style.css`. */
-const NARROW = 50;
+const NARROW_ROW_HEIGHT = 50;
 
 /**
  * @template Item
- * @typedef {object} Listed
+ * @typedef {object} ListOptions
  * @property {string} label
  * @property {[string, string][]} columns title and class of each
  * @property {(item: Item) => import("./types.d.ts").Child[]} row the contents of the cells
@@ -18,7 +18,7 @@ const NARROW = 50;
  * @property {string} [empty] what stands there without items
  */
 
-/** @template Item @param {Listed<Item>} options */
+/** @template Item @param {ListOptions<Item>} options */
 export function list({ columns, row, href, link = 0, line = 30, label, empty = "Nothing matches." }) {
   const narrow = matchMedia("(max-width: 720px)");
   let height = line;
@@ -34,7 +34,7 @@ export function list({ columns, row, href, link = 0, line = 30, label, empty = "
   let [first, last] = [-1, -1];
 
   /** @param {Item} item @param {number} i */
-  const make = (item, i) => {
+  const renderRow = (item, i) => {
     const to = href?.(item);
     const cells = row(item).map((cell, c) =>
       h("span", { class: columns[c]?.[1], role: "cell" }, c === link && to ? h("a", { href: to }, cell) : cell)
@@ -42,31 +42,31 @@ export function list({ columns, row, href, link = 0, line = 30, label, empty = "
     const css = { top: `${i * height}px`, height: `${height}px` };
     return h("div", { class: "tr", role: "row", "aria-rowindex": i + 2, css }, cells);
   };
-  const paint = (anew = false) => {
-    const from = Math.max(0, Math.floor(scroller.scrollTop / height) - EXTRA);
-    const to = Math.min(items.length, Math.ceil((scroller.scrollTop + scroller.clientHeight) / height) + EXTRA);
+  const paint = (force = false) => {
+    const from = Math.max(0, Math.floor(scroller.scrollTop / height) - OVERSCAN_ROWS);
+    const to = Math.min(items.length, Math.ceil((scroller.scrollTop + scroller.clientHeight) / height) + OVERSCAN_ROWS);
     const same = from === first && to === last;
-    if (!anew && same) return;
+    if (!force && same) return;
     [first, last] = [from, to];
     drawn = items.slice(from, to);
     const rows = items.length
-      ? drawn.map((item, i) => make(item, from + i))
+      ? drawn.map((item, i) => renderRow(item, from + i))
       : [h("p", { class: "nothing", role: "row" }, h("span", { role: "cell" }, empty))];
     if (same) return refill(body, rows);
     const active = document.activeElement;
     const focused = active && body.contains(active) && active.closest(".tr")?.getAttribute("aria-rowindex");
     body.replaceChildren(...rows);
-    const back = focused ? body.querySelector(`[aria-rowindex="${focused}"] a`) : null;
-    if (back instanceof HTMLElement) back.focus({ preventScroll: true });
+    const refocus = focused ? body.querySelector(`[aria-rowindex="${focused}"] a`) : null;
+    if (refocus instanceof HTMLElement) refocus.focus({ preventScroll: true });
   };
   const measure = () => {
-    height = narrow.matches ? NARROW : line;
+    height = narrow.matches ? NARROW_ROW_HEIGHT : line;
     body.style.height = items.length ? `${items.length * height}px` : "auto";
     paint(true);
   };
   scroller.addEventListener("scroll", () => paint(), { passive: true });
-  const watcher = new ResizeObserver(() => requestAnimationFrame(measure));
-  watcher.observe(scroller);
+  const observer = new ResizeObserver(() => requestAnimationFrame(measure));
+  observer.observe(scroller);
 
   return {
     element: scroller,
@@ -96,7 +96,7 @@ export function list({ columns, row, href, link = 0, line = 30, label, empty = "
     /** The first item in sight. */
     top: () => items[Math.ceil(scroller.scrollTop / height)],
     atEnd: () => scroller.scrollHeight - scroller.scrollTop - scroller.clientHeight < height * 2,
-    atTop: () => scroller.scrollTop < height * EXTRA,
-    close: () => watcher.disconnect(),
+    atTop: () => scroller.scrollTop < height * OVERSCAN_ROWS,
+    close: () => observer.disconnect(),
   };
 }

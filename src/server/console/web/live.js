@@ -15,45 +15,45 @@ const KINDS = /** @type {const} */ (["state", "workers", "events", "stale", "gon
 /** A broken stream is tried again after this long. */
 const RETRY_MS = 1000;
 /** The replica says something every five seconds. Where nothing comes for longer, something in between keeps it until the end. */
-const MUTE_MS = 7000;
+const SILENCE_TIMEOUT_MS = 7000;
 /** Then the stream is asked for in pieces, one each second; and after this long as a whole again. */
-const PIECES_MS = 600_000;
+const POLLING_DURATION_MS = 600_000;
 /** What several tabs ask for within this time is asked for at once. */
-const SETTLE_MS = 50;
+const DEBOUNCE_MS = 50;
 /** A hidden tab lets go after this long. */
-const HIDDEN_MS = 30_000;
+const HIDDEN_TIMEOUT_MS = 30_000;
 /** How often a tab says what it shows, and for how long that counts. */
-const [SAY_MS, FORGET_MS] = [5000, 16_000];
+const [HEARTBEAT_MS, TAB_TIMEOUT_MS] = [5000, 16_000];
 
 const channel = new BroadcastChannel(NAME);
-const me = crypto.getRandomValues(new Uint32Array(2)).join("-");
-const shares = "locks" in navigator;
+const tabId = crypto.getRandomValues(new Uint32Array(2)).join("-");
+const canShare = "locks" in navigator;
 
 /** What this tab shows. */
-let wanted = { pools: /** @type {string[]} */ ([]), routine: false };
-/** What the others show, and when they said so. @type {Map<string, {want: typeof wanted, at: number}>} */
-const others = new Map();
+let subscription = { pools: /** @type {string[]} */ ([]), routine: false };
+/** What the others show, and when they said so. @type {Map<string, {want: typeof subscription, at: number}>} */
+const otherTabs = new Map();
 /** What resumes after the last message. */
-let token = "";
+let resumeToken = "";
 /** The last state, for tabs that come later. */
-let latest = "";
+let latestState = "";
 /** This tab takes part; it has the stream; it never takes part again. */
-let [awake, leads, over] = [false, false, false];
+let [joined, ownsStream, stopped] = [false, false, false];
 /** @type {EventSource | undefined} */
 let source;
-let asked = "";
-let [opening, hiding, muting] = [0, 0, 0];
+let currentQuery = "";
+let [openTimer, hiddenTimer, silenceTimer] = [0, 0, 0];
 /** Until then the stream comes in pieces. */
-let piecesUntil = 0;
+let pollUntil = 0;
 /** Ends this tab's part in it. */
 let leave = () => {};
 /** @type {(kind: Kind, data: any) => void} */
 let listener = () => {};
 
 /** What all tabs together need, as the replica is asked for it. */
-function question() {
-  for (const [tab, { at }] of others) if (Date.now() - at > FORGET_MS) others.delete(tab);
-  const wants = [wanted, ...[...others.values()].map(({ want }) => want)];
+function streamQuery() {
+  for (const [tab, { at }] of otherTabs) if (Date.now() - at > TAB_TIMEOUT_MS) otherTabs.delete(tab);
+  const wants = [subscription, ...[...otherTabs.values()].map(({ want }) => want)];
   const pools = [...new Set(wants.flatMap((want) => want.pools))].sort();
   const routine = wants.some((want) => want.routine) ? "1" : "";
   return String(new URLSearchParams({ pools: pools.includes("-") ? "-" : pools.join(","), routine }));
@@ -61,155 +61,161 @@ function question() {
 
 /** Opens the stream, or another one if more or less is needed by now. */
 function open() {
-  const next = question();
-  if (!leads || (source && next === asked)) return;
+  const next = streamQuery();
+  if (!ownsStream || (source && next === currentQuery)) return;
   close();
-  asked = next;
-  const brief = Date.now() < piecesUntil;
-  const stream = new EventSource(`${API}live?${asked}&after=${encodeURIComponent(token)}${brief ? "&brief=1" : ""}`);
+  currentQuery = next;
+  const brief = Date.now() < pollUntil;
+  const stream = new EventSource(
+    `${API}live?${currentQuery}&after=${encodeURIComponent(resumeToken)}${brief ? "&brief=1" : ""}`,
+  );
   source = stream;
-  let heard = false;
-  const listen = () => {
-    clearTimeout(muting);
-    muting = setTimeout(() => {
+  let received = false;
+  const resetSilenceTimer = () => {
+    clearTimeout(silenceTimer);
+    silenceTimer = setTimeout(() => {
       if (source !== stream) return;
-      piecesUntil = Date.now() + PIECES_MS;
+      pollUntil = Date.now() + POLLING_DURATION_MS;
       close();
       open();
-    }, MUTE_MS);
+    }, SILENCE_TIMEOUT_MS);
   };
-  listen();
+  resetSilenceTimer();
   for (const kind of KINDS) {
     stream.addEventListener(kind, (event) => {
       if (source !== stream) return;
-      heard = true;
-      listen();
-      pass(kind, event.data, event.lastEventId);
+      received = true;
+      resetSilenceTimer();
+      broadcast(kind, event.data, event.lastEventId);
     });
   }
   stream.addEventListener("error", () => {
     if (source !== stream) return;
     close();
-    if (!brief || !heard) pass("broken", "{}", "");
+    if (!brief || !received) broadcast("broken", "{}", "");
     openIn(RETRY_MS);
   });
 }
 
 /** @param {number} ms */
 function openIn(ms) {
-  clearTimeout(opening);
-  opening = setTimeout(open, ms);
+  clearTimeout(openTimer);
+  openTimer = setTimeout(open, ms);
 }
 
 function close() {
-  clearTimeout(opening);
-  clearTimeout(muting);
+  clearTimeout(openTimer);
+  clearTimeout(silenceTimer);
   source?.close();
   source = undefined;
 }
 
 /** @param {Kind} kind @param {string} data @param {string} id */
-function pass(kind, data, id) {
-  if (shares) channel.postMessage({ kind, data, id });
-  hear(kind, data, id);
+function broadcast(kind, data, id) {
+  if (canShare) channel.postMessage({ kind, data, id });
+  receive(kind, data, id);
 }
 
 /** @param {Kind} kind @param {string} data @param {string} id */
-function hear(kind, data, id) {
-  token = id || token;
-  if (kind === "state") latest = data;
+function receive(kind, data, id) {
+  resumeToken = id || resumeToken;
+  if (kind === "state") latestState = data;
   listener(kind, JSON.parse(data));
 }
 
 /** Tells the tab with the stream what this one shows. */
-function announce() {
-  if (shares && awake && !leads) channel.postMessage({ tab: me, want: wanted });
+function sendSubscription() {
+  if (canShare && joined && !ownsStream) channel.postMessage({ tab: tabId, want: subscription });
 }
 
 channel.addEventListener("message", ({ data }) => {
-  if (data.signed && over) return location.reload();
-  if (data.signed && leads) {
+  if (data.signed && stopped) return location.reload();
+  if (data.signed && ownsStream) {
     close();
     openIn(0);
   }
-  if (!shares || !awake) return;
-  if (!leads) {
-    if (data.kind) hear(data.kind, data.data, data.id);
-    if (data.asks) announce();
+  if (!canShare || !joined) return;
+  if (!ownsStream) {
+    if (data.kind) receive(data.kind, data.data, data.id);
+    if (data.asks) sendSubscription();
   } else if (data.tab) {
-    if (!others.has(data.tab) && latest) channel.postMessage({ kind: "state", data: latest, id: token });
-    if (data.want) others.set(data.tab, { want: data.want, at: Date.now() });
-    else others.delete(data.tab);
-    if (source && question() !== asked) openIn(SETTLE_MS);
+    if (!otherTabs.has(data.tab) && latestState) {
+      channel.postMessage({ kind: "state", data: latestState, id: resumeToken });
+    }
+    if (data.want) otherTabs.set(data.tab, { want: data.want, at: Date.now() });
+    else otherTabs.delete(data.tab);
+    if (source && streamQuery() !== currentQuery) openIn(DEBOUNCE_MS);
   }
 });
 
 /** Takes part: with the stream, or with what another tab hears. */
 function join() {
-  awake = true;
-  const waits = new AbortController();
+  joined = true;
+  const controller = new AbortController();
   /** @type {PromiseWithResolvers<void>} */
   const held = Promise.withResolvers();
   leave = () => {
-    [awake, leads] = [false, false];
-    waits.abort();
+    [joined, ownsStream] = [false, false];
+    controller.abort();
     held.resolve();
     close();
-    others.clear();
-    if (shares) channel.postMessage({ tab: me });
+    otherTabs.clear();
+    if (canShare) channel.postMessage({ tab: tabId });
   };
   const lead = () => {
-    leads = true;
-    if (shares) channel.postMessage({ asks: true });
-    openIn(shares ? SETTLE_MS : 0);
+    ownsStream = true;
+    if (canShare) channel.postMessage({ asks: true });
+    openIn(canShare ? DEBOUNCE_MS : 0);
     return held.promise;
   };
-  if (shares) navigator.locks.request(NAME, { signal: waits.signal }, lead).catch(() => {});
+  if (canShare) navigator.locks.request(NAME, { signal: controller.signal }, lead).catch(() => {});
   else lead();
-  announce();
+  sendSubscription();
 }
 
 document.addEventListener("visibilitychange", () => {
-  clearTimeout(hiding);
-  if (over) return;
-  if (document.hidden) hiding = setTimeout(() => leave(), HIDDEN_MS);
-  else if (!awake) {
+  clearTimeout(hiddenTimer);
+  if (stopped) return;
+  if (document.hidden) hiddenTimer = setTimeout(() => leave(), HIDDEN_TIMEOUT_MS);
+  else if (!joined) {
     // What was missed meanwhile is read anew.
-    token = "";
+    resumeToken = "";
     listener("gone", { slept: true });
     join();
   }
 });
 
-let ticked = 0;
+let lastTickAt = 0;
 function tick() {
   // The machine or the tab slept, and the others may have forgotten this one.
-  if (awake && ticked && Date.now() - ticked > FORGET_MS - SAY_MS) listener("gone", { slept: true });
-  ticked = Date.now();
-  announce();
+  if (joined && lastTickAt && Date.now() - lastTickAt > TAB_TIMEOUT_MS - HEARTBEAT_MS) {
+    listener("gone", { slept: true });
+  }
+  lastTickAt = Date.now();
+  sendSubscription();
 }
 
-/** Begins to listen. @param {(kind: Kind, data: any) => void} hears */
-export function connect(hears) {
-  listener = hears;
+/** Begins to listen. @param {(kind: Kind, data: any) => void} onMessage */
+export function connect(onMessage) {
+  listener = onMessage;
   join();
-  setInterval(tick, SAY_MS);
+  setInterval(tick, HEARTBEAT_MS);
 }
 
 /** Ends listening for good: nobody knows who asks, and a stream would be refused each time. */
-export function quit() {
-  over = true;
+export function disconnect() {
+  stopped = true;
   leave();
 }
 
 /** Somebody else looks from now on, in all tabs: what one account is sent may not be for another. */
-export function anew() {
+export function notifyAccountChanged() {
   channel.postMessage({ signed: true });
 }
 
 /** From here on workers of these pools are sent, `-` for all; the routine of leases only if asked for. */
-export function want(/** @type {string[]} */ pools, routine = false) {
-  wanted = { pools, routine };
-  if (leads && source && question() !== asked) openIn(SETTLE_MS);
-  announce();
+export function subscribe(/** @type {string[]} */ pools, routine = false) {
+  subscription = { pools, routine };
+  if (ownsStream && source && streamQuery() !== currentQuery) openIn(DEBOUNCE_MS);
+  sendSubscription();
 }

@@ -3,15 +3,15 @@
 //
 // An order that stops a job names the lease it is about. So it never meets the job that has come in its place, and a worker
 // that nobody held when it was given is never told to stop a job.
-import { call, Refused } from "./api.js";
-import { age, plural, poolId, seconds, shortName, span } from "./format.js";
-import { count, counted, kind } from "./states.js";
+import { ApiError, call } from "./api.js";
+import { age, formatDuration, plural, poolId, seconds, shortName } from "./format.js";
+import { countByState, parseCounts, workerState } from "./states.js";
 import { state } from "./store.js";
 
 /**
  * @typedef {import("./types.d.ts").Worker} Worker
- * @typedef {import("./types.d.ts").Chosen} Chosen
- * @typedef {import("./types.d.ts").Around} Around
+ * @typedef {import("./types.d.ts").ActionOptions} ActionOptions
+ * @typedef {import("./types.d.ts").PoolContext} PoolContext
  * @typedef {"cordon" | "uncordon" | "drain" | "maintenance" | "resume" | "release" | "retire"} Verb
  *
  * @typedef {object} Field a choice in the dialog
@@ -20,25 +20,25 @@ import { state } from "./store.js";
  * @property {[string, string][]} values
  * @property {(worker: Worker) => boolean} [asked] whether it matters for a worker
  *
- * @typedef {object} Order
+ * @typedef {object} Action
  * @property {string} label
  * @property {string} [title] stands before the worker's name in the dialog, if the label cannot
  * @property {string} says
  * @property {(worker: Worker) => boolean} can
  * @property {string} not why it cannot be given
  * @property {Field[]} [fields]
- * @property {(worker: Worker, chosen: Chosen, around: Around) => string[]} effects
- * @property {(jobs: number, chosen: Chosen, around: Around) => string[]} many the same for several workers
- * @property {(worker: Worker, chosen: Chosen) => string[]} [flags]
- * @property {(chosen: Chosen) => boolean} [harsh]
+ * @property {(worker: Worker, chosen: ActionOptions, context: PoolContext) => string[]} effects
+ * @property {(jobs: number, chosen: ActionOptions, context: PoolContext) => string[]} many the same for several workers
+ * @property {(worker: Worker, chosen: ActionOptions) => string[]} [flags]
+ * @property {(chosen: ActionOptions) => boolean} [harsh]
  * @property {string} method
- * @property {(worker: Worker, chosen: Chosen) => object} [request]
+ * @property {(worker: Worker, chosen: ActionOptions) => object} [request]
  */
 
 /** Where orders come from. The replica puts the account before it of whoever has signed in. */
 const ACTOR = "console";
 /** An order that is not answered is sent so often, and never taken after this long. */
-const [ATTEMPTS, VALID_MS] = [4, 60_000];
+const [ATTEMPTS, RETRY_WINDOW_MS] = [4, 60_000];
 
 /**
  * A word as a shell takes it. Job keys and labels are whatever a job says; what cannot be seen is written as its number.
@@ -49,53 +49,54 @@ export function quote(text) {
   if (!/[\p{C}\u2028\u2029]/u.test(text)) return `'${text.replaceAll("'", "'\\''")}'`;
   const escaped = text.replace(
     /[\p{C}\u2028\u2029\\']/gu,
-    (sign) => `\\U${sign.codePointAt(0)?.toString(16).padStart(8, "0")}`,
+    (character) => `\\U${character.codePointAt(0)?.toString(16).padStart(8, "0")}`,
   );
   return `$'${escaped}'`;
 }
 
 /** @param {Worker} worker */
-const job = ({ lease }) => `${lease?.jobId}, which has run for ${span(age(lease?.grantedAt))},`;
+const describeJob = ({ lease }) => `${lease?.jobId}, which has run for ${formatDuration(age(lease?.grantedAt))},`;
 /** @param {Worker} worker */
-const held = (worker) => Boolean(worker.lease);
+const isLeased = (worker) => Boolean(worker.lease);
 /** Whether it is in Maintenance only until it is tried again by itself. @param {Worker} worker */
-const retried = (worker) => kind(worker) === "MAINTENANCE" && Boolean(worker.maintenance?.retryAtMs);
+const hasRetryScheduled = (worker) => workerState(worker) === "MAINTENANCE" && Boolean(worker.maintenance?.retryAtMs);
 /** Whether it is in use, or comes back by itself. @param {Worker} worker */
-const inUse = (worker) => !["MAINTENANCE", "RETIRED"].includes(kind(worker)) || retried(worker);
+const isInService = (worker) => !["MAINTENANCE", "RETIRED"].includes(workerState(worker)) || hasRetryScheduled(worker);
 /** What was ordered for after the job or the cleaning, but no cordon. @param {Worker} worker */
-const planned = (worker) =>
-  ["BUSY", "CLEANING"].includes(kind(worker)) && Boolean(worker.cordon?.then) && !worker.cordon?.drainDeadlineMs;
+const hasPendingMove = (worker) =>
+  ["BUSY", "CLEANING"].includes(workerState(worker)) && Boolean(worker.cordon?.then) && !worker.cordon?.drainDeadlineMs;
 
 /** How their pool is besides these workers; if they are of several, the one with the fewest free. @param {Worker[]} workers */
-export function around(workers) {
-  const pools = [...Map.groupBy(workers, ({ name }) => poolId(name))].map(([pool, mine]) => {
+export function poolContextFor(workers) {
+  const pools = [...Map.groupBy(workers, ({ name }) => poolId(name))].map(([pool, selected]) => {
     const { workers: all, waiting = 0, spec } = state.pools.get(`pools/${pool}`) ?? {};
-    return { pool, free: Math.max(0, counted(all).AVAILABLE - count(mine).AVAILABLE), waiting, spec };
+    return { pool, free: Math.max(0, parseCounts(all).AVAILABLE - countByState(selected).AVAILABLE), waiting, spec };
   });
   const [least] = pools.sort((a, b) => a.free - b.free || b.waiting - a.waiting);
   return { ...(least ?? { free: 0, waiting: 0 }), pool: pools.length > 1 ? least?.pool : undefined };
 }
-/** @param {Around} around */
-function others({ free, waiting, pool = "the pool" }) {
+/** @param {PoolContext} around */
+function describeCapacity({ free, waiting, pool = "the pool" }) {
   if (free) return `${plural(free, "other worker")} of ${pool} ${free === 1 ? "is" : "are"} free.`;
   return `No other worker of ${pool} is free${waiting ? `, and ${plural(waiting, "job waits", "jobs wait")}` : ""}.`;
 }
-/** @param {Worker} worker @param {Around} around */
-const stopped = (worker, { spec }) =>
-  `${job(worker)} is stopped now: TERM, and KILL after ${
-    span(seconds(spec?.lease?.stopGrace ?? "5s"))
+/** @param {Worker} worker @param {PoolContext} around */
+const describeStop = (worker, { spec }) =>
+  `${describeJob(worker)} is stopped now: TERM, and KILL after ${
+    formatDuration(seconds(spec?.lease?.stopGrace ?? "5s"))
   }. Its work is lost.`;
 /** What happens to the jobs of several workers. @param {number} jobs @param {string} text */
-const jobsOf = (jobs, text) => (jobs ? text : "Nobody holds them, so nothing is interrupted.");
+const describeJobs = (jobs, text) => (jobs ? text : "Nobody holds them, so nothing is interrupted.");
 /** @param {number} jobs */
-const allStopped = (jobs) => jobsOf(jobs, `${plural(jobs, "job is", "jobs are")} stopped now. Their work is lost.`);
+const describeStopAll = (jobs) =>
+  describeJobs(jobs, `${plural(jobs, "job is", "jobs are")} stopped now. Their work is lost.`);
 
 /** The lease that an order is about, where it stops the job. @param {Worker} worker */
-const lease = (worker) => ({ epoch: worker.lease?.epoch });
+const leaseCondition = (worker) => ({ epoch: worker.lease?.epoch });
 /** @param {Worker} worker @param {boolean} now */
-const nowFlags = (worker, now) => now && held(worker) ? ["--now", `--epoch ${worker.lease?.epoch}`] : [];
+const nowFlags = (worker, now) => now && isLeased(worker) ? ["--now", `--epoch ${worker.lease?.epoch}`] : [];
 /** @param {Worker} worker @param {boolean} now */
-const nowFields = (worker, now) => now && held(worker) ? { now, ...lease(worker) } : {};
+const nowFields = (worker, now) => now && isLeased(worker) ? { now, ...leaseCondition(worker) } : {};
 
 /** @type {Record<string, number>} */
 const DEADLINES = { "2h": 7200, "30m": 1800, "10m": 600 };
@@ -106,40 +107,41 @@ const AFTER_DRAIN = {
   retired: "is cleaned and never used again",
 };
 /** @type {Record<string, string>} */
-const AT_ONCE = {
+const AFTER_IDLE_DRAIN = {
   ready: "It is out of use at once, cordoned.",
   maintenance: "It goes to Maintenance at once.",
   retired: "It is retired at once.",
 };
 /**
  * How long the job of a drained worker may go on: nobody's job is stopped that was not there.
- * @param {Worker} worker @param {Chosen} chosen
+ * @param {Worker} worker @param {ActionOptions} chosen
  */
-const deadline = (worker, { deadline }) => (deadline === "now" && !held(worker) ? "10m" : deadline ?? "2h");
+const drainDeadline = (worker, { deadline }) => (deadline === "now" && !isLeased(worker) ? "10m" : deadline ?? "2h");
 
-/** @type {Record<Verb, Order>} */
-export const ORDERS = {
+/** @type {Record<Verb, Action>} */
+export const ACTIONS = {
   cordon: {
     label: "Cordon",
     says: "No new leases",
-    can: (worker) => kind(worker) !== "RETIRED" && (!worker.cordon || planned(worker)),
+    can: (worker) => workerState(worker) !== "RETIRED" && (!worker.cordon || hasPendingMove(worker)),
     not: "It is cordoned or retired already.",
-    effects: (worker, _, around) => [
-      held(worker) ? `${job(worker)} keeps running.` : "Nobody holds it, so nothing is interrupted.",
+    effects: (worker, _, context) => [
+      isLeased(worker) ? `${describeJob(worker)} keeps running.` : "Nobody holds it, so nothing is interrupted.",
       "It gets no further job until you uncordon it.",
-      others(around),
+      describeCapacity(context),
     ],
-    many: (jobs, _, around) => [
-      jobsOf(jobs, `${plural(jobs, "job keeps", "jobs keep")} running.`),
+    many: (jobs, _, context) => [
+      describeJobs(jobs, `${plural(jobs, "job keeps", "jobs keep")} running.`),
       "No further jobs come until you uncordon the workers.",
-      others(around),
+      describeCapacity(context),
     ],
     method: "CordonWorker",
   },
   uncordon: {
     label: "Uncordon",
     says: "Offer it again",
-    can: (worker) => kind(worker) !== "RETIRED" && Boolean(worker.cordon) && !(planned(worker) && held(worker)),
+    can: (worker) =>
+      workerState(worker) !== "RETIRED" && Boolean(worker.cordon) && !(hasPendingMove(worker) && isLeased(worker)),
     not: "It is not cordoned.",
     effects: (worker) => [
       worker.cordon?.drainDeadlineMs
@@ -152,14 +154,14 @@ export const ORDERS = {
   drain: {
     label: "Drain",
     says: "Cordon, and stop the job at a deadline",
-    can: inUse,
+    can: isInService,
     not: "It is out of use already.",
     fields: [
       {
         name: "deadline",
         label: "The job may keep running for",
         values: [["2h", "2 h"], ["30m", "30 min"], ["10m", "10 min"], ["now", "No longer: stop it now"]],
-        asked: held,
+        asked: isLeased,
       },
       {
         name: "then",
@@ -167,40 +169,44 @@ export const ORDERS = {
         values: [["ready", "Stay clean, cordoned"], ["maintenance", "Maintenance"], ["retired", "Retire"]],
       },
     ],
-    effects: (worker, chosen, around) => {
+    effects: (worker, chosen, context) => {
       const then = chosen.then ?? "ready";
-      if (!held(worker)) {
-        const next = kind(worker) === "CLEANING" ? `Then the worker ${AFTER_DRAIN[then]}.` : AT_ONCE[then] ?? "";
-        return ["Nobody holds it, so nothing is interrupted.", next, others(around)];
+      if (!isLeased(worker)) {
+        const next = workerState(worker) === "CLEANING"
+          ? `Then the worker ${AFTER_DRAIN[then]}.`
+          : AFTER_IDLE_DRAIN[then] ?? "";
+        return ["Nobody holds it, so nothing is interrupted.", next, describeCapacity(context)];
       }
-      const rest = span(DEADLINES[chosen.deadline ?? ""] ?? 0);
+      const rest = formatDuration(DEADLINES[chosen.deadline ?? ""] ?? 0);
       return [
         chosen.deadline === "now"
-          ? stopped(worker, around)
-          : `${job(worker)} may keep running for ${rest}. If it has not ended by then, it is stopped.`,
+          ? describeStop(worker, context)
+          : `${describeJob(worker)} may keep running for ${rest}. If it has not ended by then, it is stopped.`,
         `Then the worker ${AFTER_DRAIN[then]}.`,
-        others(around),
+        describeCapacity(context),
       ];
     },
-    many: (jobs, { deadline, then }, around) => [
-      deadline === "now" ? allStopped(jobs) : jobsOf(
+    many: (jobs, { deadline, then }, context) => [
+      deadline === "now" ? describeStopAll(jobs) : describeJobs(
         jobs,
         `${plural(jobs, "job")} may keep running for ${
-          span(DEADLINES[deadline ?? ""] ?? 0)
+          formatDuration(DEADLINES[deadline ?? ""] ?? 0)
         }. Any job still running then is stopped.`,
       ),
       `Then each worker ${AFTER_DRAIN[then ?? "ready"]}; without a job, at once.`,
-      others(around),
+      describeCapacity(context),
     ],
     flags: (worker, chosen) => [
-      ...(deadline(worker, chosen) === "now" ? nowFlags(worker, true) : [`--deadline ${deadline(worker, chosen)}`]),
+      ...(drainDeadline(worker, chosen) === "now"
+        ? nowFlags(worker, true)
+        : [`--deadline ${drainDeadline(worker, chosen)}`]),
       ...(chosen.then === "ready" ? [] : [`--then ${chosen.then}`]),
     ],
     harsh: ({ deadline, then }) => deadline === "now" || then === "retired",
     method: "DrainWorker",
     request: (worker, chosen) => {
-      const limit = deadline(worker, chosen);
-      const end = limit === "now" ? lease(worker) : { deadline: `${DEADLINES[limit]}s` };
+      const limit = drainDeadline(worker, chosen);
+      const end = limit === "now" ? leaseCondition(worker) : { deadline: `${DEADLINES[limit]}s` };
       return { ...end, then: `THEN_${chosen.then?.toUpperCase()}` };
     },
   },
@@ -208,43 +214,43 @@ export const ORDERS = {
     label: "Maintenance",
     title: "Maintenance for",
     says: "Take it out of use",
-    can: inUse,
+    can: isInService,
     not: "It is out of use already.",
     fields: [{
       name: "how",
       label: "When",
       values: [["after", "After its job"], ["now", "Now"], ["hold", "Now, and keep everything as it is"]],
-      asked: (worker) => held(worker) || kind(worker) === "CLEANING",
+      asked: (worker) => isLeased(worker) || workerState(worker) === "CLEANING",
     }],
-    effects: (worker, { how }, around) => {
+    effects: (worker, { how }, context) => {
       const cleaned = how === "hold"
         ? "Its cleaning ends now."
         : "It is being cleaned, and goes to Maintenance after that.";
-      const there = retried(worker) ? "Automatic retries stop." : "It goes to Maintenance at once.";
-      const when = kind(worker) === "CLEANING" ? cleaned : there;
+      const there = hasRetryScheduled(worker) ? "Automatic retries stop." : "It goes to Maintenance at once.";
+      const when = workerState(worker) === "CLEANING" ? cleaned : there;
       const end = how === "after"
-        ? `${job(worker)} keeps running; the worker goes to Maintenance after its return.`
-        : stopped(worker, around);
-      const kept = span(seconds(around.spec?.retention?.holdMaxAge ?? "14400s"));
+        ? `${describeJob(worker)} keeps running; the worker goes to Maintenance after its return.`
+        : describeStop(worker, context);
+      const kept = formatDuration(seconds(context.spec?.retention?.holdMaxAge ?? "14400s"));
       return [
-        held(worker) ? end : `Nobody holds it. ${when}`,
+        isLeased(worker) ? end : `Nobody holds it. ${when}`,
         how === "hold"
           ? `The job's leftovers are kept for inspection, for ${kept} at most.`
           : "It stays there until you resume it.",
-        others(around),
+        describeCapacity(context),
       ];
     },
-    many: (jobs, { how }, around) => [
+    many: (jobs, { how }, context) => [
       how === "after"
-        ? jobsOf(
+        ? describeJobs(
           jobs,
           `${plural(jobs, "job keeps", "jobs keep")} running; each worker goes to Maintenance after its return.`,
         )
-        : allStopped(jobs),
+        : describeStopAll(jobs),
       how === "hold"
         ? "The jobs' leftovers are kept for inspection."
         : "The workers stay in Maintenance until you resume them.",
-      others(around),
+      describeCapacity(context),
     ],
     flags: (worker, { how }) => [...nowFlags(worker, how !== "after"), ...(how === "hold" ? ["--hold"] : [])],
     harsh: ({ how }) => how !== "after",
@@ -257,10 +263,10 @@ export const ORDERS = {
   resume: {
     label: "Resume",
     says: "End Maintenance",
-    can: (worker) => kind(worker) === "MAINTENANCE" || planned(worker),
+    can: (worker) => workerState(worker) === "MAINTENANCE" || hasPendingMove(worker),
     not: "It is not in Maintenance.",
     effects: (worker) => {
-      if (planned(worker)) return ["The pending action is canceled.", "The job keeps running."];
+      if (hasPendingMove(worker)) return ["The pending action is canceled.", "The job keeps running."];
       const well = worker.cordon ? "it stays cordoned" : "it becomes available";
       const { falls = [], declared, fenced } = worker;
       return [
@@ -278,7 +284,7 @@ export const ORDERS = {
   release: {
     label: "Release",
     says: "Let another host take its name",
-    can: (worker) => kind(worker) === "LOST" || ["LOST", "DEPARTED"].includes(worker.retiredReason ?? ""),
+    can: (worker) => workerState(worker) === "LOST" || ["LOST", "DEPARTED"].includes(worker.retiredReason ?? ""),
     not: "Its agent is connected.",
     effects: (worker) => [
       `Another agent may register as ${shortName(worker.name)}.`,
@@ -290,25 +296,28 @@ export const ORDERS = {
   retire: {
     label: "Retire",
     says: "Never use it again",
-    can: (worker) => kind(worker) !== "RETIRED",
+    can: (worker) => workerState(worker) !== "RETIRED",
     not: "It is retired.",
-    fields: [{ name: "how", label: "When", values: [["after", "After its job"], ["now", "Now"]], asked: held }],
-    effects: (worker, { how }, around) => {
+    fields: [{ name: "how", label: "When", values: [["after", "After its job"], ["now", "Now"]], asked: isLeased }],
+    effects: (worker, { how }, context) => {
       const end = how === "after"
-        ? `${job(worker)} keeps running; the worker is retired after its return.`
-        : stopped(worker, around);
-      const when = kind(worker) === "CLEANING" ? "It is retired once it is cleaned." : "It is retired at once.";
+        ? `${describeJob(worker)} keeps running; the worker is retired after its return.`
+        : describeStop(worker, context);
+      const when = workerState(worker) === "CLEANING" ? "It is retired once it is cleaned." : "It is retired at once.";
       return [
-        held(worker) ? end : `Nobody holds it. ${when}`,
+        isLeased(worker) ? end : `Nobody holds it. ${when}`,
         "This cannot be undone. The host can join again under another name.",
       ];
     },
-    many: (jobs, { how }, around) => [
+    many: (jobs, { how }, context) => [
       how === "after"
-        ? jobsOf(jobs, `${plural(jobs, "job keeps", "jobs keep")} running; each worker is retired after its return.`)
-        : allStopped(jobs),
+        ? describeJobs(
+          jobs,
+          `${plural(jobs, "job keeps", "jobs keep")} running; each worker is retired after its return.`,
+        )
+        : describeStopAll(jobs),
       "This cannot be undone.",
-      others(around),
+      describeCapacity(context),
     ],
     flags: (worker, { how }) => nowFlags(worker, how === "now"),
     harsh: () => true,
@@ -317,9 +326,9 @@ export const ORDERS = {
   },
 };
 
-/** The command that does the same. @param {Verb} verb @param {Worker} worker @param {Chosen} chosen */
+/** The command that does the same. @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen */
 export function command(verb, worker, chosen) {
-  const flags = ORDERS[verb].flags?.(worker, chosen) ?? [];
+  const flags = ACTIONS[verb].flags?.(worker, chosen) ?? [];
   const reason = chosen.reason ? [`--reason ${quote(chosen.reason)}`] : [];
   return ["remuda worker", verb, quote(shortName(worker.name)), ...flags, ...reason].join(" ");
 }
@@ -328,22 +337,22 @@ const pause = (/** @type {number} */ ms) => new Promise((done) => setTimeout(don
 
 /**
  * Gives an order to one worker. One that is not answered is sent again, and takes effect once at most.
- * @param {Verb} verb @param {Worker} worker @param {Chosen} chosen
- * @returns {Promise<Refused | null>} why it was refused
+ * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen
+ * @returns {Promise<ApiError | null>} why it was refused
  */
-export async function give(verb, worker, chosen) {
-  const { method, request } = ORDERS[verb];
+export async function sendAction(verb, worker, chosen) {
+  const { method, request } = ACTIONS[verb];
   const id = [...crypto.getRandomValues(new Uint32Array(4))].map((n) => n.toString(16).padStart(8, "0")).join("");
-  const notAfterMs = String(Number(state.header.logTimeMs ?? 0) + VALID_MS);
-  const asked = { name: worker.name, actor: ACTOR, reason: chosen.reason, ...request?.(worker, chosen) };
+  const notAfterMs = String(Number(state.header.logTimeMs ?? 0) + RETRY_WINDOW_MS);
+  const fields = { name: worker.name, actor: ACTOR, reason: chosen.reason, ...request?.(worker, chosen) };
   for (let attempt = 1;; attempt++) {
     try {
-      await call(`WorkerService/${method}`, { ...asked, request: { requestId: id, notAfterMs, attempt } });
+      await call(`WorkerService/${method}`, { ...fields, request: { requestId: id, notAfterMs, attempt } });
       return null;
-    } catch (problem) {
-      if (!(problem instanceof Refused)) throw problem;
-      const passes = problem.code === "" || problem.code === "unavailable";
-      if (!passes || attempt === ATTEMPTS) return problem;
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      const isRetryable = error.code === "" || error.code === "unavailable";
+      if (!isRetryable || attempt === ATTEMPTS) return error;
       await pause(300 * attempt);
     }
   }

@@ -2,18 +2,18 @@
 import { h } from "./dom.js";
 
 /** So many characters are shown of a command, its last ones. */
-export const SHOWN = 1 << 20;
+export const MAX_OUTPUT_CHARS = 1 << 20;
 /** A line without an end is drawn again with each piece; a longer one counts as whole. */
-const LINE = 1 << 16;
+const MAX_LINE_CHARS = 1 << 16;
 /** A sequence for a terminal, with the numbers and the letter of one that begins with `ESC [`; or a single control character. */
 const CONTROL =
   // deno-lint-ignore no-control-regex
   /\x1b\[([0-?]*)[ -/]*([@-~])|\x1b[\]PX^_][^\x07\x1b\n]*(?:\x07|\x1b\\)?|\x1b[ -/]*[0-~]?|[^\P{Cc}\t\n]/gu;
 
-/** @typedef {{colour: number | null, bold: boolean}} Pen */
+/** @typedef {{colour: number | null, bold: boolean}} TextStyle */
 
-/** The pen after `ESC [ numbers m`. Colours beyond the first sixteen are the usual one. @param {Pen} pen @param {string} numbers */
-function changed({ colour, bold }, numbers) {
+/** The style after `ESC [ numbers m`. Colours beyond the first sixteen are the usual one. @param {TextStyle} style @param {string} numbers */
+function applySgr({ colour, bold }, numbers) {
   const rest = numbers.split(";").map((number) => Number(number));
   for (let n = rest.shift(); n !== undefined; n = rest.shift()) {
     if (n === 0 || n === 22) bold = false;
@@ -28,37 +28,42 @@ function changed({ colour, bold }, numbers) {
   return { colour, bold };
 }
 
-/** Lines as an element, and the pen after them. @param {string} text @param {Pen} pen @returns {[HTMLElement, Pen]} */
-function drawn(text, pen) {
+/** Lines as an element, and the style after them. @param {string} text @param {TextStyle} style @returns {[HTMLElement, TextStyle]} */
+function renderLines(text, style) {
   const element = h("span");
   const last = (/** @type {string} */ line) => line.split("\r").findLast(Boolean) ?? "";
   const lines = text.includes("\r") ? text.split("\n").map(last).join("\n") : text;
   let [at, part] = [0, ""];
-  const put = () => {
-    const look = [pen.colour === null ? "" : `ink${pen.colour}`, pen.bold ? "strong" : ""].join(" ").trim();
-    if (part) element.append(h("span", { class: look || null }, part));
+  const flush = () => {
+    const classes = [style.colour === null ? "" : `ink${style.colour}`, style.bold ? "strong" : ""].join(" ").trim();
+    if (part) element.append(h("span", { class: classes || null }, part));
     part = "";
   };
   for (const { 0: all, 1: numbers = "", 2: letter, index } of lines.matchAll(CONTROL)) {
     part += lines.slice(at, index);
     at = index + all.length;
     if (letter !== "m") continue;
-    put();
-    pen = changed(pen, numbers);
+    flush();
+    style = applySgr(style, numbers);
   }
   part += lines.slice(at);
-  put();
-  return [element, pen];
+  flush();
+  return [element, style];
 }
 
 /** The output of one command. It stays at its end while the reader is there. */
 export function output() {
-  const [whole, open] = [h("span"), h("span")];
-  const element = h("pre", { class: "output", tabindex: "0", role: "region", "aria-label": "Output" }, whole, open);
+  const [complete, partial] = [h("span"), h("span")];
+  const element = h(
+    "pre",
+    { class: "output", tabindex: "0", role: "region", "aria-label": "Output" },
+    complete,
+    partial,
+  );
   const stream = () => ({
     decoder: new TextDecoder(),
     rest: "",
-    pen: /** @type {Pen} */ ({ colour: null, bold: false }),
+    style: /** @type {TextStyle} */ ({ colour: null, bold: false }),
   });
   const streams = { stdout: stream(), stderr: stream() };
   /** Characters of each child of `whole`. @type {number[]} */
@@ -74,11 +79,11 @@ export function output() {
       const own = streams[name];
       const text = own.rest + own.decoder.decode(bytes, { stream: true });
       const end = text.lastIndexOf("\n") + 1;
-      const cut = text.length - end > LINE ? text.length : end;
+      const cut = text.length - end > MAX_LINE_CHARS ? text.length : end;
       own.rest = text.slice(cut);
       if (cut) {
-        const [lines, pen] = drawn(text.slice(0, cut), own.pen);
-        own.pen = pen;
+        const [lines, style] = renderLines(text.slice(0, cut), own.style);
+        own.style = style;
         // The other stream's lines must not continue that line.
         if (unfinished && unfinished !== name) pending.append("\n");
         unfinished = text[cut - 1] === "\n" ? "" : name;
@@ -90,18 +95,18 @@ export function output() {
     draw() {
       const atEnd = element.scrollHeight - element.scrollTop - element.clientHeight < 40;
       if (pendingSize) {
-        whole.append(pending);
+        complete.append(pending);
         sizes.push(pendingSize);
         [pending, pendingSize] = [h("span"), 0];
       }
       for (
         let all = sizes.reduce((sum, size) => sum + size, 0);
-        all - (sizes[0] ?? 0) > SHOWN;
+        all - (sizes[0] ?? 0) > MAX_OUTPUT_CHARS;
         all -= sizes.shift() ?? 0
       ) {
-        whole.firstChild?.remove();
+        complete.firstChild?.remove();
       }
-      open.replaceChildren(...Object.values(streams).map(({ rest, pen }) => drawn(rest, pen)[0]));
+      partial.replaceChildren(...Object.values(streams).map(({ rest, style }) => renderLines(rest, style)[0]));
       if (atEnd) element.scrollTop = element.scrollHeight;
     },
   };

@@ -9,20 +9,20 @@
  */
 export function selector(text) {
   const parts = text.split(/,(?![^(]*\))/).map((part) => part.trim()).filter(Boolean);
-  const tests = parts.map(test);
-  return (labels = {}) => tests.every((fits) => fits(labels));
+  const tests = parts.map(parseRequirement);
+  return (labels = {}) => tests.every((matches) => matches(labels));
 }
 
 /** @param {string} part @returns {(labels: Labels) => boolean} */
-function test(part) {
-  const [, key = "", how, values = ""] = part.match(/^([\w./-]+)\s+(in|notin)\s*\(([^)]*)\)$/) ?? [];
-  if (how) {
+function parseRequirement(part) {
+  const [, key = "", setOperator, values = ""] = part.match(/^([\w./-]+)\s+(in|notin)\s*\(([^)]*)\)$/) ?? [];
+  if (setOperator) {
     const all = values.split(",").map((value) => value.trim());
     // As in Kubernetes, `notin` and `!=` fit workers without the label, too.
-    return (labels) => (Object.hasOwn(labels, key) && all.includes(labels[key] ?? "")) === (how === "in");
+    return (labels) => (Object.hasOwn(labels, key) && all.includes(labels[key] ?? "")) === (setOperator === "in");
   }
-  const [, name = "", sign, value] = part.match(/^([\w./-]+)\s*(!=|==?)\s*(.*)$/) ?? [];
-  if (sign) return (labels) => (Object.hasOwn(labels, name) && labels[name] === value) === (sign !== "!=");
+  const [, name = "", operator, value] = part.match(/^([\w./-]+)\s*(!=|==?)\s*(.*)$/) ?? [];
+  if (operator) return (labels) => (Object.hasOwn(labels, name) && labels[name] === value) === (operator !== "!=");
   const absent = part.startsWith("!");
   const label = absent ? part.slice(1).trim() : part;
   return (labels) => Object.hasOwn(labels, label) !== absent;

@@ -1,11 +1,11 @@
 // Signing in with an access token. The browser keeps it where no page can read it, this one included.
-import { Refused, sign } from "./api.js";
+import { ApiError, setSession } from "./api.js";
 import { h } from "./dom.js";
 import { isLoopback } from "./format.js";
-import { anew } from "./live.js";
+import { notifyAccountChanged } from "./live.js";
 
-/** Whether this was refused because nobody knows who asks. @param {unknown} problem */
-export const isUnknown = (problem) => problem instanceof Refused && problem.code === "unauthenticated";
+/** Whether this was refused because nobody knows who asks. @param {unknown} error */
+export const isUnauthenticated = (error) => error instanceof ApiError && error.code === "unauthenticated";
 
 /** Whether the browser keeps cookies of this page. `navigator.cookieEnabled` does not tell of all ways to block them. */
 function keepsCookies() {
@@ -16,10 +16,10 @@ function keepsCookies() {
 }
 
 /** Signs in, or out without a token, and begins anew as somebody else. @param {string} token */
-async function change(token) {
+async function switchAccount(token) {
   if (token && !keepsCookies()) throw new Error("This browser blocks cookies here. Allow them, to sign in.");
-  await sign(token);
-  anew();
+  await setSession(token);
+  notifyAccountChanged();
   location.reload();
 }
 
@@ -34,19 +34,19 @@ export async function followSignInLink() {
   history.replaceState(null, "", "#/jobs");
   // On a shared console, a link could sign its reader in to someone else's account.
   if (!isLoopback(location.host)) throw new Error("Sign-in links work only on the replica's own machine.");
-  await change(token);
+  await switchAccount(token);
   return true;
 }
 
 /** Signs out. */
-export const signOut = () => change("").catch(() => {});
+export const signOut = () => switchAccount("").catch(() => {});
 
 /**
  * Asks for an access token in the place of a page.
- * @param {Element} place @param {boolean} [may] whether the page can be seen without
+ * @param {Element} container @param {boolean} [isOptional] whether the page can be seen without
  */
-export function signIn(place, may = false) {
-  if (place.querySelector("input[name=token]")) return;
+export function signIn(container, isOptional = false) {
+  if (container.querySelector("input[name=token]")) return;
   const token = h("input", {
     type: "password",
     name: "token",
@@ -66,11 +66,11 @@ export function signIn(place, may = false) {
   token.addEventListener("input", () => {
     account.value = /^remuda_(.+)_/.exec(token.value.trim())?.[1] ?? "";
   });
-  const wrong = h("p", { class: "wrong", role: "alert" });
+  const errorMessage = h("p", { class: "wrong", role: "alert" });
   const onsubmit = (/** @type {Event} */ event) => {
     event.preventDefault();
-    change(token.value.trim()).catch((problem) => {
-      wrong.textContent = problem.message;
+    switchAccount(token.value.trim()).catch((error) => {
+      errorMessage.textContent = error.message;
       token.select();
     });
   };
@@ -78,10 +78,12 @@ export function signIn(place, may = false) {
   about.append(h("code", {}, "remuda account create"), ".");
   const form = h("form", { onsubmit }, account, token, h("button", {}, "Sign in"));
   // Others could read it on the way.
-  const open = h("p", {}, "Open this page by https, or on the replica's own machine, to sign in.");
-  const onclick = () => place.dispatchEvent(new Event("again"));
-  const back = may ? h("button", { type: "button", class: "quiet", onclick }, "Continue without signing in") : null;
-  const asked = isSecureContext ? [about, form, wrong] : [open];
-  place.replaceChildren(h("section", { class: "blank" }, h("h1", {}, "Sign in"), asked, back));
+  const insecureNotice = h("p", {}, "Open this page by https, or on the replica's own machine, to sign in.");
+  const onclick = () => container.dispatchEvent(new Event("again"));
+  const back = isOptional
+    ? h("button", { type: "button", class: "quiet", onclick }, "Continue without signing in")
+    : null;
+  const content = isSecureContext ? [about, form, errorMessage] : [insecureNotice];
+  container.replaceChildren(h("section", { class: "blank" }, h("h1", {}, "Sign in"), content, back));
   token.focus();
 }

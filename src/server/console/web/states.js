@@ -6,12 +6,12 @@ import { s } from "./dom.js";
  * @typedef {import("./types.d.ts").State} State
  * @typedef {import("./types.d.ts").Counts} Counts
  * @typedef {import("./types.d.ts").Worker} Worker
- * @typedef {"fill" | "soft" | "line" | "stroke"} How
+ * @typedef {"fill" | "soft" | "line" | "stroke"} Paint
  */
 
 /**
  * In the order in which they are told. `shape` is drawn in a field of 10 by 10.
- * @type {Record<State, {word: string, shape: [How, string][]}>}
+ * @type {Record<State, {word: string, shape: [Paint, string][]}>}
  */
 export const STATES = {
   BUSY: { word: "Busy", shape: [["fill", "M1 1h8v8H1z"]] },
@@ -27,13 +27,13 @@ export const ORDER = /** @type {State[]} */ (Object.keys(STATES));
 /** The state in a message's word for it: `STATE_BUSY` is `BUSY`. @param {string | undefined} word */
 export const stateOf = (word) => /** @type {State} */ ((word ?? "").replace("STATE_", ""));
 /** @param {Worker} worker */
-export const kind = (worker) => stateOf(worker.state);
+export const workerState = (worker) => stateOf(worker.state);
 
 /** The shape as an image that says its word, or says nothing beside a text that does. @param {State} state */
-export function glyph(state, said = false) {
-  const parts = STATES[state].shape.map(([how, d]) => s("path", { class: how, d }));
-  const about = said ? { role: "img", "aria-label": STATES[state].word } : { "aria-hidden": "true" };
-  return s("svg", { class: `glyph ${state.toLowerCase()}`, viewBox: "0 0 10 10", ...about }, parts);
+export function glyph(state, hasLabel = false) {
+  const parts = STATES[state].shape.map(([paint, d]) => s("path", { class: paint, d }));
+  const attributes = hasLabel ? { role: "img", "aria-label": STATES[state].word } : { "aria-hidden": "true" };
+  return s("svg", { class: `glyph ${state.toLowerCase()}`, viewBox: "0 0 10 10", ...attributes }, parts);
 }
 
 /**
@@ -48,18 +48,18 @@ export function sprites(size, scale) {
   const draw = (state) => {
     const picture = document.createElement("canvas");
     picture.width = picture.height = Math.max(1, Math.round(size * scale));
-    const pen = /** @type {CanvasRenderingContext2D} */ (picture.getContext("2d"));
-    pen.scale(picture.width / 10, picture.height / 10);
+    const context = /** @type {CanvasRenderingContext2D} */ (picture.getContext("2d"));
+    context.scale(picture.width / 10, picture.height / 10);
     const ink = colour(`--${state.toLowerCase()}`);
-    for (const [how, d] of STATES[state].shape) {
+    for (const [paint, d] of STATES[state].shape) {
       // Thousands of outlines would be noise.
-      if (how === "line" && size < 9 && state === "AVAILABLE") pen.globalAlpha = 0.45;
+      if (paint === "line" && size < 9 && state === "AVAILABLE") context.globalAlpha = 0.45;
       const path = new Path2D(d);
-      pen.strokeStyle = pen.fillStyle = how === "soft" ? colour("--available-soft") : ink;
-      pen.lineWidth = how === "stroke" ? 2.4 : size < 9 ? 1.4 : 1;
-      if (how === "fill" || how === "soft") pen.fill(path);
-      else pen.stroke(path);
-      pen.globalAlpha = 1;
+      context.strokeStyle = context.fillStyle = paint === "soft" ? colour("--available-soft") : ink;
+      context.lineWidth = paint === "stroke" ? 2.4 : size < 9 ? 1.4 : 1;
+      if (paint === "fill" || paint === "soft") context.fill(path);
+      else context.stroke(path);
+      context.globalAlpha = 1;
     }
     return picture;
   };
@@ -67,23 +67,25 @@ export function sprites(size, scale) {
 }
 
 /** @returns {Counts} */
-const none = () => /** @type {any} */ (Object.fromEntries(ORDER.map((state) => [state, 0])));
+const zeroCounts = () => /** @type {any} */ (Object.fromEntries(ORDER.map((state) => [state, 0])));
 
 /** @param {Iterable<Worker>} workers */
-export function count(workers) {
-  const counts = none();
-  for (const worker of workers) counts[kind(worker)]++;
+export function countByState(workers) {
+  const counts = zeroCounts();
+  for (const worker of workers) counts[workerState(worker)]++;
   return counts;
 }
 
-/** The numbers of a pool. @param {import("./types.d.ts").WorkerCounts | undefined} told */
-export function counted(told) {
-  const counts = none();
-  for (const [state, n] of Object.entries(told ?? {})) counts[/** @type {State} */ (state.toUpperCase())] = Number(n);
+/** The numbers of a pool. @param {import("./types.d.ts").WorkerCounts | undefined} message */
+export function parseCounts(message) {
+  const counts = zeroCounts();
+  for (const [state, n] of Object.entries(message ?? {})) {
+    counts[/** @type {State} */ (state.toUpperCase())] = Number(n);
+  }
   return counts;
 }
 
-/** "3 busy, 1 lost". @param {Counts} counts @param {(n: number) => string} write */
-export const some = (counts, write = String) =>
-  ORDER.filter((state) => counts[state]).map((state) => `${write(counts[state])} ${STATES[state].word.toLowerCase()}`)
+/** "3 busy, 1 lost". @param {Counts} counts @param {(n: number) => string} format */
+export const formatCounts = (counts, format = String) =>
+  ORDER.filter((state) => counts[state]).map((state) => `${format(counts[state])} ${STATES[state].word.toLowerCase()}`)
     .join(", ");

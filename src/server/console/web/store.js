@@ -3,18 +3,18 @@ import { list } from "./api.js";
 import { connect } from "./live.js";
 
 /**
- * @typedef {import("./types.d.ts").News} News
+ * @typedef {import("./types.d.ts").Update} Update
  * @typedef {import("./types.d.ts").Pool} Pool
  * @typedef {import("./types.d.ts").Messages} Messages
  */
 
 /** The replica says something at least every five seconds. */
-const SILENT_MS = 8000;
+const SILENCE_TIMEOUT_MS = 8000;
 /** A page that is younger does not load itself anew, else two releases behind one name would have it do so for ever. */
-const YOUNG_MS = 60_000;
+const MIN_AGE_FOR_RELOAD_MS = 60_000;
 
 /** Pages wait for the first message for so long. */
-const FIRST_MS = 1500;
+const FIRST_MESSAGE_TIMEOUT_MS = 1500;
 
 export const state = {
   /** @type {import("./types.d.ts").Header} */
@@ -29,38 +29,38 @@ export const state = {
   account: null,
 };
 /** The pools whose workers the stream sends, `-` for all; nothing before the first message. */
-let shown = "";
+let streamedPools = "";
 let build = "";
 /** When the replica last said something, and since when it has heard no leader, by this machine's clock. */
-let [heardAt, leaderless, broken] = [Date.now(), 0, false];
+let [lastMessageAt, leaderlessSince, broken] = [Date.now(), 0, false];
 
-/** @type {Set<(news: News) => void>} */
+/** @type {Set<(news: Update) => void>} */
 const listeners = new Set();
-/** Calls back with what changed. Returns a function that ends it. @param {(news: News) => void} listener */
-export function follow(listener) {
+/** Calls back with what changed. Returns a function that ends it. @param {(news: Update) => void} listener */
+export function addListener(listener) {
   listeners.add(listener);
   return () => {
     listeners.delete(listener);
   };
 }
-/** @param {News} news */
-function tell(news) {
-  for (const listener of [...listeners]) listener(news);
+/** @param {Update} update */
+function notify(update) {
+  for (const listener of [...listeners]) listener(update);
 }
 
 /** Whether workers of this pool come by the stream. @param {string} pool */
-export const comes = (pool) => shown === "-" || shown.split(",").includes(pool);
+export const isStreamed = (pool) => streamedPools === "-" || streamedPools.split(",").includes(pool);
 
 /** Why what is shown is old, and for how many seconds it has been; nothing if it is not. */
-export function old() {
-  const silence = Date.now() - heardAt;
-  if (broken || silence > SILENT_MS) return { why: "connection", seconds: silence / 1000 };
-  return leaderless ? { why: "leader", seconds: (Date.now() - leaderless) / 1000 } : null;
+export function staleness() {
+  const silence = Date.now() - lastMessageAt;
+  if (broken || silence > SILENCE_TIMEOUT_MS) return { why: "connection", seconds: silence / 1000 };
+  return leaderlessSince ? { why: "leader", seconds: (Date.now() - leaderlessSince) / 1000 } : null;
 }
 
 /** Why nothing can be changed here, or nothing. */
-export function locked() {
-  const why = old()?.why;
+export function readOnlyReason() {
+  const why = staleness()?.why;
   if (why === "connection") return "No connection: nothing can be changed until it is back.";
   if (why === "leader") return "No leader: nothing can be changed until the replicas have elected one.";
   if (state.write === undefined) return "Not connected yet.";
@@ -76,12 +76,12 @@ async function readPools() {
 }
 let reading = false;
 /** Reads them again, but not twice at the same time. */
-async function renew() {
+async function refreshPools() {
   if (reading) return;
   reading = true;
   try {
     await readPools();
-    tell({ state: true });
+    notify({ state: true });
   } catch {
     // They are read with the next message that tells of another pool.
   } finally {
@@ -90,62 +90,62 @@ async function renew() {
 }
 
 /** Loads the page anew, unless it is young or somebody is about to give an order. */
-export function renewPage() {
-  if (!document.querySelector("dialog[open]") && performance.now() > YOUNG_MS) location.reload();
+export function reloadPage() {
+  if (!document.querySelector("dialog[open]") && performance.now() > MIN_AGE_FOR_RELOAD_MS) location.reload();
 }
 
-/** @param {Messages["state"]} said */
-function hearState(said) {
-  state.header = said.header;
-  state.write = said.write;
-  state.encrypted = said.encrypted;
-  state.account = said.account;
-  shown = said.shown;
-  leaderless = said.header.stale ? leaderless || Date.now() : 0;
-  const names = new Set(said.pools.map((pool) => pool.name));
+/** @param {Messages["state"]} message */
+function handleState(message) {
+  state.header = message.header;
+  state.write = message.write;
+  state.encrypted = message.encrypted;
+  state.account = message.account;
+  streamedPools = message.shown;
+  leaderlessSince = message.header.stale ? leaderlessSince || Date.now() : 0;
+  const names = new Set(message.pools.map((pool) => pool.name));
   let differs = state.pools.size !== names.size;
-  for (const { name, etag, workers, waiting } of said.pools) {
+  for (const { name, etag, workers, waiting } of message.pools) {
     const pool = state.pools.get(name);
     if (pool) Object.assign(pool, { workers, waiting });
     differs ||= pool?.etag !== etag;
   }
-  if (differs) renew();
-  build ||= said.build;
-  if (said.build !== build) renewPage();
-  tell({ state: true });
+  if (differs) refreshPools();
+  build ||= message.build;
+  if (message.build !== build) reloadPage();
+  notify({ state: true });
 }
 
-/** @param {keyof Messages} kind @param {any} said */
-function hear(kind, said) {
+/** @param {keyof Messages} kind @param {any} message */
+function handleMessage(kind, message) {
   if (kind === "broken") {
     broken = true;
-    return tell({ state: true });
+    return notify({ state: true });
   }
-  [heardAt, broken] = [Date.now(), false];
-  if (kind === "state") hearState(said);
+  [lastMessageAt, broken] = [Date.now(), false];
+  if (kind === "state") handleState(message);
   else if (kind === "stale") {
-    leaderless = Date.now() - said.ageMs;
-    tell({ state: true });
+    leaderlessSince = Date.now() - message.ageMs;
+    notify({ state: true });
   } else if (kind === "gone") {
-    if (said.slept) shown = "";
-    renew();
-    tell({ anew: true });
-  } else if (kind === "workers") tell(said);
+    if (message.slept) streamedPools = "";
+    refreshPools();
+    notify({ resync: true });
+  } else if (kind === "workers") notify(message);
   else {
     // Probes that are suspended stand in the pool, and do not change its etag.
-    if (said.events.some((/** @type {any} */ event) => event.pool && !event.worker)) renew();
-    tell(said);
+    if (message.events.some((/** @type {any} */ event) => event.pool && !event.worker)) refreshPools();
+    notify(message);
   }
 }
 
 /** Reads what every page needs, and begins to listen. Fails if the replica does not answer; then call it again. */
-export async function begin() {
+export async function initStore() {
   await readPools();
-  connect(hear);
+  connect(handleMessage);
   // What may be ordered here comes with the first message. Something may be in its way, and pages do without it.
   await new Promise((done) => {
-    const end = follow(() => done(end()));
-    setTimeout(done, FIRST_MS);
+    const unsubscribe = addListener(() => done(unsubscribe()));
+    setTimeout(done, FIRST_MESSAGE_TIMEOUT_MS);
   });
 }
 
@@ -154,7 +154,7 @@ export async function begin() {
  * was.
  * @param {() => Promise<unknown>} read @param {number} ms
  */
-export function again(read, ms) {
+export function poll(read, ms) {
   let busy = false;
   const timer = setInterval(async () => {
     if (busy || document.hidden) return;
@@ -174,20 +174,20 @@ export function again(read, ms) {
  * A function that has this done soon: once more if it is asked for meanwhile, but with so many milliseconds in between.
  * @param {() => Promise<unknown>} read @param {number} ms
  */
-export function soon(read, ms) {
+export function throttle(read, ms) {
   let [timer, due] = [0, false];
-  const rested = () => {
+  const afterDelay = () => {
     timer = 0;
-    if (due) ask();
+    if (due) trigger();
   };
   const run = async () => {
     due = false;
     await read().catch(() => {});
-    timer = setTimeout(rested, ms);
+    timer = setTimeout(afterDelay, ms);
   };
-  const ask = () => {
+  const trigger = () => {
     due = true;
     timer ||= setTimeout(run, 0);
   };
-  return ask;
+  return trigger;
 }

@@ -4,20 +4,20 @@ import { state } from "./store.js";
 
 /**
  * @typedef {import("./types.d.ts").Event} Event
- * @typedef {import("./types.d.ts").News} News
+ * @typedef {import("./types.d.ts").Update} Update
  */
 
 /** Events of a piece backwards. */
-const PIECE = 500;
+const PAGE_SIZE = 500;
 /** Revisions of a piece forwards, without and with the routine. */
-const [FORWARD, CROWDED] = [20_000, 2_000];
+const [FORWARD_REVISIONS, FORWARD_REVISIONS_WITH_ROUTINE] = [20_000, 2_000];
 /** More are not kept; the oldest go first. */
-const KEPT = 20_000;
+const MAX_EVENTS = 20_000;
 /** An answer can have none, where all is routine. For something to see, so many more are asked for. */
-const TRIES = 10;
+const MAX_EMPTY_PAGES = 10;
 
 /** @param {Event} a @param {Event} b */
-const order = (a, b) => Number(a.revision) - Number(b.revision) || (a.ordinal ?? 0) - (b.ordinal ?? 0);
+const compareEvents = (a, b) => Number(a.revision) - Number(b.revision) || (a.ordinal ?? 0) - (b.ordinal ?? 0);
 
 /** @param {{pool: string, routine: boolean}} asked `pool` is empty for all */
 export function timeline({ pool, routine }) {
@@ -30,27 +30,27 @@ export function timeline({ pool, routine }) {
   /** The piece that is being read. @type {Promise<void> | null} */
   let reading = null;
   /** What comes while the present is read. @type {Event[] | null} */
-  let fresh = null;
+  let buffered = null;
   /** The last revision that is known: a stream that begins anew may send some again. */
-  let known = 0;
+  let lastRevision = 0;
 
   /** Reads what was before a revision, or the latest. @param {number} before @param {number} [pageSize] */
-  const read = (before, pageSize = PIECE) => {
+  const read = (before, pageSize = PAGE_SIZE) => {
     const beforeRevision = String(before);
     return call("EventService/ListEvents", { parent, beforeRevision, pageSize, routine, ...STALE });
   };
-  /** One piece at a time. @param {() => Promise<void>} piece */
-  const once = (piece) => {
-    reading ??= piece().finally(() => {
-      [reading, fresh] = [null, null];
+  /** One piece at a time. @param {() => Promise<void>} load */
+  const exclusive = (load) => {
+    reading ??= load().finally(() => {
+      [reading, buffered] = [null, null];
     });
     return reading;
   };
-  /** Adds what came, if it is not there already. @param {Event[]} come */
-  const add = (come) => {
-    const next = come.filter((event) => Number(event.revision) > known).sort(order);
+  /** Adds what came, if it is not there already. @param {Event[]} incoming */
+  const add = (incoming) => {
+    const next = incoming.filter((event) => Number(event.revision) > lastRevision).sort(compareEvents);
     events.push(...next);
-    known = Number(next.at(-1)?.revision ?? known);
+    lastRevision = Number(next.at(-1)?.revision ?? lastRevision);
     return next.length > 0;
   };
 
@@ -62,12 +62,12 @@ export function timeline({ pool, routine }) {
     /** Begins with the latest. */
     async latest() {
       await reading?.catch(() => {});
-      await once(async () => {
-        [fresh, until] = [[], 0];
-        const answer = await read(0);
-        [events, known] = [answer.events ?? [], Number(answer.header.revision)];
-        add(fresh ?? []);
-        [from, more, leftOut] = [Number(answer.fromRevision ?? 0), Boolean(answer.more), answer.leftOut ?? 0];
+      await exclusive(async () => {
+        [buffered, until] = [[], 0];
+        const response = await read(0);
+        [events, lastRevision] = [response.events ?? [], Number(response.header.revision)];
+        add(buffered ?? []);
+        [from, more, leftOut] = [Number(response.fromRevision ?? 0), Boolean(response.more), response.leftOut ?? 0];
       });
       if (!events.length) await this.older();
     },
@@ -78,43 +78,45 @@ export function timeline({ pool, routine }) {
     },
     /** Reads what was before, until there is something. */
     older: () =>
-      once(async () => {
+      exclusive(async () => {
         const before = events.length;
-        for (let i = 0; i < TRIES && more && events.length === before; i++) {
-          const answer = await read(from);
-          events = [...answer.events ?? [], ...events];
-          [from, more] = [Number(answer.fromRevision ?? 0), Boolean(answer.more)];
-          leftOut += answer.leftOut ?? 0;
+        for (let i = 0; i < MAX_EMPTY_PAGES && more && events.length === before; i++) {
+          const response = await read(from);
+          events = [...response.events ?? [], ...events];
+          [from, more] = [Number(response.fromRevision ?? 0), Boolean(response.more)];
+          leftOut += response.leftOut ?? 0;
         }
       }),
     /** Reads the next piece after the last one; the one that reaches the present is the last. */
     newer: () =>
-      once(async () => {
+      exclusive(async () => {
         if (!until) return;
-        const end = until + (routine ? CROWDED : FORWARD);
+        const end = until + (routine ? FORWARD_REVISIONS_WITH_ROUTINE : FORWARD_REVISIONS);
         const last = end > Number(state.header.revision ?? 0);
-        if (last) fresh = [];
+        if (last) buffered = [];
         /** @type {Event[]} */
-        let piece = [];
+        let batch = [];
         let [before, reached, further] = [last ? 0 : end, 0, true];
         while (further) {
-          const answer = await read(before, 1000);
-          piece = [...answer.events ?? [], ...piece];
-          reached ||= Number(answer.header.revision);
-          before = Number(answer.fromRevision ?? 0);
-          further = Boolean(answer.more) && before > until;
+          const response = await read(before, 1000);
+          batch = [...response.events ?? [], ...batch];
+          reached ||= Number(response.header.revision);
+          before = Number(response.fromRevision ?? 0);
+          further = Boolean(response.more) && before > until;
         }
-        events.push(...piece.filter((event) => Number(event.revision) >= until));
-        [known, until] = [reached, last ? 0 : end];
-        if (last) add(fresh ?? []);
+        events.push(...batch.filter((event) => Number(event.revision) >= until));
+        [lastRevision, until] = [reached, last ? 0 : end];
+        if (last) add(buffered ?? []);
       }),
-    /** Takes what has come. Returns whether there is more to be seen. @param {News} news */
-    take(news) {
-      const all = [...news.events ?? [], ...(routine ? news.routine ?? [] : [])];
-      const come = all.filter((event) => !parent || event.pool === parent);
-      if (fresh) fresh.push(...come);
-      const grew = !fresh && !until && add(come);
-      if (events.length > KEPT) [from, more] = [Number(events.splice(0, KEPT / 4).at(-1)?.revision) + 1, true];
+    /** Takes what has come. Returns whether there is more to be seen. @param {Update} update */
+    take(update) {
+      const all = [...update.events ?? [], ...(routine ? update.routine ?? [] : [])];
+      const incoming = all.filter((event) => !parent || event.pool === parent);
+      if (buffered) buffered.push(...incoming);
+      const grew = !buffered && !until && add(incoming);
+      if (events.length > MAX_EVENTS) {
+        [from, more] = [Number(events.splice(0, MAX_EVENTS / 4).at(-1)?.revision) + 1, true];
+      }
       return grew;
     },
   };

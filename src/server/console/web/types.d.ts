@@ -289,7 +289,7 @@ export interface Messages {
 }
 
 /** What changed since the last time. */
-export interface News {
+export interface Update {
   /** Numbers of pools, or who leads. */
   state?: boolean;
   workers?: Worker[];
@@ -300,7 +300,7 @@ export interface News {
   /** There were more at once than the stream sends. */
   more?: boolean;
   /** Something was missed: what a page has read must be read again. */
-  anew?: boolean;
+  resync?: boolean;
 }
 
 export interface Page {
@@ -312,13 +312,13 @@ export interface Page {
   shown?: () => void;
   /** Called each second. */
   each?: () => void;
-  changed?: (news: News) => void;
+  changed?: (news: Update) => void;
   /** Called when another page comes. */
   close?: () => void;
 }
 
 /** How a pool is while an order is asked for. */
-export interface Around {
+export interface PoolContext {
   /** Free workers besides those that it is about. */
   free: number;
   waiting: number;
@@ -328,7 +328,7 @@ export interface Around {
 }
 
 /** What was chosen in the dialog of an order. */
-export type Chosen = { reason: string; [field: string]: string };
+export type ActionOptions = { reason: string; [field: string]: string };
 
 /** What an element can contain. */
 export type Child = Node | string | number | boolean | null | undefined | Child[];

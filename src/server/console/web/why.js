@@ -1,20 +1,20 @@
 // Why a job waits, why a worker is not on offer, and what needs attention, in sentences. Pure: what the replica said in, words
 // out.
 import {
-  address,
   age,
-  left,
-  ofHost,
+  capitalize,
+  formatDuration,
+  formatEnum,
+  hostUrl,
   plural,
   poolId,
+  resourceUrl,
   seconds,
-  sentence,
+  secondsUntil,
   shortName,
-  span,
-  words,
   workerId,
 } from "./format.js";
-import { counted, kind, some } from "./states.js";
+import { formatCounts, parseCounts, workerState } from "./states.js";
 
 /**
  * @typedef {import("./types.d.ts").Worker} Worker
@@ -23,11 +23,11 @@ import { counted, kind, some } from "./states.js";
  */
 
 /** Why this job waits, and whether it is served without anybody's doing. @param {import("./types.d.ts").Waiter} waiter */
-export function whyWaits(waiter) {
+export function explainWait(waiter) {
   const { fits, selector, worker, count = 1, expiresAt, stuck, ahead, heldBackBy, expectedWait } = waiter;
-  const counts = { ...counted(fits), RETIRED: 0 };
+  const counts = { ...parseCounts(fits), RETIRED: 0 };
   const total = Object.values(counts).reduce((sum, n) => sum + n, 0);
-  const rest = span(left(expiresAt));
+  const rest = formatDuration(secondsUntil(expiresAt));
   if (total < count) {
     const whom = worker ? `worker ${workerId(worker)}` : "worker of this pool";
     const none = selector
@@ -43,17 +43,17 @@ export function whyWaits(waiter) {
   if (stuck) {
     const who = count > 1 ? "more come" : "one comes";
     const back = `Unless ${who} back, the job can never start. It waits for another ${rest}.`;
-    return `${would}, but ${count > 1 ? "too few are" : "none is"} in use: ${some(counts)}. ${back}`;
+    return `${would}, but ${count > 1 ? "too few are" : "none is"} in use: ${formatCounts(counts)}. ${back}`;
   }
   const next = count > 1 ? `Free workers are reserved for it until it has ${count}.` : "It gets the next free worker.";
-  const shared = waiter.reason ? ` ${sentence(waiter.reason)}.` : "";
-  if (heldBackBy) return `${would}: ${some(counts)}.${shared}`;
+  const shared = waiter.reason ? ` ${capitalize(waiter.reason)}.` : "";
+  if (heldBackBy) return `${would}: ${formatCounts(counts)}.${shared}`;
   const place = ahead ? ` ${plural(ahead, "job")} before it.` : shared ? "" : ` ${next}`;
-  return `${would}: ${some(counts)}.${place}${shared}${about(seconds(expectedWait))}`;
+  return `${would}: ${formatCounts(counts)}.${place}${shared}${formatExpectedWait(seconds(expectedWait))}`;
 }
 
 /** A wait that is expected, rounded as the command line does it. @param {number} wait in seconds */
-function about(wait) {
+function formatExpectedWait(wait) {
   if (!(wait >= 5)) return "";
   const rounded = wait < 55
     ? `${Math.round(wait / 10) * 10} s`
@@ -64,10 +64,10 @@ function about(wait) {
 }
 
 /** Who stopped a job, or is about to, where that is the pool's `make_way`. */
-export const MAKE_WAY = "make_way";
+export const PREEMPTION_ACTOR = "make_way";
 
 /** Why a worker is in Maintenance, in words. @param {string} reason @param {string} [subject] */
-export function reason(reason, subject) {
+export function formatReason(reason, subject) {
   const special = {
     PROBE_FAILED: `probe ${subject} failed`,
     PROBE_UNKNOWN: `probe ${subject} was inconclusive`,
@@ -77,13 +77,13 @@ export function reason(reason, subject) {
     OPERATOR: "taken out of service",
     HELD: "kept as its job left it",
   }[reason];
-  return special ?? words(reason);
+  return special ?? formatEnum(reason);
 }
 
 /** The same, with the operator, where it is for their sake. @param {import("./types.d.ts").Maintenance} maintenance */
-export function rests({ reason: name, subject, actor, actorReason }) {
-  const ordered = actor && ["OPERATOR", "HELD"].includes(name);
-  return `${reason(name, subject)}${ordered ? ` by ${by({ actor, reason: actorReason })}` : ""}`;
+export function describeMaintenance({ reason: name, subject, actor, actorReason }) {
+  const byOperator = actor && ["OPERATOR", "HELD"].includes(name);
+  return `${formatReason(name, subject)}${byOperator ? ` by ${formatActor({ actor, reason: actorReason })}` : ""}`;
 }
 
 /** @type {Record<string, string>} */
@@ -112,43 +112,49 @@ const THEN = {
 export const NEXT = { READY: "cordoned", MAINTENANCE: "Maintenance", HELD: "kept as it is", RETIRED: "retired" };
 
 /** Who keeps a worker out of use. @param {{actor?: string, reason?: string}} order */
-export const by = ({ actor, reason }) => `${actor || "somebody"}${reason ? ` (${reason})` : ""}`;
+export const formatActor = ({ actor, reason }) => `${actor || "somebody"}${reason ? ` (${reason})` : ""}`;
 
 /** Seconds from now to a log time. @param {string | undefined} at @param {string | undefined} now */
-const until = (at, now) => Math.max(0, (Number(at ?? 0) - Number(now ?? 0)) / 1000);
+const secondsUntilLogTime = (at, now) => Math.max(0, (Number(at ?? 0) - Number(now ?? 0)) / 1000);
 
-/** @typedef {{text: string, todo?: string, verb?: string}} Why */
+/** @typedef {{text: string, todo?: string, verb?: string}} Explanation */
 
-/** @param {Worker} worker @param {string | undefined} logTime @returns {Why} */
-function whyBusy({ lease, cordon }, logTime) {
+/** @param {Worker} worker @param {string | undefined} logTime @returns {Explanation} */
+function explainBusy({ lease, cordon }, logTime) {
   const held = `Held by ${lease?.jobId}${lease?.holder ? `, for ${lease.holder}` : ""}.`;
   if (cordon?.drainDeadlineMs) {
-    const rest = until(cordon.drainDeadlineMs, logTime);
-    if (cordon.actor === MAKE_WAY) return { text: `${held} It will be preempted ${cordon.reason} in ${span(rest)}.` };
+    const rest = secondsUntilLogTime(cordon.drainDeadlineMs, logTime);
+    if (cordon.actor === PREEMPTION_ACTOR) {
+      return { text: `${held} It will be preempted ${cordon.reason} in ${formatDuration(rest)}.` };
+    }
     const then = THEN[cordon.then || "READY"];
-    const stop = `Cordoned by ${by(cordon)}: the job is stopped in ${span(rest)}, unless it ends before.`;
+    const stop = `Cordoned by ${formatActor(cordon)}: the job is stopped in ${
+      formatDuration(rest)
+    }, unless it ends before.`;
     const text = `${held} ${stop} Then the worker is cleaned and ${then}.`;
     return { text, todo: "Uncordon it to let the job keep running.", verb: "uncordon" };
   }
   if (cordon?.then) {
-    const text = `${held} After that job it ${THEN[cordon.then]}, as requested by ${by(cordon)}.`;
+    const text = `${held} After that job it ${THEN[cordon.then]}, as requested by ${formatActor(cordon)}.`;
     return { text, todo: "Resume it to cancel that.", verb: "resume" };
   }
-  if (cordon) return { text: `${held} It gets no further job: cordoned by ${by(cordon)}.`, verb: "uncordon" };
+  if (cordon) return { text: `${held} It gets no further job: cordoned by ${formatActor(cordon)}.`, verb: "uncordon" };
   return { text: `${held} The lease expires if the job stops renewing it.` };
 }
 
-/** @param {Worker} worker @param {string | undefined} logTime @param {number} failures @returns {Why} */
-function whyMaintenance({ maintenance }, logTime, failures) {
+/** @param {Worker} worker @param {string | undefined} logTime @param {number} failures @returns {Explanation} */
+function explainMaintenance({ maintenance }, logTime, failures) {
   if (!maintenance) return { text: "" };
-  const what = `${sentence(rests(maintenance))}.`;
+  const what = `${capitalize(describeMaintenance(maintenance))}.`;
   if (maintenance.givenUp) {
     const todo = "Find what its failures have in common, fix it on the host, then resume it.";
     return { text: `${what} ${GIVEN_UP[maintenance.givenUp] ?? ""}`, todo, verb: "resume" };
   }
   if (maintenance.retryAtMs) {
-    const rest = until(maintenance.retryAtMs, logTime);
-    const text = `${what} It is cleaned and checked again automatically ${rest ? `in ${span(rest)}` : "now"}.`;
+    const rest = secondsUntilLogTime(maintenance.retryAtMs, logTime);
+    const text = `${what} It is cleaned and checked again automatically ${
+      rest ? `in ${formatDuration(rest)}` : "now"
+    }.`;
     const todo = failures > 1
       ? `It has failed ${failures} times in the same way. Fix the problem on the host, then resume it.`
       : "No action is needed. Resume it to retry immediately.";
@@ -159,51 +165,55 @@ function whyMaintenance({ maintenance }, logTime, failures) {
 
 /**
  * What a worker does now, and what a person can do.
- * @param {Worker} worker @param {{logTime?: string, lost?: string, failures?: number}} known @returns {Why}
+ * @param {Worker} worker @param {{logTime?: string, lost?: string, failures?: number}} known @returns {Explanation}
  */
-export function whyWorker(worker, { logTime, lost, failures = 0 }) {
+export function explainWorker(worker, { logTime, lost, failures = 0 }) {
   const { cordon, run } = worker;
-  switch (kind(worker)) {
+  switch (workerState(worker)) {
     case "AVAILABLE":
       return { text: "Ready for a job. The next matching job gets it." };
     case "BUSY":
-      return whyBusy(worker, logTime);
+      return explainBusy(worker, logTime);
     case "CLEANING": {
-      const text = `Being cleaned and checked (${words(run?.cause)}), attempt ${run?.attempt ?? 1}.`;
+      const text = `Being cleaned and checked (${formatEnum(run?.cause)}), attempt ${run?.attempt ?? 1}.`;
       if (!cordon) return { text: `${text} It becomes available once nothing is left and all checks pass.` };
-      return { text: `${text} Then it ${THEN[cordon.then || "READY"]}, as requested by ${by(cordon)}.` };
+      return { text: `${text} Then it ${THEN[cordon.then || "READY"]}, as requested by ${formatActor(cordon)}.` };
     }
     case "READY":
       if (!cordon) return { text: "Clean and healthy; it will be available shortly." };
       return {
-        text: `Clean and healthy, but cordoned by ${by(cordon)}.`,
+        text: `Clean and healthy, but cordoned by ${formatActor(cordon)}.`,
         todo: "Uncordon it to make it available.",
         verb: "uncordon",
       };
     case "MAINTENANCE":
-      return whyMaintenance(worker, logTime, failures);
+      return explainMaintenance(worker, logTime, failures);
     case "LOST":
       return {
         text:
-          `Its agent ${worker.agent} has been silent for ${span(age(worker.since))}. When it is back, the worker is ` +
+          `Its agent ${worker.agent} has been silent for ${
+            formatDuration(age(worker.since))
+          }. When it is back, the worker is ` +
           "cleaned and offered again.",
-        todo: `Check the host.${lost ? ` After ${span(Number.parseFloat(lost))} the worker is retired.` : ""}`,
+        todo: `Check the host.${
+          lost ? ` After ${formatDuration(Number.parseFloat(lost))} the worker is retired.` : ""
+        }`,
       };
     default:
       return { text: RETIRED[worker.retiredReason ?? ""] ?? "It is not used again." };
   }
 }
 
-/** @typedef {{state: State, subject: string, text: string, href: string, link: string}} Told */
+/** @typedef {{state: State, subject: string, text: string, href: string, link: string}} NeedSummary */
 
-/** What needs attention, in a sentence. @param {Need} need @returns {Told} */
-export function told(need) {
+/** What needs attention, in a sentence. @param {Need} need @returns {NeedSummary} */
+export function describeNeed(need) {
   const { pool: name, subject = "", detail = "", worker, count = 1, since } = need;
   const pool = poolId(name);
-  const href = address(worker || name);
+  const href = resourceUrl(worker || name);
   const [first, ...rest] = detail.split(" ");
-  const ago = span(age(since));
-  /** @type {Record<string, () => Told>} */
+  const ago = formatDuration(age(since));
+  /** @type {Record<string, () => NeedSummary>} */
   const kinds = {
     POOL_TOO_SMALL: () => ({
       state: "MAINTENANCE",
@@ -225,7 +235,7 @@ export function told(need) {
       state: "LOST",
       subject: `${plural(count, "worker")} of ${pool}`,
       text: `${count === 1 ? "is" : "are"} lost: their host has been silent for ${ago}.`,
-      href: ofHost(pool, subject),
+      href: hostUrl(pool, subject),
       link: "See the host",
     }),
     WORKERS_REFUSED: () => ({
@@ -245,7 +255,7 @@ export function told(need) {
     POOL_OUTAGE: () => ({
       state: "MAINTENANCE",
       subject: `${plural(count, "worker")} of ${pool}`,
-      text: `failed the same check: ${reason(first ?? "", rest.join(" "))}. They return when the cause is fixed.`,
+      text: `failed the same check: ${formatReason(first ?? "", rest.join(" "))}. They return when the cause is fixed.`,
       href: `${href}?state=maintenance`,
       link: "See the workers",
     }),
@@ -273,7 +283,7 @@ export function told(need) {
     WORKERS_OUT_OF_SERVICE: () => ({
       state: "MAINTENANCE",
       subject: worker ? shortName(worker) : `${plural(count, "worker")} of ${pool}`,
-      text: worker ? `waits for you: ${reason(first ?? "", rest.join(" "))}.` : "wait for an operator.",
+      text: worker ? `waits for you: ${formatReason(first ?? "", rest.join(" "))}.` : "wait for an operator.",
       href: worker ? href : `${href}?state=maintenance`,
       link: worker ? "See what was found" : "See the workers",
     }),

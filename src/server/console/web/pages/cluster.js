@@ -3,8 +3,20 @@ import { copyable } from "../actions.js";
 import { call } from "../api.js";
 import { band } from "../charts.js";
 import { h, refill } from "../dom.js";
-import { age, brief, bytes, now, number, plural, seconds, sentence, since, span, words } from "../format.js";
-import { again, state } from "../store.js";
+import {
+  age,
+  bytes,
+  capitalize,
+  formatBriefDuration,
+  formatDuration,
+  formatEnum,
+  now,
+  number,
+  plural,
+  seconds,
+  since,
+} from "../format.js";
+import { poll, state } from "../store.js";
 
 /**
  * @typedef {import("../types.d.ts").ClusterStatus} ClusterStatus
@@ -12,11 +24,11 @@ import { again, state } from "../store.js";
  * @typedef {import("../types.d.ts").HealthCheck} HealthCheck
  */
 
-const [READ_MS, DAY_MS] = [2000, 86_400_000];
+const [POLL_MS, DAY_MS] = [2000, 86_400_000];
 /** A replica that has not applied more entries is not in step. */
-const BEHIND = 1000;
+const MAX_LAG_ENTRIES = 1000;
 /** A disk that is fuller is shown as such. */
-const FULL = 0.85;
+const DISK_WARNING_RATIO = 0.85;
 
 /** What each check is about. @type {Record<string, string>} */
 const CHECKS = {
@@ -43,37 +55,37 @@ const prose = (text) => text.split("`").map((part, i) => (i % 2 ? h("code", {}, 
  * What is known of all replicas together. One that is cut off from the others may take itself for the leader for a while.
  * @param {ClusterStatus} status
  */
-function judge({ replicas = [], leaderId = "0", checks = [] }) {
-  const leads = !checks.some(({ name, result }) => name === "NO_LEADER" && result === "RESULT_FAILED");
-  const leader = leads ? replicas.find(({ id }) => id === leaderId) : undefined;
+function assess({ replicas = [], leaderId = "0", checks = [] }) {
+  const hasLeader = !checks.some(({ name, result }) => name === "NO_LEADER" && result === "RESULT_FAILED");
+  const leader = hasLeader ? replicas.find(({ id }) => id === leaderId) : undefined;
   const last = Number(leader?.lastLog ?? 0);
   const behind = (/** @type {Replica} */ { applied }) => Math.max(0, last - Number(applied ?? 0));
-  const inStep = (/** @type {Replica} */ replica) =>
-    Boolean(leader) && replica.role !== "UNREACHABLE" && behind(replica) < BEHIND;
+  const inSync = (/** @type {Replica} */ replica) =>
+    Boolean(leader) && replica.role !== "UNREACHABLE" && behind(replica) < MAX_LAG_ENTRIES;
   const voters = replicas.filter(({ role }) => role !== "LEARNER");
-  const spare = voters.filter(inStep).length - (Math.floor(voters.length / 2) + 1);
-  return { leader, behind, inStep, spare, away: replicas.filter((replica) => !inStep(replica)).length };
+  const spare = voters.filter(inSync).length - (Math.floor(voters.length / 2) + 1);
+  return { leader, behind, inSync, spare, outOfSync: replicas.filter((replica) => !inSync(replica)).length };
 }
 
 /** @param {ClusterStatus} status */
-function verdict(status) {
-  const { leader, spare, away } = judge(status);
+function summary(status) {
+  const { leader, spare, outOfSync } = assess(status);
   const { header, checks = [], featureLevel = 1 } = status;
   const bad = checks.filter(({ result }) => result !== "RESULT_PASSED").length;
-  const may = spare > 0
+  const tolerance = spare > 0
     ? `${spare === 1 ? "One" : spare} can fail without stopping the cluster.`
     : "If one more replica fails, the cluster cannot accept changes.";
   const head = !leader
     ? "This replica cannot reach a leader"
-    : away
-    ? `${plural(away, "replica")} out of sync`
+    : outOfSync
+    ? `${plural(outOfSync, "replica")} out of sync`
     : "All replicas are in sync";
   const text = leader
-    ? may
+    ? tolerance
     : "Either the others have a leader and only this one is cut off, or there is none: then leases are paused and do not expire.";
-  const look = bad ? ` ${plural(bad, "check")} below ${bad === 1 ? "needs" : "need"} a look.` : "";
+  const warning = bad ? ` ${plural(bad, "check")} below ${bad === 1 ? "needs" : "need"} a look.` : "";
   const where = `term ${header.term ?? 0}, revision ${number(header.revision)}, feature level ${featureLevel}`;
-  return [h("h1", {}, head), h("p", {}, text, look), h("p", { class: "dim" }, `${header.clusterId}, ${where}`)];
+  return [h("h1", {}, head), h("p", {}, text, warning), h("p", { class: "dim" }, `${header.clusterId}, ${where}`)];
 }
 
 /** @param {string} text @param {boolean} bad @param {import("../types.d.ts").Child} more */
@@ -91,11 +103,11 @@ function row(replica, status) {
     version = "",
     lastBackupAt,
   } = replica;
-  const { leader, behind } = judge(status);
-  const away = role === "UNREACHABLE";
+  const { leader, behind } = assess(status);
+  const unreachable = role === "UNREACHABLE";
   const lag = behind(replica);
-  const heard = replica.lastContact ? `heard ${span(seconds(replica.lastContact))} ago` : "";
-  const log = !leader || away
+  const lastContact = replica.lastContact ? `heard ${formatDuration(seconds(replica.lastContact))} ago` : "";
+  const log = !leader || unreachable
     ? "unknown"
     : leader === replica
     ? "leads"
@@ -104,10 +116,10 @@ function row(replica, status) {
     : "in sync";
   const used = diskTotalBytes ? 1 - Number(diskFreeBytes ?? 0) / Number(diskTotalBytes) : NaN;
   const disk = Number.isNaN(used) ? "unknown" : `${Math.round(used * 100)} % used`;
-  const up = replica.startedAt ? `up ${brief(age(replica.startedAt))}` : "";
+  const up = replica.startedAt ? `up ${formatBriefDuration(age(replica.startedAt))}` : "";
   return h(
     "tr",
-    { class: away ? "missed" : null },
+    { class: unreachable ? "missed" : null },
     h(
       "th",
       { scope: "row" },
@@ -116,25 +128,25 @@ function row(replica, status) {
       h("small", {}, clientEndpoint),
     ),
     cell(
-      role === "LEADER" && !leader ? "Cut off" : sentence(words(role)),
-      away,
-      id === status.header.servedBy ? "serves this page" : heard,
+      role === "LEADER" && !leader ? "Cut off" : capitalize(formatEnum(role)),
+      unreachable,
+      id === status.header.servedBy ? "serves this page" : lastContact,
     ),
-    cell(log, lag >= BEHIND, applied ? `applied ${number(applied)}` : ""),
-    cell(disk, used > FULL, Number.isNaN(used) ? "" : `${bytes(diskFreeBytes)} free`),
+    cell(log, lag >= MAX_LAG_ENTRIES, applied ? `applied ${number(applied)}` : ""),
+    cell(disk, used > DISK_WARNING_RATIO, Number.isNaN(used) ? "" : `${bytes(diskFreeBytes)} free`),
     cell(version || "unknown", Boolean(version) && version !== status.version, up),
-    h("td", { "data-label": "Backup" }, lastBackupAt ? [since(lastBackupAt, brief), " ago"] : "none"),
+    h("td", { "data-label": "Backup" }, lastBackupAt ? [since(lastBackupAt, formatBriefDuration), " ago"] : "none"),
   );
 }
 
 /** Where nothing is encrypted, these two have passed since there is nothing to look at. */
-const OF_TLS = ["PLAIN_TEXT", "CERTIFICATE_EXPIRES"];
+const TLS_CHECKS = ["PLAIN_TEXT", "CERTIFICATE_EXPIRES"];
 
 /** @param {HealthCheck} check */
 function check({ name, result, problem, remedy }) {
   const good = result === "RESULT_PASSED";
-  if (good && state.encrypted === false && OF_TLS.includes(name)) {
-    if (name !== OF_TLS[0]) return null;
+  if (good && state.encrypted === false && TLS_CHECKS.includes(name)) {
+    if (name !== TLS_CHECKS[0]) return null;
     const about = h(
       "span",
       { class: "dim" },
@@ -144,7 +156,13 @@ function check({ name, result, problem, remedy }) {
   }
   const mark = h("span", { class: good ? "check" : "cross", role: "img", "aria-label": good ? "passed" : "failed" });
   const about = good ? null : [h("span", {}, problem, ". "), h("span", { class: "dim" }, prose(remedy ?? ""))];
-  return h("li", { class: good ? null : "missed" }, mark, h("b", {}, CHECKS[name] ?? sentence(words(name))), about);
+  return h(
+    "li",
+    { class: good ? null : "missed" },
+    mark,
+    h("b", {}, CHECKS[name] ?? capitalize(formatEnum(name))),
+    about,
+  );
 }
 
 /** Who led, as far as this replica knows. @param {ClusterStatus} status */
@@ -165,11 +183,11 @@ function leaders({ leaders = [], replicas = [], ...status }) {
   }));
   const gaps = times.slice(1).map(({ from }, i) => Math.max(0, from - (times[i]?.to ?? from)) / 1000);
   const changes = gaps.length
-    ? ` ${plural(gaps.length, "change")}, the longest without a leader ${span(Math.max(...gaps))}.`
+    ? ` ${plural(gaps.length, "change")}, the longest without a leader ${formatDuration(Math.max(...gaps))}.`
     : "";
-  const { leader, behind } = judge({ replicas, ...status });
+  const { leader, behind } = assess({ replicas, ...status });
   const next = replicas.find((replica) =>
-    replica !== leader && replica.role === "FOLLOWER" && behind(replica) < BEHIND
+    replica !== leader && replica.role === "FOLLOWER" && behind(replica) < MAX_LAG_ENTRIES
   );
   const present = leaders.at(-1);
   const leads = leader && present
@@ -186,7 +204,7 @@ function leaders({ leaders = [], replicas = [], ...status }) {
 
 /** @returns {Promise<import("../types.d.ts").Page>} */
 export async function cluster() {
-  const [head, rows, checks, led] = [
+  const [head, rows, checks, leaderHistory] = [
     h("header", { class: "verdict" }),
     h("tbody", {}),
     h("ul", { class: "checks" }),
@@ -195,21 +213,21 @@ export async function cluster() {
   const read = async () => {
     /** @type {ClusterStatus} */
     const status = await call("ClusterService/GetClusterStatus");
-    refill(head, verdict(status));
+    refill(head, summary(status));
     refill(rows, (status.replicas ?? []).map((replica) => row(replica, status)));
     refill(checks, (status.checks ?? []).map(check));
-    refill(led, leaders(status));
+    refill(leaderHistory, leaders(status));
   };
   await read();
   const titles = ["Replica", "Role", "Log", "Disk", "Release", "Backup"].map((title) =>
     h("th", { scope: "col" }, title)
   );
   const table = h("table", { class: "replicas" }, h("thead", {}, h("tr", {}, titles)), rows);
-  const halves = h("div", { class: "halves" }, h("section", {}, h("h2", {}, "Checks"), checks), led);
+  const halves = h("div", { class: "halves" }, h("section", {}, h("h2", {}, "Checks"), checks), leaderHistory);
   return {
     title: "Cluster",
     element: h("div", { class: "cluster" }, head, h("section", {}, table), halves),
     command: () => "remuda cluster status",
-    close: again(read, READ_MS),
+    close: poll(read, POLL_MS),
   };
 }

@@ -3,7 +3,7 @@ import { h, refill } from "../dom.js";
 import { hostOf, isOnHost, number, poolId, shortName } from "../format.js";
 import { quote } from "../orders.js";
 import { selector } from "../selector.js";
-import { count, glyph, kind, ORDER, STATES } from "../states.js";
+import { countByState, glyph, ORDER, STATES, workerState } from "../states.js";
 
 /**
  * @typedef {import("../types.d.ts").Worker} Worker
@@ -12,13 +12,13 @@ import { count, glyph, kind, ORDER, STATES } from "../states.js";
  */
 
 /** Workers whose labels are looked at. */
-const SAMPLE = 300;
+const LABEL_SAMPLE_SIZE = 300;
 
 /**
  * What to call the host of each agent. The address of a silent one is not known: it is told by a worker.
  * @param {Worker[]} all @returns {Map<string | undefined, string>}
  */
-function hosts(all) {
+function hostNames(all) {
   const names = new Map();
   for (const worker of all) {
     const host = hostOf(worker);
@@ -29,9 +29,9 @@ function hosts(all) {
 
 /** How workers can be grouped: by host, and by labels in which they differ. @param {Worker[]} all @param {boolean} pools */
 function groupings(all, pools) {
-  const labels = new Set(all.slice(0, SAMPLE).flatMap((worker) => Object.keys(worker.labels ?? {})));
+  const labels = new Set(all.slice(0, LABEL_SAMPLE_SIZE).flatMap((worker) => Object.keys(worker.labels ?? {})));
   const differ = [...labels].filter((key) => all.some((worker) => worker.labels?.[key] !== all[0]?.labels?.[key]));
-  const names = hosts(all);
+  const names = hostNames(all);
   /** @type {Map<string, Group>} */
   const groups = new Map([["host", (worker) => names.get(worker.agent) ?? ""]]);
   if (pools) groups.set("pool", (worker) => poolId(worker.name));
@@ -44,22 +44,24 @@ function groupings(all, pools) {
  * @param {string} text @param {Worker[]} all
  */
 const isName = (text, all) =>
-  /^[\w./:[\]-]+$/.test(text) && !all.slice(0, SAMPLE).some(({ labels }) => Object.hasOwn(labels ?? {}, text));
+  /^[\w./:[\]-]+$/.test(text) &&
+  !all.slice(0, LABEL_SAMPLE_SIZE).some(({ labels }) => Object.hasOwn(labels ?? {}, text));
 
 /** Whether its name or that of its job has this text. @param {string} text @returns {(worker: Worker) => boolean} */
-const named = (text) => ({ name, lease }) => shortName(name).includes(text) || Boolean(lease?.jobId.includes(text));
+const matchesName = (text) => ({ name, lease }) =>
+  shortName(name).includes(text) || Boolean(lease?.jobId.includes(text));
 
 /** @param {string} text @param {Worker[]} all @returns {(worker: Worker) => boolean} */
-function test(text, all) {
+function textFilter(text, all) {
   if (!text) return () => true;
   // The page of a host names its agent: a job of the same name is not meant.
   if (all.some(({ agent }) => agent === text)) return ({ agent }) => agent === text;
   if (isName(text, all)) {
-    const fits = named(text);
-    return (worker) => fits(worker) || worker.agent?.includes(text) || isOnHost(worker, text.toLowerCase());
+    const matches = matchesName(text);
+    return (worker) => matches(worker) || worker.agent?.includes(text) || isOnHost(worker, text.toLowerCase());
   }
-  const fits = selector(text);
-  return (worker) => fits(worker.labels);
+  const matches = selector(text);
+  return (worker) => matches(worker.labels);
 }
 
 /**
@@ -67,7 +69,7 @@ function test(text, all) {
  * @param {string} id of the pool, `-` for all @param {URLSearchParams} query @param {() => void} changed
  */
 export function filters(id, query, changed) {
-  const states = (query.get("state") ?? "").toUpperCase().split(",").filter((word) => word in STATES);
+  const states = (query.get("state") ?? "").toUpperCase().split(",").filter((state) => state in STATES);
   const chosen = new Set(/** @type {State[]} */ (states));
   let [text, by] = [query.get("labels") ?? "", query.get("by") ?? ""];
   /** @type {Map<string, Group>} */
@@ -77,16 +79,16 @@ export function filters(id, query, changed) {
 
   /** What a person has changed goes into the address. */
   const change = () => {
-    const asked = new URLSearchParams();
-    if (chosen.size) asked.set("state", [...chosen].join(",").toLowerCase());
-    if (text) asked.set("labels", text);
-    if (by) asked.set("by", by);
-    history.replaceState(history.state, "", `#/pools/${id}${asked.size ? `?${asked}` : ""}`);
+    const params = new URLSearchParams();
+    if (chosen.size) params.set("state", [...chosen].join(",").toLowerCase());
+    if (text) params.set("labels", text);
+    if (by) params.set("by", by);
+    history.replaceState(history.state, "", `#/pools/${id}${params.size ? `?${params}` : ""}`);
     changed();
   };
-  const pressed = (/** @type {Event} */ event) => {
-    const word = /** @type {State} */ (/** @type {HTMLElement} */ (event.currentTarget).dataset.state);
-    if (!chosen.delete(word)) chosen.add(word);
+  const onClick = (/** @type {Event} */ event) => {
+    const state = /** @type {State} */ (/** @type {HTMLElement} */ (event.currentTarget).dataset.state);
+    if (!chosen.delete(state)) chosen.add(state);
     change();
   };
   const tallies = h("div", { class: "tallies", role: "group", "aria-label": "Filter by state" });
@@ -110,10 +112,14 @@ export function filters(id, query, changed) {
       change();
     },
   });
-  const button = (/** @type {State} */ word, /** @type {number} */ n) => {
-    const about = { "data-state": word, "aria-pressed": String(chosen.has(word)), hidden: !n && !chosen.has(word) };
-    const props = { type: "button", class: "tally", onclick: pressed, ...about };
-    return h("button", props, glyph(word), h("b", {}, number(n)), STATES[word].word);
+  const button = (/** @type {State} */ state, /** @type {number} */ n) => {
+    const attributes = {
+      "data-state": state,
+      "aria-pressed": String(chosen.has(state)),
+      hidden: !n && !chosen.has(state),
+    };
+    const props = { type: "button", class: "tally", onclick: onClick, ...attributes };
+    return h("button", props, glyph(state), h("b", {}, number(n)), STATES[state].word);
   };
 
   return {
@@ -127,13 +133,13 @@ export function filters(id, query, changed) {
     },
     /** Their numbers have changed. */
     tally() {
-      const counts = count(all);
-      refill(tallies, ORDER.map((word) => button(word, counts[word])));
+      const counts = countByState(all);
+      refill(tallies, ORDER.map((state) => button(state, counts[state])));
     },
     /** Those that are to be shown. */
     fitting() {
-      const fits = test(text, all);
-      return all.filter((worker) => (!chosen.size || chosen.has(kind(worker))) && fits(worker));
+      const matches = textFilter(text, all);
+      return all.filter((worker) => (!chosen.size || chosen.has(workerState(worker))) && matches(worker));
     },
     any: () => chosen.size > 0 || text !== "",
     /** How they are grouped, in a word and as a function. */
@@ -145,7 +151,7 @@ export function filters(id, query, changed) {
       if (chosen.size) flags.push(`--state ${[...chosen].join(",").toLowerCase()}`);
       if (text && !isName(text, all)) flags.push(`--selector ${quote(text)}`);
       // Hosts are not in that list.
-      else if (text && this.fitting().every(named(text))) flags.push(`| grep -F -e ${quote(text)}`);
+      else if (text && this.fitting().every(matchesName(text))) flags.push(`| grep -F -e ${quote(text)}`);
       return flags;
     },
   };

@@ -1,13 +1,32 @@
 // One job: how it stands, its commands and their output as it comes, its worker and return, who has looked into it.
 import { copyable } from "../actions.js";
-import { call, list, Refused, STALE } from "../api.js";
-import { h, refill, say } from "../dom.js";
-import { address, age, bytes, labelled, momentThen, plural, seconds, shortName, span } from "../format.js";
-import { ended, exactName, isLive, live, pageOf, stop, unstoppable, waiting } from "../jobs.js";
+import { ApiError, call, list, STALE } from "../api.js";
+import { announce, h, refill } from "../dom.js";
+import {
+  age,
+  bytes,
+  formatDuration,
+  formatLabels,
+  plural,
+  resourceUrl,
+  seconds,
+  shortName,
+  timestampWithTime,
+} from "../format.js";
+import {
+  confirmStop,
+  exactName,
+  isLive,
+  jobUrl,
+  listEndedJobs,
+  listLiveJobs,
+  stopDisabledReason,
+  waiterAsJob,
+} from "../jobs.js";
 import { quote } from "../orders.js";
-import { output, SHOWN } from "../output.js";
-import { again, state } from "../store.js";
-import { MAKE_WAY, whyWaits } from "../why.js";
+import { MAX_OUTPUT_CHARS, output } from "../output.js";
+import { poll, state } from "../store.js";
+import { explainWait, PREEMPTION_ACTOR } from "../why.js";
 
 /**
  * @typedef {import("../types.d.ts").Job} Job
@@ -15,23 +34,25 @@ import { MAKE_WAY, whyWaits } from "../why.js";
  * @typedef {import("../types.d.ts").Visit} Visit
  */
 
-const READ_MS = 1000;
+const POLL_MS = 1000;
 /** The last so many commands of a job are shown. */
-const COMMANDS = 10;
+const MAX_COMMANDS = 10;
 
 /** How it stands in a heading, and in a sentence. @param {Job} job */
-function story(job) {
+function describeStatus(job) {
   const { jobId, exitCode, stoppedBy = "somebody", stopReason } = job;
-  const took = span(job.endedAt ? seconds(job.took) : age(job.beganAt));
-  if (job.waiter) return [`${jobId} has waited for ${took}`, whyWaits(job.waiter)];
+  const took = formatDuration(job.endedAt ? seconds(job.took) : age(job.beganAt));
+  if (job.waiter) return [`${jobId} has waited for ${took}`, explainWait(job.waiter)];
   /** @type {Record<string, string[]>} */
-  const told = {
+  const texts = {
     STATE_RUNNING: [`${jobId} has run for ${took}`, job.executionEndpoint ? "" : "Its host does not answer."],
     STATE_SUCCEEDED: [`${jobId} succeeded after ${took}`],
     STATE_FAILED: [`${jobId} failed${exitCode === undefined ? "" : ` with status ${exitCode}`} after ${took}`],
     STATE_STOPPED: [
       `${jobId} was stopped after ${took}`,
-      stoppedBy === MAKE_WAY ? `Preempted ${stopReason}.` : `By ${stoppedBy}${stopReason ? `: ${stopReason}` : "."}`,
+      stoppedBy === PREEMPTION_ACTOR
+        ? `Preempted ${stopReason}.`
+        : `By ${stoppedBy}${stopReason ? `: ${stopReason}` : "."}`,
     ],
     STATE_LOST: [`${jobId} was lost after ${took}`, "Its host restarted or stopped responding."],
     STATE_EXPIRED: [
@@ -39,31 +60,31 @@ function story(job) {
       "Its lease was not renewed or reached the pool's lease.max.",
     ],
   };
-  return told[job.state] ?? [jobId];
+  return texts[job.state] ?? [jobId];
 }
 
-/** @typedef {{job?: Job, visits?: Visit[], waited?: string, reason?: string}} Known */
+/** @typedef {{job?: Job, visits?: Visit[], waited?: string, reason?: string}} JobDetails */
 
-/** @param {Job} job @param {Known} known */
+/** @param {Job} job @param {JobDetails} known */
 function facts(job, { visits = [], waited, reason }) {
   const { worker, host, holder, jobLabels, beganAt, endedAt, returnName, waiter } = job;
   const onHost = host
     ? [", ", h("a", { href: `#/pools/-?${new URLSearchParams({ labels: `host=${host}` })}` }, `host ${host}`)]
     : null;
   const visited = (/** @type {Visit} */ { actor, enters, beganAt }) =>
-    h("p", {}, momentThen(beganAt), ` ${actor} ${enters ? "ran commands" : "read the output"}`);
+    h("p", {}, timestampWithTime(beganAt), ` ${actor} ${enters ? "ran commands" : "read the output"}`);
   // Each look is a visit of its own, so only the last one of each kind is shown of each person.
   const inOrder = visits.toSorted((one, other) => Date.parse(one.beganAt ?? "") - Date.parse(other.beganAt ?? ""));
   const last = [...new Map(inOrder.map((visit) => [`${visit.enters} ${visit.actor}`, visit])).values()];
   /** @type {[string, import("../types.d.ts").Child][]} */
   const rows = [
-    ["Pool", waiter && h("a", { href: address(waiter.pool) }, shortName(waiter.pool))],
-    ["Worker", worker && [h("a", { href: address(worker) }, shortName(worker)), onHost]],
+    ["Pool", waiter && h("a", { href: resourceUrl(waiter.pool) }, shortName(waiter.pool))],
+    ["Worker", worker && [h("a", { href: resourceUrl(worker) }, shortName(worker)), onHost]],
     ["By", holder],
-    ["Time", [momentThen(beganAt), endedAt ? [" to ", momentThen(endedAt)] : null]],
-    ["Waited", reason && `${seconds(waited) ? span(seconds(waited)) : "No"}: ${reason}`],
-    ["Labels", labelled(jobLabels, ", ")],
-    ["Return", returnName && h("a", { href: address(returnName) }, "What cleaning found")],
+    ["Time", [timestampWithTime(beganAt), endedAt ? [" to ", timestampWithTime(endedAt)] : null]],
+    ["Waited", reason && `${seconds(waited) ? formatDuration(seconds(waited)) : "No"}: ${reason}`],
+    ["Labels", formatLabels(jobLabels, ", ")],
+    ["Return", returnName && h("a", { href: resourceUrl(returnName) }, "What cleaning found")],
     ["Visits", last.length > 0 && last.map(visited)],
   ];
   return rows.filter(([, value]) => value).map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]);
@@ -79,25 +100,27 @@ function describeOutOfMemory({ kills = "1", limitBytes }) {
 
 /** @param {import("../types.d.ts").JobUsage} usage */
 function describeUsage({ cpuTime, peakMemoryBytes, cpus, memoryLimitBytes }) {
-  const cpu = `Used ${span(seconds(cpuTime))} of CPU time${cpus ? ` on ${plural(cpus, "CPU")}` : ""}.`;
+  const cpu = `Used ${formatDuration(seconds(cpuTime))} of CPU time${cpus ? ` on ${plural(cpus, "CPU")}` : ""}.`;
   const limit = memoryLimitBytes ? ` of ${bytes(memoryLimitBytes)}` : "";
   return peakMemoryBytes ? `${cpu} Peak memory: ${bytes(peakMemoryBytes)}${limit}.` : cpu;
 }
 
-/** Shows a job's commands in `place`, by a visit. Each call reads what is new. @param {Element} place @param {Job} job */
-function reader(place, job) {
+/** Shows a job's commands in `place`, by a visit. Each call reads what is new. @param {Element} container @param {Job} job */
+function outputReader(container, job) {
   const { worker, epoch } = job;
   const [note, commands] = [h("div"), h("div")];
-  place.append(h("h2", {}, "Output"), commands, note);
+  container.append(h("h2", {}, "Output"), commands, note);
   /** @type {Map<string, {part: Element, view: ReturnType<typeof output>, at: Record<string, number>, ended: boolean}>} */
   const shown = new Map();
   let [secret, done] = ["", false];
-  const ask = async (/** @type {object} */ what, list = false) => {
+  const fetchOutput = async (/** @type {object} */ what, list = false) => {
     secret ||= (await call("JobService/VisitJob", { worker, epoch, actor: "console" })).secret;
     return call("JobService/GetJobOutput", { output: { lease: { worker, epoch, secret }, ...what }, list });
   };
-  const begin = (/** @type {JobCommand} */ { command = [], readable, stdoutBytes, stderrBytes }) => {
-    const [stdout = 0, stderr = 0] = [stdoutBytes, stderrBytes].map((all) => Math.max(0, Number(all ?? 0) - SHOWN / 2));
+  const addCommand = (/** @type {JobCommand} */ { command = [], readable, stdoutBytes, stderrBytes }) => {
+    const [stdout = 0, stderr = 0] = [stdoutBytes, stderrBytes].map((all) =>
+      Math.max(0, Number(all ?? 0) - MAX_OUTPUT_CHARS / 2)
+    );
     const view = output();
     const before = stdout + stderr
       ? h("p", { class: "dim" }, `${bytes(stdout + stderr)} before this are left out.`)
@@ -111,25 +134,26 @@ function reader(place, job) {
   };
   const read = async () => {
     /** @type {{commands?: JobCommand[], over?: boolean, usage?: import("../types.d.ts").JobUsage}} */
-    const { commands: all = [], over = false, usage } = (await ask({}, true)).commands;
-    const last = all.filter((command) => !command.results?.length).slice(-COMMANDS);
+    const { commands: all = [], over = false, usage } = (await fetchOutput({}, true)).commands;
+    const last = all.filter((command) => !command.results?.length).slice(-MAX_COMMANDS);
     for (const [id, { part }] of shown) {
       if (!last.some((command) => (command.id ?? "") === id) && shown.delete(id)) part.remove();
     }
     for (const command of last) {
       const id = command.id ?? "";
-      const one = shown.get(id) ?? begin(command);
+      const one = shown.get(id) ?? addCommand(command);
       shown.set(id, one);
       if (one.ended || !command.readable) continue;
       // A job that writes faster than this reads is shown from near its end.
-      const from = (/** @type {number | undefined} */ at, all = "0") => Math.max(at ?? 0, Number(all) - SHOWN);
+      const from = (/** @type {number | undefined} */ at, all = "0") =>
+        Math.max(at ?? 0, Number(all) - MAX_OUTPUT_CHARS);
       const offsets = {
         stdoutOffset: from(one.at.stdout, command.stdoutBytes),
         stderrOffset: from(one.at.stderr, command.stderrBytes),
       };
-      const answer = (await ask({ id, ...offsets, ordered: true })).output ?? {};
+      const response = (await fetchOutput({ id, ...offsets, ordered: true })).output ?? {};
       // An older agent ignores `ordered`, and responds with one chunk of each stream.
-      for (const piece of answer.pieces ?? [answer]) {
+      for (const piece of response.pieces ?? [response]) {
         for (const name of /** @type {const} */ (["stdout", "stderr"])) {
           const data = Uint8Array.from(atob(piece[name]?.data ?? ""), (letter) => letter.charCodeAt(0));
           if (!data.length) continue;
@@ -138,7 +162,7 @@ function reader(place, job) {
         }
       }
       one.view.draw();
-      one.ended = Boolean(answer.ended);
+      one.ended = Boolean(response.ended);
     }
     const outOfMemory = all.findLast((command) => command.exit?.outOfMemory)?.exit?.outOfMemory;
     refill(
@@ -149,32 +173,32 @@ function reader(place, job) {
     );
     done = over && [...shown.values()].every(({ ended }) => ended);
   };
-  const instead = (/** @type {string} */ why) =>
+  const showFallback = (/** @type {string} */ why) =>
     refill(note, h("p", {}, why), copyable(`remuda logs ${exactName(job)}`).element);
   return async () => {
     if (done) return;
     done = !state.account;
     if (done) {
-      return instead(
+      return showFallback(
         "Sign in to see the output, for example with the link that remuda dev printed. Whoever started the job can also run:",
       );
     }
     try {
       await read();
-    } catch (problem) {
-      if (!(problem instanceof Refused)) throw problem;
-      if (problem.reason === "VISIT_ENDED") return void (secret = "");
-      done = ["permission_denied", "not_found"].includes(problem.code) || problem.reason === "ACCOUNTS_NOT_REQUIRED";
-      if (done) refill(note, h("p", {}, `Not shown: ${problem.message}.`));
-      else {instead(
-          `Not shown: ${problem.message.replace(/\.$/, "")}. Retrying. This command reads from the host directly:`,
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      if (error.reason === "VISIT_ENDED") return void (secret = "");
+      done = ["permission_denied", "not_found"].includes(error.code) || error.reason === "ACCOUNTS_NOT_REQUIRED";
+      if (done) refill(note, h("p", {}, `Not shown: ${error.message}.`));
+      else {showFallback(
+          `Not shown: ${error.message.replace(/\.$/, "")}. Retrying. This command reads from the host directly:`,
         );}
     }
   };
 }
 
 /** @param {string} title @param {string} text @returns {import("../types.d.ts").Page} */
-function missing(title, text) {
+function notFoundPage(title, text) {
   const about = h("p", {}, text, " ", h("a", { href: "#/jobs" }, "All jobs"));
   return { title: "Not found", element: h("section", { class: "blank" }, h("h1", {}, title), about) };
 }
@@ -184,83 +208,83 @@ function missing(title, text) {
  * @returns {Promise<import("../types.d.ts").Page>}
  */
 export async function job(pool, id, epoch) {
-  const [head, known, log, next] = [h("header", { class: "verdict" }), h("dl"), h("section"), h("section")];
-  /** @returns {Promise<Known>} */
+  const [head, factList, log, next] = [h("header", { class: "verdict" }), h("dl"), h("section"), h("section")];
+  /** @returns {Promise<JobDetails>} */
   const find = async () => {
     if (id !== "-") return call("JobService/GetJob", { worker: `pools/${pool}/workers/${id}`, epoch, ...STALE });
     const waiter = (await list("PoolService/ListWaiters", { pool: `pools/${pool}` }, "waiters")).find(({ waiter }) =>
       waiter === epoch
     );
-    return { job: waiter && waiting(waiter) };
+    return { job: waiter && waiterAsJob(waiter) };
   };
-  const first = await find().catch((problem) => {
-    if (problem instanceof Refused && problem.code === "not_found") return { job: undefined };
-    throw problem;
+  const first = await find().catch((error) => {
+    if (error instanceof ApiError && error.code === "not_found") return { job: undefined };
+    throw error;
   });
   if (!first.job) {
     return id === "-"
-      ? missing("This job is no longer waiting", "It has a worker, or has given up.")
-      : missing("This job is not kept", "Finished jobs are kept for a day.");
+      ? notFoundPage("This job is no longer waiting", "It has a worker, or has given up.")
+      : notFoundPage("This job is not kept", "Finished jobs are kept for a day.");
   }
-  let [now, hasLeft] = [first.job, false];
-  const onclick = () => unstoppable() ? say(unstoppable()) : stop(now);
-  const draw = (/** @type {Known} */ told = {}) => {
+  let [current, hasLeft] = [first.job, false];
+  const onclick = () => stopDisabledReason() ? announce(stopDisabledReason()) : confirmStop(current);
+  const draw = (/** @type {JobDetails} */ details = {}) => {
     const [title, text] = hasLeft
-      ? [`${now.jobId} is no longer waiting`, "It was stopped, or has given up."]
-      : story(now);
+      ? [`${current.jobId} is no longer waiting`, "It was stopped, or has given up."]
+      : describeStatus(current);
     const props = {
       type: "button",
       class: "plain",
-      "aria-disabled": unstoppable() ? "true" : null,
-      title: unstoppable() || null,
+      "aria-disabled": stopDisabledReason() ? "true" : null,
+      title: stopDisabledReason() || null,
       onclick,
     };
-    const order = isLive(now) && !hasLeft ? h("div", { class: "actions" }, h("button", props, "Stop…")) : null;
+    const actions = isLive(current) && !hasLeft ? h("div", { class: "actions" }, h("button", props, "Stop…")) : null;
     refill(
       head,
       h("p", { class: "crumbs" }, h("a", { href: "#/jobs" }, "Jobs")),
       h("h1", {}, title),
       h("p", {}, text),
-      order,
+      actions,
     );
-    refill(known, facts(now, told));
+    refill(factList, facts(current, details));
     refill(
       next,
-      now.state === "STATE_RUNNING"
-        ? [h("h2", {}, "A shell in this job"), copyable(`remuda shell ${exactName(now)}`).element]
+      current.state === "STATE_RUNNING"
+        ? [h("h2", {}, "A shell in this job"), copyable(`remuda shell ${exactName(current)}`).element]
         : null,
     );
   };
   const read = async () => {
     if (hasLeft) return;
-    const told = await find();
-    const { job } = told;
+    const details = await find();
+    const { job } = details;
     if (!job) {
       // Tokens grow with time: its lease has a higher one than its waiting had.
-      const isIt = (/** @type {Job} */ other) =>
-        !other.waiter && [other.jobId, other.jobLabels?.["acquired-as"]].includes(now.jobId) &&
-        other.holder === now.holder &&
+      const isSameJob = (/** @type {Job} */ other) =>
+        !other.waiter && [other.jobId, other.jobLabels?.["acquired-as"]].includes(current.jobId) &&
+        other.holder === current.holder &&
         BigInt(other.epoch) > BigInt(epoch);
-      const leased = [...await live(), ...await ended({ jobId: now.jobId }, 1)].find(isIt);
-      if (leased && head.isConnected) return location.replace(pageOf(leased));
+      const leased = [...await listLiveJobs(), ...await listEndedJobs({ jobId: current.jobId }, 1)].find(isSameJob);
+      if (leased && head.isConnected) return location.replace(jobUrl(leased));
     }
-    [now, hasLeft] = [job ?? now, !job];
-    draw(told);
+    [current, hasLeft] = [job ?? current, !job];
+    draw(details);
   };
   draw(first);
-  const readOutput = now.waiter ? () => Promise.resolve() : reader(log, now);
+  const readOutput = current.waiter ? () => Promise.resolve() : outputReader(log, current);
   /** @type {(() => void)[]} */
-  const ends = [again(read, READ_MS)];
+  const stops = [poll(read, POLL_MS)];
   let isClosed = false;
   return {
-    title: now.jobId,
-    element: h("div", { class: "one-job" }, head, log, h("section", {}, known), next),
-    command: () => `remuda jobs ${exactName(now)}`,
+    title: current.jobId,
+    element: h("div", { class: "one-job" }, head, log, h("section", {}, factList), next),
+    command: () => `remuda jobs ${exactName(current)}`,
     // A visit is on record, so none is made for a page that nobody gets to see.
-    shown: () => readOutput().finally(() => isClosed || ends.push(again(readOutput, READ_MS))),
+    shown: () => readOutput().finally(() => isClosed || stops.push(poll(readOutput, POLL_MS))),
     close: () => {
       isClosed = true;
-      ends.forEach((end) => end());
+      stops.forEach((stop) => stop());
     },
   };
 }

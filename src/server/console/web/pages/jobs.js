@@ -1,16 +1,16 @@
 // All jobs: those that wait, those that run, and the last that have ended.
 import { h, refill } from "../dom.js";
-import { brief, number, plural, poolId, seconds, shortName, since, span } from "../format.js";
-import { ended, isLive, live, origin, pageOf, standing } from "../jobs.js";
+import { formatBriefDuration, formatDuration, number, plural, poolId, seconds, shortName, since } from "../format.js";
+import { isLive, jobStatus, jobUrl, listEndedJobs, listLiveJobs, origin } from "../jobs.js";
 import { list } from "../list.js";
-import { again, soon, state } from "../store.js";
-import { MAKE_WAY, whyWaits } from "../why.js";
+import { poll, state, throttle } from "../store.js";
+import { explainWait, PREEMPTION_ACTOR } from "../why.js";
 
 /** @typedef {import("../types.d.ts").Job} Job */
 
 /** So many ended jobs are read. Older ones are found by their whole names. */
-const ENDED = 500;
-const [READ_MS, TYPING_MS] = [2000, 300];
+const MAX_ENDED_JOBS = 500;
+const [POLL_MS, TYPING_MS] = [2000, 300];
 /** @type {Record<string, (job: Job) => boolean>} */
 const KINDS = {
   waiting: (job) => job.state === "STATE_WAITING",
@@ -21,11 +21,11 @@ const KINDS = {
 /** @param {Job} job */
 function row(job) {
   const by = job.stoppedBy ? `stopped by ${job.stoppedBy}` : "";
-  const stopped = job.stoppedBy === MAKE_WAY ? `preempted ${job.stopReason}` : by;
-  const about = [origin(job) ?? job.holder, job.waiter ? whyWaits(job.waiter) : stopped].filter(Boolean).join(" · ");
+  const stopped = job.stoppedBy === PREEMPTION_ACTOR ? `preempted ${job.stopReason}` : by;
+  const about = [origin(job) ?? job.holder, job.waiter ? explainWait(job.waiter) : stopped].filter(Boolean).join(" · ");
   const place = job.waiter ? poolId(job.waiter.pool) : `${shortName(job.worker)}${job.host ? ` on ${job.host}` : ""}`;
-  const took = job.endedAt ? span(seconds(job.took)) : "";
-  return [job.jobId, standing(job), since(job.endedAt ?? job.beganAt, brief), took, place, about];
+  const took = job.endedAt ? formatDuration(seconds(job.took)) : "";
+  return [job.jobId, jobStatus(job), since(job.endedAt ?? job.beganAt, formatBriefDuration), took, place, about];
 }
 
 /** @param {URLSearchParams} query @returns {Promise<import("../types.d.ts").Page>} */
@@ -45,19 +45,20 @@ export async function jobs(query) {
       "c-about",
     ]],
     row,
-    href: pageOf,
+    href: jobUrl,
     empty: "No job matches. Start one with remuda run.",
   });
   /** @type {Job[]} */
   let all = [];
 
   const isMine = (/** @type {Job} */ job) => job.holder?.split(" ")[0] === state.account;
-  const fits = (/** @type {Job} */ job) => {
-    const words = [job.jobId, shortName(job.worker), job.host, job.holder, origin(job), job.jobLabels?.runner].join(" ")
+  const matches = (/** @type {Job} */ job) => {
+    const searchText = [job.jobId, shortName(job.worker), job.host, job.holder, origin(job), job.jobLabels?.runner]
+      .join(" ")
       .toLowerCase();
     const inPool = !chosen.pool || poolId(job.waiter?.pool ?? job.worker) === chosen.pool;
     return inPool && (!chosen.mine || isMine(job)) && (kindOf()?.(job) ?? true) &&
-      words.includes(chosen.text.toLowerCase());
+      searchText.includes(chosen.text.toLowerCase());
   };
   const draw = () => {
     const [waits, runs] = ["STATE_WAITING", "STATE_RUNNING"].map((state) =>
@@ -67,29 +68,31 @@ export async function jobs(query) {
       waits ? `, ${plural(waits, "waits", "wait")}` : ""
     }`;
     refill(head, h("h1", {}, title));
-    table.show(all.filter(fits));
+    table.show(all.filter(matches));
   };
   const read = async () => {
-    const asked = { parent: chosen.pool ? `pools/${chosen.pool}` : "", failed: chosen.show === "failed" };
-    const now = await live();
-    const last = await ended(asked, ENDED);
-    const named = chosen.text && last.length >= ENDED ? await ended({ ...asked, jobId: chosen.text }, ENDED) : [];
+    const request = { parent: chosen.pool ? `pools/${chosen.pool}` : "", failed: chosen.show === "failed" };
+    const live = await listLiveJobs();
+    const last = await listEndedJobs(request, MAX_ENDED_JOBS);
+    const named = chosen.text && last.length >= MAX_ENDED_JOBS
+      ? await listEndedJobs({ ...request, jobId: chosen.text }, MAX_ENDED_JOBS)
+      : [];
     // One that has ended between the two reads is in both.
-    const over = new Map([...last, ...named].map((job) => [job.epoch, job]));
-    all = [...now.filter((job) => !over.has(job.epoch)), ...over.values()];
+    const ended = new Map([...last, ...named].map((job) => [job.epoch, job]));
+    all = [...live.filter((job) => !ended.has(job.epoch)), ...ended.values()];
     refill(
       more,
-      last.length >= ENDED
-        ? `These are the last ${number(ENDED)} that have ended. Earlier ones are found by their whole names.`
+      last.length >= MAX_ENDED_JOBS
+        ? `These are the last ${number(MAX_ENDED_JOBS)} that have ended. Earlier ones are found by their whole names.`
         : "",
     );
     draw();
   };
-  const readSoon = soon(read, TYPING_MS);
+  const readSoon = throttle(read, TYPING_MS);
   const change = (/** @type {Partial<typeof chosen>} */ to) => {
     Object.assign(chosen, to);
-    const words = Object.entries(chosen).filter(([, value]) => value).map(([name, value]) => [name, `${value}`]);
-    history.replaceState(history.state, "", `#/jobs${words.length ? `?${new URLSearchParams(words)}` : ""}`);
+    const params = Object.entries(chosen).filter(([, value]) => value).map(([name, value]) => [name, `${value}`]);
+    history.replaceState(history.state, "", `#/jobs${params.length ? `?${new URLSearchParams(params)}` : ""}`);
     element.dispatchEvent(new Event("command", { bubbles: true }));
     draw();
     readSoon();
@@ -125,7 +128,7 @@ export async function jobs(query) {
   );
   const element = h("div", { class: "jobs" }, head, filters, table.element, more);
   await read();
-  const end = again(read, READ_MS);
+  const stopPolling = poll(read, POLL_MS);
   return {
     title: "Jobs",
     element,
@@ -134,7 +137,7 @@ export async function jobs(query) {
         state.pools.has(`pools/${chosen.pool}`) ? ` --pool ${chosen.pool}` : ""
       }`,
     close: () => {
-      end();
+      stopPolling();
       table.close();
     },
   };

@@ -2,10 +2,10 @@
 import { call, STALE } from "../api.js";
 import { extremes, headroom, latency, strip, tally } from "../charts.js";
 import { h, refill } from "../dom.js";
-import { address, age, now, number, plural, poolId, seconds, since, span } from "../format.js";
-import { counted, glyph, ORDER, STATES } from "../states.js";
-import { again, state } from "../store.js";
-import { told } from "../why.js";
+import { age, formatDuration, now, number, plural, poolId, resourceUrl, seconds, since } from "../format.js";
+import { glyph, ORDER, parseCounts, STATES } from "../states.js";
+import { poll, state } from "../store.js";
+import { describeNeed } from "../why.js";
 
 /**
  * @typedef {import("../types.d.ts").Minute} Minute
@@ -16,14 +16,14 @@ import { told } from "../why.js";
  */
 
 /** So many needs and pools are shown at once; the rest is a click away. */
-const [NEEDS, POOLS] = [6, 40];
+const [MAX_NEEDS, MAX_POOLS] = [6, 40];
 const [NEEDS_MS, MINUTES_MS] = [3000, 30_000];
 const MINUTE_MS = 60_000;
 /** Needs that are about jobs which wait. */
-const WAITS = /^(POOL_TOO_SMALL|WAITS_IN_VAIN)$/;
+const WAIT_KINDS = /^(POOL_TOO_SMALL|WAITS_IN_VAIN)$/;
 
 /** @returns {import("../types.d.ts").Page} */
-function empty() {
+function emptyPage() {
   const element = h(
     "section",
     { class: "blank" },
@@ -40,7 +40,7 @@ function empty() {
 /** @param {Need[]} needs @param {number} all what needs attention, with the cluster's checks */
 function headline(needs, all) {
   const pools = (/** @type {Need[]} */ some) => [...new Set(some.map((need) => poolId(need.pool)))];
-  const waits = needs.filter(({ kind }) => WAITS.test(kind));
+  const waits = needs.filter(({ kind }) => WAIT_KINDS.test(kind));
   // Who waits for any worker at all, and can never start, is in a pool that has none.
   const short = pools(waits.filter(({ kind, detail }) => kind === "POOL_TOO_SMALL" || !detail));
   if (!short.length) return all ? "No pool is out of workers." : "All is well.";
@@ -51,9 +51,9 @@ function headline(needs, all) {
 }
 
 /** What 9 of 10 minutes stay below. @param {Minute[]} minutes @param {Measure} key */
-function usual(minutes, key) {
+function ninetiethPercentile(minutes, key) {
   const values = minutes.filter((m) => m[key] !== undefined).map((m) => seconds(m[key])).sort((a, b) => a - b);
-  return values.length ? span(values[Math.floor(values.length * 0.9)] ?? 0) : "none";
+  return values.length ? formatDuration(values[Math.floor(values.length * 0.9)] ?? 0) : "none";
 }
 
 /** Of each minute the slowest pool, since a mean of percentiles means nothing. @param {Minute[][]} hours @returns {Minute[]} */
@@ -95,7 +95,7 @@ function row({ name, spec }) {
   const title = h(
     "th",
     { scope: "row" },
-    h("a", { href: address(name) }, poolId(name)),
+    h("a", { href: resourceUrl(name) }, poolId(name)),
     h("small", {}, spec?.description),
   );
   const element = h("tr", {}, title, workers, h("td", { class: "room" }, h("div", {}, chart, free)), wait, returned);
@@ -103,7 +103,7 @@ function row({ name, spec }) {
   /** @param {Need[]} needs @param {Minute[]} minutes */
   const fill = (needs, minutes) => {
     const { workers: now, waiting = 0 } = state.pools.get(name) ?? {};
-    const counts = counted(now);
+    const counts = parseCounts(now);
     if (tallied !== tally(counts)) refill(workers, strip(counts), h("small", {}, tally(counts)));
     tallied = tally(counts);
     if (drawn !== minutes && minutes.length) refill(chart, headroom(minutes));
@@ -114,38 +114,42 @@ function row({ name, spec }) {
       ? h("small", { class: "warm" }, `${number(waiting)} waiting`)
       : h("small", {}, minutes.length ? hour : "");
     refill(free, h("b", {}, number(counts.AVAILABLE)), " free", line);
-    const first = needs.find((need) => need.pool === name && WAITS.test(need.kind));
+    const first = needs.find((need) => need.pool === name && WAIT_KINDS.test(need.kind));
     if (waiting && first) refill(wait, h("b", { class: "warm" }, since(first.since)), h("small", {}, "first in line"));
-    else figure(wait, minutes, "acquireWaitP50", "acquireWaitP99");
-    figure(returned, minutes, "returnP50", "returnP99");
+    else fillLatencyCell(wait, minutes, "acquireWaitP50", "acquireWaitP99");
+    fillLatencyCell(returned, minutes, "returnP50", "returnP99");
   };
   return { element, fill };
 }
 
 /** @param {Element} cell @param {Minute[]} minutes @param {Measure} median @param {Measure} tail */
-function figure(cell, minutes, median, tail) {
-  refill(cell, h("b", {}, usual(minutes, median)), h("small", {}, `99 %: ${usual(minutes, tail)}`));
+function fillLatencyCell(cell, minutes, median, tail) {
+  refill(
+    cell,
+    h("b", {}, ninetiethPercentile(minutes, median)),
+    h("small", {}, `99 %: ${ninetiethPercentile(minutes, tail)}`),
+  );
 }
 
 /** What the checks of the cluster found, told like what pools need, with what failed first. @param {HealthCheck[]} checks */
-function found(checks) {
-  const tell = (/** @type {HealthCheck} */ { problem }) => ({
+function describeChecks(checks) {
+  const describe = (/** @type {HealthCheck} */ { problem }) => ({
     state: /** @type {const} */ ("MAINTENANCE"),
     subject: "Cluster:",
     text: `${problem}.`,
     href: "#/cluster",
     link: "See the checks",
   });
-  const of = (/** @type {string} */ result) => checks.filter((check) => check.result === result).map(tell);
+  const of = (/** @type {string} */ result) => checks.filter((check) => check.result === result).map(describe);
   return { failed: of("RESULT_FAILED"), warned: of("RESULT_WARNING") };
 }
 
 /** What needs attention. */
 function needsList() {
   const [heading, list] = [h("h2", {}), h("ol", { class: "needs" })];
-  /** @type {ReturnType<typeof told>[]} */
+  /** @type {ReturnType<typeof describeNeed>[]} */
   let needs = [];
-  let shown = NEEDS;
+  let shown = MAX_NEEDS;
   const onclick = () => {
     shown = Infinity;
     fill(needs);
@@ -160,16 +164,16 @@ function needsList() {
     refill(list, items);
     heading.textContent = needs.length ? "Needs attention" : "Nothing needs attention";
     more.hidden = needs.length <= shown;
-    more.textContent = `${needs.length - NEEDS} more`;
+    more.textContent = `${needs.length - MAX_NEEDS} more`;
   };
   return { element: h("section", {}, heading, list, more), fill };
 }
 
 /** All workers together. */
-function sum() {
-  const counts = counted({});
+function workerTotals() {
+  const counts = parseCounts({});
   for (const { workers } of state.pools.values()) {
-    const more = counted(workers);
+    const more = parseCounts(workers);
     for (const name of ORDER) counts[name] += more[name];
   }
   const total = ORDER.reduce((all, name) => all + counts[name], 0);
@@ -187,8 +191,8 @@ function sum() {
 
 /** @returns {Promise<import("../types.d.ts").Page>} */
 export async function overview() {
-  if (!state.pools.size) return empty();
-  let [needs, checks, most] = [/** @type {Need[]} */ ([]), /** @type {HealthCheck[]} */ ([]), POOLS];
+  if (!state.pools.size) return emptyPage();
+  let [needs, checks, maxPools] = [/** @type {Need[]} */ ([]), /** @type {HealthCheck[]} */ ([]), MAX_POOLS];
   /** @type {Map<string, Minute[]>} */
   const hours = new Map();
   /** @type {Map<string, ReturnType<typeof row>>} */
@@ -196,7 +200,7 @@ export async function overview() {
   const [head, list, body] = [h("header", { class: "verdict" }), needsList(), h("tbody", {})];
   const charts = h("section", { class: "charts" });
   const onclick = () => {
-    most = Infinity;
+    maxPools = Infinity;
     return readHours().then(draw);
   };
   const others = h("button", { type: "button", class: "quiet", onclick });
@@ -208,16 +212,16 @@ export async function overview() {
     fill();
   };
   const readHours = async () => {
-    const names = [...state.pools.keys()].slice(0, most);
+    const names = [...state.pools.keys()].slice(0, maxPools);
     await Promise.all(names.map(async (name) => {
       // A pool can be gone by now.
-      const answer = await call("PoolService/ListPoolMinutes", { name, ...STALE }).catch(() => null);
-      if (answer) hours.set(name, answer.minutes ?? []);
+      const response = await call("PoolService/ListPoolMinutes", { name, ...STALE }).catch(() => null);
+      if (response) hours.set(name, response.minutes ?? []);
     }));
     fill();
   };
   const draw = () => {
-    const waits = needs.filter(({ kind }) => WAITS.test(kind)).sort((a, b) => age(b.since) - age(a.since));
+    const waits = needs.filter(({ kind }) => WAIT_KINDS.test(kind)).sort((a, b) => age(b.since) - age(a.since));
     const all = [...state.pools.keys()].map((name) =>
       withWaiting(hours.get(name) ?? [], waits.find(({ pool }) => pool === name))
     );
@@ -231,17 +235,17 @@ export async function overview() {
     }
   };
   const fill = () => {
-    const pools = [...state.pools.values()].slice(0, most);
+    const pools = [...state.pools.values()].slice(0, maxPools);
     if (pools.length !== rows.size || pools.some(({ name }) => !rows.has(name))) {
       rows = new Map(pools.map((pool) => [pool.name, rows.get(pool.name) ?? row(pool)]));
       body.replaceChildren(...[...rows.values()].map(({ element }) => element));
     }
-    others.hidden = state.pools.size <= most;
-    others.textContent = `${state.pools.size - most} more pools`;
+    others.hidden = state.pools.size <= maxPools;
+    others.textContent = `${state.pools.size - maxPools} more pools`;
     for (const [name, { fill }] of rows) fill(needs, hours.get(name) ?? []);
-    const { failed, warned } = found(checks);
-    const all = [...failed, ...needs.map(told), ...warned];
-    refill(head, h("h1", {}, headline(needs, all.length)), sum());
+    const { failed, warned } = describeChecks(checks);
+    const all = [...failed, ...needs.map(describeNeed), ...warned];
+    refill(head, h("h1", {}, headline(needs, all.length)), workerTotals());
     list.fill(all);
   };
   await Promise.all([read(), readHours()]);
@@ -251,15 +255,15 @@ export async function overview() {
   const titled = h("thead", {}, h("tr", {}, titles.map((title) => h("th", { scope: "col" }, title))));
   const table = h("section", {}, h("table", { class: "pools" }, titled, body), others);
   const element = h("div", { class: "overview" }, head, list.element, table, charts);
-  const ends = [again(read, NEEDS_MS), again(() => readHours().then(draw), MINUTES_MS)];
+  const stops = [poll(read, NEEDS_MS), poll(() => readHours().then(draw), MINUTES_MS)];
   return {
     title: "Overview",
     element,
-    changed: (news) => {
+    changed: (update) => {
       if (!state.pools.size) element.dispatchEvent(new Event("again", { bubbles: true }));
-      else if (news.state) fill();
+      else if (update.state) fill();
     },
     command: () => "remuda pool list",
-    close: () => ends.forEach((end) => end()),
+    close: () => stops.forEach((stop) => stop()),
   };
 }

@@ -1,53 +1,53 @@
 // Which workers, in what state, why do jobs wait, and what is blocked? Orders for all workers that are shown.
-import { buttons } from "../actions.js";
-import { h, refill, say } from "../dom.js";
-import { fleet } from "../fleet.js";
+import { actionButtons } from "../actions.js";
+import { announce, h, refill } from "../dom.js";
+import { watchWorkers } from "../fleet.js";
 import {
-  address,
   age,
-  brief,
-  labelled,
+  formatBriefDuration,
+  formatDuration,
+  formatEnum,
+  formatLabels,
   number,
   plural,
   poolId,
+  resourceUrl,
   shortName,
   since,
-  span,
-  words,
   workerId,
 } from "../format.js";
 import { grid } from "../grid.js";
 import { list } from "../list.js";
-import { around } from "../orders.js";
-import { glyph, kind, STATES } from "../states.js";
+import { poolContextFor } from "../orders.js";
+import { glyph, STATES, workerState } from "../states.js";
 import { state } from "../store.js";
-import { by, MAKE_WAY, NEXT, rests, whyWorker } from "../why.js";
+import { describeMaintenance, explainWorker, formatActor, NEXT, PREEMPTION_ACTOR } from "../why.js";
 import { filters } from "./filters.js";
 import { queue } from "./queue.js";
 
 /** @typedef {import("../types.d.ts").Worker} Worker */
 
 /** An order can be given to so many workers at once. */
-const AT_ONCE = 200;
+const MAX_BULK_WORKERS = 200;
 /** How often the table follows. */
-const TABLE_MS = 900;
+const TABLE_REFRESH_MS = 900;
 
 /** What there is to say of a worker in a row. @param {Worker} worker */
-function about({ cordon, lease, run, maintenance, retiredReason }) {
-  if (lease && cordon?.actor === MAKE_WAY) return `${lease.jobId}, being preempted ${cordon.reason}`;
-  if (lease && cordon) return `${lease.jobId}, then ${NEXT[cordon.then || "READY"]} by ${by(cordon)}`;
+function describeWorker({ cordon, lease, run, maintenance, retiredReason }) {
+  if (lease && cordon?.actor === PREEMPTION_ACTOR) return `${lease.jobId}, being preempted ${cordon.reason}`;
+  if (lease && cordon) return `${lease.jobId}, then ${NEXT[cordon.then || "READY"]} by ${formatActor(cordon)}`;
   if (lease) return lease.jobId;
-  if (cordon) return `${NEXT[cordon.then || "READY"]} by ${by(cordon)}`;
-  if (run) return `${words(run.cause)}, attempt ${run.attempt ?? 1}`;
-  if (!maintenance) return words(retiredReason);
-  return [rests(maintenance), words(maintenance.givenUp)].filter(Boolean).join(", ");
+  if (cordon) return `${NEXT[cordon.then || "READY"]} by ${formatActor(cordon)}`;
+  if (run) return `${formatEnum(run.cause)}, attempt ${run.attempt ?? 1}`;
+  if (!maintenance) return formatEnum(retiredReason);
+  return [describeMaintenance(maintenance), formatEnum(maintenance.givenUp)].filter(Boolean).join(", ");
 }
 
 /** @param {string} id */
 const table = (id) =>
   list({
     label: "Workers",
-    href: (/** @type {Worker} */ worker) => address(worker.name),
+    href: (/** @type {Worker} */ worker) => resourceUrl(worker.name),
     empty:
       "No worker matches. Remove a filter, or start an agent that serves this pool: remuda agent --config agent.toml",
     columns: [
@@ -60,16 +60,16 @@ const table = (id) =>
     ],
     row: (worker) => [
       id === "-" ? shortName(worker.name) : workerId(worker.name),
-      [glyph(kind(worker)), STATES[kind(worker)].word],
-      since(worker.since, brief),
-      about(worker),
+      [glyph(workerState(worker)), STATES[workerState(worker)].word],
+      since(worker.since, formatBriefDuration),
+      describeWorker(worker),
       number(worker.uses),
-      labelled(worker.labels),
+      formatLabels(worker.labels),
     ],
   });
 
 /** @param {string} id @returns {import("../types.d.ts").Page} */
-function missing(id) {
+function notFoundPage(id) {
   const back = h("p", {}, h("a", { href: "#/" }, "All pools"));
   const element = h("section", { class: "blank" }, h("h1", {}, `There is no pool ${id}`), back);
   const changed = () => {
@@ -98,65 +98,68 @@ function title(id) {
 }
 
 /** The orders for all workers that are shown, with the one that helps them all. @param {Worker[]} shown */
-function orders(shown) {
-  const [help, ...others] = new Set(shown.map((worker) => whyWorker(worker, {}).verb));
-  const whom = shown.length === 1 ? "For this one:" : `For all ${shown.length}:`;
-  return [h("span", {}, whom), buttons(shown, () => around(shown), others.length ? undefined : help)];
+function bulkActions(shown) {
+  const [recommended, ...others] = new Set(shown.map((worker) => explainWorker(worker, {}).verb));
+  const label = shown.length === 1 ? "For this one:" : `For all ${shown.length}:`;
+  return [
+    h("span", {}, label),
+    actionButtons(shown, () => poolContextFor(shown), others.length ? undefined : recommended),
+  ];
 }
 
-/** The map and the table of workers, and the orders for them. @param {string} id @param {ReturnType<typeof filters>} chosen */
-function display(id, chosen) {
-  let [all, told] = [0, 0];
+/** The map and the table of workers, and the orders for them. @param {string} id @param {ReturnType<typeof filters>} filter */
+function workerViews(id, filter) {
+  let [all, lastRefreshAt] = [0, 0];
   /** @type {Worker[]} */
   let shown = [];
   const reading = h("p", { class: "reading dim", "aria-hidden": "true" });
-  const sum = () =>
-    `${plural(shown.length, "worker")}${shown.length < all ? ` of ${number(all)}` : ""}, by ${chosen.by()}`;
+  const summary = () =>
+    `${plural(shown.length, "worker")}${shown.length < all ? ` of ${number(all)}` : ""}, by ${filter.by()}`;
   const map = grid({
     open: (worker) => {
-      location.hash = address(worker.name);
+      location.hash = resourceUrl(worker.name);
     },
     describe: (worker) => {
-      if (!worker) return refill(reading, sum());
-      const lasts = ` ${STATES[kind(worker)].word} for ${span(age(worker.since))}`;
-      const more = about(worker) ? ` \u2013 ${about(worker)}` : "";
-      refill(reading, glyph(kind(worker)), h("b", {}, workerId(worker.name)), lasts, more);
+      if (!worker) return refill(reading, summary());
+      const lasts = ` ${STATES[workerState(worker)].word} for ${formatDuration(age(worker.since))}`;
+      const more = describeWorker(worker) ? ` \u2013 ${describeWorker(worker)}` : "";
+      refill(reading, glyph(workerState(worker)), h("b", {}, workerId(worker.name)), lasts, more);
     },
   });
-  const [rows, together] = [table(id), h("div", { class: "together" })];
+  const [rows, bulkActionBar] = [table(id), h("div", { class: "together" })];
   /** Workers whose rows do not show yet what has changed. @type {Set<Worker>} */
-  const late = new Set();
-  const follow = () => {
-    if (!late.size || performance.now() - told < TABLE_MS) return;
-    told = performance.now();
-    rows.changed([...late]);
-    late.clear();
+  const dirty = new Set();
+  const refreshTable = () => {
+    if (!dirty.size || performance.now() - lastRefreshAt < TABLE_REFRESH_MS) return;
+    lastRefreshAt = performance.now();
+    rows.changed([...dirty]);
+    dirty.clear();
   };
   return {
-    element: h("div", { class: "wide" }, map.element, reading, together, rows.element),
-    /** @param {number} total @param {boolean} anew also if they are the same as before */
-    show(total, anew) {
-      const next = chosen.fitting();
+    element: h("div", { class: "wide" }, map.element, reading, bulkActionBar, rows.element),
+    /** @param {number} total @param {boolean} force also if they are the same as before */
+    show(total, force) {
+      const next = filter.fitting();
       const same = all === total && next.length === shown.length && next.every((worker, i) => worker === shown[i]);
-      if (same && !anew) return;
+      if (same && !force) return;
       [shown, all] = [next, total];
       map.element.hidden = !shown.length;
-      map.show(shown, chosen.group());
+      map.show(shown, filter.group());
       rows.show(shown);
-      refill(reading, sum());
-      const few = chosen.any() && shown.length > 0 && shown.length <= AT_ONCE;
-      together.replaceChildren(...(few ? orders(shown) : []));
+      refill(reading, summary());
+      const few = filter.any() && shown.length > 0 && shown.length <= MAX_BULK_WORKERS;
+      bulkActionBar.replaceChildren(...(few ? bulkActions(shown) : []));
     },
     /** @param {Worker[]} changed */
     follow(changed) {
       map.changed(changed);
-      for (const worker of changed) late.add(worker);
-      follow();
+      for (const worker of changed) dirty.add(worker);
+      refreshTable();
     },
     /** Shows what changed since the table last followed, and which orders can be given by now. */
     each() {
-      follow();
-      if (together.hasChildNodes()) refill(together, orders(shown));
+      refreshTable();
+      if (bulkActionBar.hasChildNodes()) refill(bulkActionBar, bulkActions(shown));
     },
     number: () => shown.length,
     close() {
@@ -168,42 +171,42 @@ function display(id, chosen) {
 
 /** @param {string} id @param {URLSearchParams} query @returns {Promise<import("../types.d.ts").Page>} */
 export async function pool(id, query) {
-  if (id !== "-" && !state.pools.has(`pools/${id}`)) return missing(id);
-  const chosen = filters(id, query, () => {
+  if (id !== "-" && !state.pools.has(`pools/${id}`)) return notFoundPage(id);
+  const filter = filters(id, query, () => {
     show(true);
-    say(plural(workers.number(), "worker"));
+    announce(plural(workers.number(), "worker"));
   });
-  const workers = display(id, chosen);
-  let moved = true;
-  const known = fleet(id, (changed) => {
+  const workers = workerViews(id, filter);
+  let membershipChanged = true;
+  const watcher = watchWorkers(id, (changed) => {
     if (changed) workers.follow(changed);
-    else moved = true;
+    else membershipChanged = true;
   });
-  const show = (/** @type {boolean} */ anew) => {
-    if (moved) chosen.offer(known.all());
-    moved = false;
-    chosen.tally();
-    workers.show(known.all().length, anew);
+  const show = (/** @type {boolean} */ force) => {
+    if (membershipChanged) filter.offer(watcher.all());
+    membershipChanged = false;
+    filter.tally();
+    workers.show(watcher.all().length, force);
     element.dispatchEvent(new Event("command", { bubbles: true }));
   };
   const close = () => {
-    known.close();
+    watcher.close();
     workers.close();
   };
   /** @type {Awaited<ReturnType<typeof queue>>} */
-  let side;
+  let sidebar;
   try {
-    [side] = await Promise.all([queue(id), known.first]);
-  } catch (problem) {
+    [sidebar] = await Promise.all([queue(id), watcher.first]);
+  } catch (error) {
     close();
-    throw problem;
+    throw error;
   }
   const element = h(
     "div",
     { class: "pool" },
     title(id),
-    chosen.element,
-    h("div", { class: "split" }, workers.element, side.element),
+    filter.element,
+    h("div", { class: "split" }, workers.element, sidebar.element),
   );
   return {
     title: id === "-" ? "Workers" : id,
@@ -212,14 +215,14 @@ export async function pool(id, query) {
     each: () => {
       workers.each();
       // What a person is about to press stays where it is.
-      if (chosen.any() && workers.element.matches(":hover, :focus-within")) chosen.tally();
+      if (filter.any() && workers.element.matches(":hover, :focus-within")) filter.tally();
       else show(false);
-      side.fill();
+      sidebar.fill();
     },
-    command: () => ["remuda worker list", ...chosen.flags()].join(" "),
+    command: () => ["remuda worker list", ...filter.flags()].join(" "),
     close: () => {
       close();
-      side.close();
+      sidebar.close();
     },
   };
 }

@@ -3,12 +3,12 @@ import { copyable } from "../actions.js";
 import { call, list, STALE } from "../api.js";
 import { extremes, headroom } from "../charts.js";
 import { h, refill } from "../dom.js";
-import { address, minute, number, plural, poolId, since, workerId } from "../format.js";
-import { inTurn, pageOf, waiting } from "../jobs.js";
+import { minute, number, plural, poolId, resourceUrl, since, workerId } from "../format.js";
+import { jobUrl, sortByServiceOrder, waiterAsJob } from "../jobs.js";
 import { quote } from "../orders.js";
-import { counted } from "../states.js";
-import { again, state } from "../store.js";
-import { whyWaits } from "../why.js";
+import { parseCounts } from "../states.js";
+import { poll, state } from "../store.js";
+import { explainWait } from "../why.js";
 
 /**
  * @typedef {import("../types.d.ts").Waiter} Waiter
@@ -17,39 +17,43 @@ import { whyWaits } from "../why.js";
  */
 
 /** So many of those who wait are shown: the others stand behind them. */
-const FIRST = 50;
+const MAX_WAITERS = 50;
 /** And so many teams. */
-const TEAMS = 12;
-const [LINE_MS, TEAMS_MS, SLOW_MS] = [2000, 5000, 30_000];
+const MAX_TEAMS = 12;
+const [QUEUE_POLL_MS, TEAMS_POLL_MS, SLOW_POLL_MS] = [2000, 5000, 30_000];
 
 /** A link to workers that would fit if they were not out of use. @param {Waiter} waiter */
-function away({ pool, selector, worker, fits }) {
-  const { READY, MAINTENANCE, LOST } = counted(fits);
+function outOfServiceLink({ pool, selector, worker, fits }) {
+  const { READY, MAINTENANCE, LOST } = parseCounts(fits);
   const out = READY + MAINTENANCE + LOST;
   // That of a worker that is wanted by name stands there already.
   if (!out || worker) return null;
   const query = new URLSearchParams({ state: "ready,maintenance,lost", ...(selector ? { labels: selector } : {}) });
   return h(
     "a",
-    { href: `${address(pool)}?${query}` },
+    { href: `${resourceUrl(pool)}?${query}` },
     out === 1 ? "See the one out of use" : `See the ${out} out of use`,
   );
 }
 
 /**
  * @param {Waiter} waiter @param {boolean} all whether those of all pools are shown
- * @param {Set<string>} told what others before it want: they wait for the same reason, which is said once
+ * @param {Set<string>} explained what others before it want: they wait for the same reason, which is said once
  */
-function waits(waiter, all, told) {
+function waiterItem(waiter, all, explained) {
   const { jobId, place, queuedAt, expiresAt, selector, priority, stuck, pool, worker, count = 1, holder } = waiter;
   const { team, makesWay, heldBackBy, reason, ahead = 0 } = waiter;
-  const why = whyWaits(waiter);
-  const whom = worker ? h("a", { href: address(worker) }, workerId(worker)) : count > 1 ? `${count} at once` : "";
-  const wants = [whom, whom && selector ? ", " : "", selector ? h("code", {}, selector) : whom ? "" : "any worker"];
+  const why = explainWait(waiter);
+  const target = worker ? h("a", { href: resourceUrl(worker) }, workerId(worker)) : count > 1 ? `${count} at once` : "";
+  const wants = [
+    target,
+    target && selector ? ", " : "",
+    selector ? h("code", {}, selector) : target ? "" : "any worker",
+  ];
   const about = [team, holder ? `by ${holder}` : "", priority ? `priority ${priority}` : ""].filter(Boolean).join(", ");
-  const wish = [pool, selector, worker, count, team, makesWay, heldBackBy && reason].join();
-  const says = stuck || !told.has(wish);
-  told.add(wish);
+  const requestKey = [pool, selector, worker, count, team, makesWay, heldBackBy && reason].join();
+  const showReason = stuck || !explained.has(requestKey);
+  explained.add(requestKey);
   return h(
     "li",
     { class: stuck ? "stuck" : null, title: `${why} It waits until ${minute(expiresAt)} at most.` },
@@ -57,45 +61,47 @@ function waits(waiter, all, told) {
     h(
       "div",
       {},
-      h("p", { class: "ends" }, h("a", { href: pageOf(waiting(waiter)) }, h("b", {}, jobId)), since(queuedAt)),
+      h("p", { class: "ends" }, h("a", { href: jobUrl(waiterAsJob(waiter)) }, h("b", {}, jobId)), since(queuedAt)),
       h("p", { class: "ends dim" }, h("span", {}, all ? `${poolId(pool)}, ` : "", wants), about),
-      says ? h("p", { class: `why${stuck ? "" : " dim"}` }, why, " ", away(waiter)) : null,
+      showReason ? h("p", { class: `why${stuck ? "" : " dim"}` }, why, " ", outOfServiceLink(waiter)) : null,
     ),
   );
 }
 
-/** @param {JobKey} key @param {number} most workers that its jobs may leave dirty */
-function held({ pool, team, key: label, workers = [], fenced }, most) {
+/** @param {JobKey} key @param {number} limit workers that its jobs may leave dirty */
+function jobKeyItem({ pool, team, key: label, workers = [], fenced }, limit) {
   const key = team ? `${team}/${label}` : label;
   const names = workers.map((worker, i) => [
     i ? ", " : "",
-    h("a", { href: address(`${pool}/workers/${worker}`) }, worker),
+    h("a", { href: resourceUrl(`${pool}/workers/${worker}`) }, worker),
   ]);
-  const far = fenced
+  const status = fenced
     ? h("span", { class: "warm" }, " blocked: its jobs get no worker")
-    : h("span", { class: "dim" }, `, ${workers.length} of ${most} until it is blocked`);
+    : h("span", { class: "dim" }, `, ${workers.length} of ${limit} until it is blocked`);
   const command = `remuda pool unfence ${poolId(pool)} ${key.startsWith("-") ? "-- " : ""}${quote(key)}`;
   return h(
     "div",
     { class: "held" },
-    h("p", {}, h("b", {}, key), far),
+    h("p", {}, h("b", {}, key), status),
     h("p", { class: "dim" }, "left dirty: ", names),
     fenced ? copyable(command).element : null,
   );
 }
 
 /** What each team has. @param {string} label that tells them apart @param {import("../types.d.ts").TeamStats[]} all */
-function shares(label, all) {
+function teamShares(label, all) {
   const teams = all.filter(({ workers, waiting }) => workers || waiting);
   const max = teams.reduce((sum, { workers = 0 }) => sum + workers, 0) || 1;
   const row = (/** @type {(typeof all)[number]} */ { team, workers = 0, waiting }) => {
-    const figures = `${plural(workers, "worker")}${waiting ? `, ${number(waiting)} waiting` : ""}`;
+    const counts = `${plural(workers, "worker")}${waiting ? `, ${number(waiting)} waiting` : ""}`;
     const name = team ? h("b", {}, team) : h("span", {}, `without ${label}`);
     const bar = h("progress", { max, value: workers, "aria-hidden": "true" });
-    return h("div", { class: "share" }, h("p", { class: "ends" }, name, h("span", { class: "dim" }, figures)), bar);
+    return h("div", { class: "share" }, h("p", { class: "ends" }, name, h("span", { class: "dim" }, counts)), bar);
   };
-  const more = teams.length > TEAMS ? h("p", { class: "dim" }, `and ${number(teams.length - TEAMS)} more`) : null;
-  return teams.length ? [h("h2", {}, `Workers by ${label}`), teams.slice(0, TEAMS).map(row), more] : null;
+  const more = teams.length > MAX_TEAMS
+    ? h("p", { class: "dim" }, `and ${number(teams.length - MAX_TEAMS)} more`)
+    : null;
+  return teams.length ? [h("h2", {}, `Workers by ${label}`), teams.slice(0, MAX_TEAMS).map(row), more] : null;
 }
 
 /** @param {Minute[]} hour */
@@ -111,8 +117,14 @@ function lastHour(hour) {
 /** The column beside the workers of a pool, `-` for all. @param {string} id */
 export async function queue(id) {
   const pool = id === "-" ? "" : `pools/${id}`;
-  const [hour, teams, line, probes, keys] = [h("section"), h("section"), h("section"), h("section"), h("section")];
-  const element = h("aside", {}, hour, teams, line, probes, keys);
+  const [hour, teams, queueSection, probes, keys] = [
+    h("section"),
+    h("section"),
+    h("section"),
+    h("section"),
+    h("section"),
+  ];
+  const element = h("aside", {}, hour, teams, queueSection, probes, keys);
   /** @type {Waiter[]} */
   let waiters = [];
   /** @type {Minute[]} */
@@ -129,11 +141,11 @@ export async function queue(id) {
     const all = Math.max(total(), waiters.length);
     element.classList.toggle("first", all > 0);
     const behind = all - waiters.length;
-    const told = new Set();
+    const explained = new Set();
     refill(
-      line,
+      queueSection,
       h("h2", {}, all ? plural(all, "job waits", "jobs wait") : "No jobs are waiting"),
-      h("ol", { class: "line" }, waiters.map((waiter) => waits(waiter, !pool, told))),
+      h("ol", { class: "line" }, waiters.map((waiter) => waiterItem(waiter, !pool, explained))),
       behind > 0 && waiters.length ? h("p", { class: "dim" }, `and ${number(behind)} behind them`) : null,
     );
     const suspended = state.pools.get(pool)?.suspendedProbes ?? [];
@@ -148,30 +160,30 @@ export async function queue(id) {
     );
     refill(probes, shown.length ? [h("h2", {}, "Suspended probes"), shown] : null);
   };
-  const readLine = async () => {
+  const readQueue = async () => {
     if (!total() && !waiters.length) return;
-    const answer = await call("PoolService/ListWaiters", { pool, pageSize: FIRST, ...STALE });
-    waiters = inTurn(answer.waiters ?? []);
+    const response = await call("PoolService/ListWaiters", { pool, pageSize: MAX_WAITERS, ...STALE });
+    waiters = sortByServiceOrder(response.waiters ?? []);
     fill();
   };
   const readTeams = async () => {
     const label = state.pools.get(pool)?.spec?.shareBy;
-    const answer = label && await call("PoolService/GetPoolStats", { name: pool, capacity: true, ...STALE });
-    refill(teams, label ? shares(label, answer.stats?.teams ?? []) : null);
+    const response = label && await call("PoolService/GetPoolStats", { name: pool, capacity: true, ...STALE });
+    refill(teams, label ? teamShares(label, response.stats?.teams ?? []) : null);
   };
   const readRest = async () => {
     if (!pool) return;
-    const [lately, blocked] = await Promise.all([
+    const [recent, blocked] = await Promise.all([
       call("PoolService/ListPoolMinutes", { name: pool, ...STALE }),
       list("PoolService/ListJobKeys", { pool }, "jobKeys"),
     ]);
-    minutes = lately.minutes ?? [];
-    const most = state.pools.get(pool)?.spec?.faults?.jobKeyWorkers ?? 3;
+    minutes = recent.minutes ?? [];
+    const limit = state.pools.get(pool)?.spec?.faults?.jobKeyWorkers ?? 3;
     const none = h("p", { class: "dim" }, "No job key is blocked.");
-    refill(keys, h("h2", {}, "Job keys"), blocked.length ? blocked.map((key) => held(key, most)) : none);
+    refill(keys, h("h2", {}, "Job keys"), blocked.length ? blocked.map((key) => jobKeyItem(key, limit)) : none);
   };
-  await Promise.all([readLine(), readTeams(), readRest()]);
+  await Promise.all([readQueue(), readTeams(), readRest()]);
   fill();
-  const ends = [again(readLine, LINE_MS), again(readTeams, TEAMS_MS), again(readRest, SLOW_MS)];
-  return { element, fill, close: () => ends.forEach((end) => end()) };
+  const stops = [poll(readQueue, QUEUE_POLL_MS), poll(readTeams, TEAMS_POLL_MS), poll(readRest, SLOW_POLL_MS)];
+  return { element, fill, close: () => stops.forEach((stop) => stop()) };
 }

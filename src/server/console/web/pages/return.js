@@ -1,10 +1,20 @@
 // What a return found, step by step, and what was seen afterwards.
-import { call, Refused, STALE } from "../api.js";
-import { measures } from "../bounds.js";
+import { ApiError, call, STALE } from "../api.js";
+import { healthTable } from "../bounds.js";
 import { h, refill } from "../dom.js";
-import { address, moment, number, plural, seconds, sentence, since, span, words } from "../format.js";
-import { again, state } from "../store.js";
-import { found } from "./worker.js";
+import {
+  capitalize,
+  formatDuration,
+  formatEnum,
+  number,
+  plural,
+  resourceUrl,
+  seconds,
+  since,
+  timestamp,
+} from "../format.js";
+import { poll, state } from "../store.js";
+import { describeLeftovers } from "./worker.js";
 
 /**
  * @typedef {import("../types.d.ts").Return} Return
@@ -13,9 +23,9 @@ import { found } from "./worker.js";
  */
 
 /** A return in progress is read so often. */
-const READ_MS = 1000;
+const POLL_MS = 1000;
 /** What was observed after a step of the default plan. @type {Record<string, string>} */
-const SEEN = {
+const OBSERVATIONS = {
   stop: "no job process is running",
   strays: "no leftover process",
   mounts: "nothing is mounted",
@@ -26,7 +36,7 @@ const SEEN = {
   baseline: "the host is as it was",
 };
 /** Of these, neighbours run at the same time. */
-const BESIDE = new Set(["files", "temp", "ipc", "sockets"]);
+const CONCURRENT_STEPS = new Set(["files", "temp", "ipc", "sockets"]);
 /** @type {Record<string, string>} */
 const CAUSE = {
   RETURNED: "its job returned it",
@@ -38,10 +48,10 @@ const CAUSE = {
 const OUTCOME = { OUTCOME_TIMED_OUT: "timed out", OUTCOME_SKIPPED: "not tried" };
 
 /** Steps and probes one after the other, each with the time when it began. @param {Receipt} receipt */
-function course({ steps = [], probes = [] }) {
-  const did = steps.map((step) => {
+function schedule({ steps = [], probes = [] }) {
+  const stepRows = steps.map((step) => {
     const ok = step.outcome === "OUTCOME_DONE";
-    const seen = ok ? SEEN[step.name] ?? "it ended with status 0" : OUTCOME[step.outcome ?? ""] ?? "failed";
+    const seen = ok ? OBSERVATIONS[step.name] ?? "it ended with status 0" : OUTCOME[step.outcome ?? ""] ?? "failed";
     return {
       name: step.name,
       took: seconds(step.took),
@@ -51,15 +61,15 @@ function course({ steps = [], probes = [] }) {
       ok,
     };
   });
-  const asked = probes.map(({ name, took, detail, passed }) => {
+  const probeRows = probes.map(({ name, took, detail, passed }) => {
     const seen = passed ? "it answered" : "failed";
     return { name: `probe ${name}`, took: seconds(took), evidence: detail, removed: 0, seen, ok: Boolean(passed) };
   });
-  let [begin, longest, before] = [0, 0, ""];
-  const rows = [...did, ...asked].map((step) => {
-    const beside = BESIDE.has(step.name) && BESIDE.has(before);
-    if (!beside) [begin, longest] = [begin + longest, 0];
-    [longest, before] = [Math.max(longest, step.took), step.name];
+  let [begin, longest, previous] = [0, 0, ""];
+  const rows = [...stepRows, ...probeRows].map((step) => {
+    const isConcurrent = CONCURRENT_STEPS.has(step.name) && CONCURRENT_STEPS.has(previous);
+    if (!isConcurrent) [begin, longest] = [begin + longest, 0];
+    [longest, previous] = [Math.max(longest, step.took), step.name];
     return { ...step, begin };
   });
   return { rows, whole: Math.max(begin + longest, 0.001) };
@@ -67,7 +77,7 @@ function course({ steps = [], probes = [] }) {
 
 /** @param {Receipt} receipt */
 function steps(receipt) {
-  const { rows, whole } = course(receipt);
+  const { rows, whole } = schedule(receipt);
   const row = (/** @type {typeof rows[number]} */ step) => {
     const css = { left: `${(step.begin / whole) * 99}%`, width: `${Math.max(0.7, (step.took / whole) * 99)}%` };
     return h(
@@ -76,7 +86,7 @@ function steps(receipt) {
       h("th", { scope: "row" }, step.name),
       h("td", {}, h("span", { class: step.ok ? "check" : "cross", "aria-hidden": "true" }), step.seen),
       h("td", { class: "num", "data-label": "removed" }, step.removed ? number(step.removed) : ""),
-      h("td", { class: "num" }, span(step.took)),
+      h("td", { class: "num" }, formatDuration(step.took)),
       h("td", { class: "when" }, h("div", {}, h("span", { css }))),
       h("td", {}, h("code", {}, step.evidence)),
     );
@@ -97,15 +107,15 @@ function log({ steps = [], receiptDigest }, leaders) {
     const who = `The leader changed. ${leader ? `Replica ${leader.id}` : "The next one"} resumed the return.`;
     const more = [
       attempts > 1 && step.name !== "BEGUN" ? `attempt ${step.attempt}` : "",
-      words(step.detail),
+      formatEnum(step.detail),
     ].filter(Boolean).join(", ");
     return [
       changed ? h("tr", { class: "leader" }, h("td", { colspan: "4" }, who)) : null,
       h(
         "tr",
         {},
-        h("th", { scope: "row" }, sentence(words(step.name))),
-        h("td", { class: "num" }, `+${span(seconds(step.after))}`),
+        h("th", { scope: "row" }, capitalize(formatEnum(step.name))),
+        h("td", { class: "num" }, `+${formatDuration(seconds(step.after))}`),
         h("td", { class: "num dim" }, `${number(step.revision)} in term ${step.term}`),
         h("td", {}, more),
       ),
@@ -123,12 +133,12 @@ function log({ steps = [], receiptDigest }, leaders) {
 }
 
 /** @param {Return} ret @param {string} pool @param {string} id */
-function verdict(ret, pool, id) {
-  const took = span(seconds(ret.took));
+function summary(ret, pool, id) {
+  const took = formatDuration(seconds(ret.took));
   const attempts = Math.max(1, ...(ret.steps ?? []).map(({ attempt }) => attempt ?? 1));
-  const why = `The worker was cleaned because ${CAUSE[ret.cause ?? ""] ?? words(ret.cause)}. `;
+  const why = `The worker was cleaned because ${CAUSE[ret.cause ?? ""] ?? formatEnum(ret.cause)}. `;
   const left = ret.receipt?.steps?.some((step) => Number(step.left ?? 0) > 0);
-  const clean = `Removed: ${found(ret.receipt)}.${left ? "" : " Nothing was left."}`;
+  const clean = `Removed: ${describeLeftovers(ret.receipt)}.${left ? "" : " Nothing was left."}`;
   const tried = `${plural(attempts, "attempt")} in ${took}`;
   // A worker that is clean goes to Maintenance too, if its host is not well.
   const failed = /^(LEFTOVER|CLEANING)_/.test(ret.reason ?? "") ? "Not clean" : "Maintenance";
@@ -136,7 +146,7 @@ function verdict(ret, pool, id) {
   const ends = {
     RESULT_ACCEPTED: [`Clean after ${took}`, clean],
     RESULT_RETIRED: [`Clean after ${took}, then retired`, clean],
-    RESULT_MAINTENANCE: [`${failed}:  ${words(ret.reason)}`, `${tried}; then it went to Maintenance.`],
+    RESULT_MAINTENANCE: [`${failed}:  ${formatEnum(ret.reason)}`, `${tried}; then it went to Maintenance.`],
     RESULT_LOST: ["The agent stopped responding", `${tried}; then the worker was lost.`],
   };
   const [head, text] = ends[ret.result ?? ""] ?? [`In progress for ${took}`, `${plural(attempts, "attempt")} so far.`];
@@ -147,17 +157,17 @@ function verdict(ret, pool, id) {
       { class: "crumbs" },
       h("a", { href: `#/pools/${pool}` }, pool),
       " / ",
-      h("a", { href: address(ret.worker) }, id),
+      h("a", { href: resourceUrl(ret.worker) }, id),
     ),
     h("h1", {}, head),
     h("p", {}, why, text),
     ret.evidence ? h("pre", { class: "evidence" }, h("code", {}, ret.evidence)) : null,
-    h("p", { class: "dim" }, job, job ? ", " : "", "began ", moment(ret.beganAt), ", ", since(ret.beganAt), " ago"),
+    h("p", { class: "dim" }, job, job ? ", " : "", "began ", timestamp(ret.beganAt), ", ", since(ret.beganAt), " ago"),
   ];
 }
 
 /** @param {string} pool @param {string} id @returns {import("../types.d.ts").Page} */
-function missing(pool, id) {
+function notFoundPage(pool, id) {
   const link = h("a", { href: `#/workers/${pool}/${id}` }, `${pool}/${id}`);
   const about = h("p", {}, "Returns are kept for a day. The newest are at ", link, ".");
   return {
@@ -167,43 +177,54 @@ function missing(pool, id) {
 }
 
 /** @param {string} pool @param {string} id @param {string} token @returns {Promise<import("../types.d.ts").Page>} */
-export async function ret(pool, id, token) {
+export async function returnPage(pool, id, token) {
   const name = `pools/${pool}/workers/${id}/returns/${token}`;
-  const [head, did, well, logged] = [h("header", { class: "verdict" }), h("section"), h("section"), h("section")];
+  const [head, stepsSection, healthSection, logSection] = [
+    h("header", { class: "verdict" }),
+    h("section"),
+    h("section"),
+    h("section"),
+  ];
   const read = async () => {
     /** @type {[{ret: Return}, ClusterStatus]} */
     const [{ ret }, { leaders }] = await Promise.all([
       call("LeaseService/GetReturn", { name, ...STALE }),
       call("ClusterService/GetClusterStatus"),
     ]);
-    refill(head, verdict(ret, pool, id));
+    refill(head, summary(ret, pool, id));
     refill(
-      did,
+      stepsSection,
       h("h2", {}, "Steps of the last attempt"),
       ret.receipt ? steps(ret.receipt) : h("p", { class: "dim" }, "Not reported yet."),
     );
     refill(
-      well,
+      healthSection,
       h("h2", {}, "Health"),
-      measures(ret.receipt?.measures, state.pools.get(`pools/${pool}`)?.spec?.health ?? {}),
+      healthTable(ret.receipt?.measures, state.pools.get(`pools/${pool}`)?.spec?.health ?? {}),
     );
-    refill(logged, log(ret, leaders));
+    refill(logSection, log(ret, leaders));
     return Boolean(ret.result);
   };
   let ended = false;
   try {
     ended = await read();
-  } catch (problem) {
-    if (problem instanceof Refused && problem.code === "not_found") return missing(pool, id);
-    throw problem;
+  } catch (error) {
+    if (error instanceof ApiError && error.code === "not_found") return notFoundPage(pool, id);
+    throw error;
   }
-  const end = again(async () => {
+  const stopPolling = poll(async () => {
     if (!ended) ended = await read();
-  }, READ_MS);
+  }, POLL_MS);
   return {
     title: `Return of ${pool}/${id}`,
-    element: h("div", { class: "return" }, head, did, h("div", { class: "halves" }, well, logged)),
+    element: h(
+      "div",
+      { class: "return" },
+      head,
+      stepsSection,
+      h("div", { class: "halves" }, healthSection, logSection),
+    ),
     command: () => `remuda returns get ${name}`,
-    close: end,
+    close: stopPolling,
   };
 }

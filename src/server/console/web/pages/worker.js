@@ -1,34 +1,34 @@
 // Why is this worker not available, what do I do, and what did the last returns find?
-import { ask, buttons } from "../actions.js";
-import { call, Refused, STALE } from "../api.js";
-import { measures } from "../bounds.js";
+import { actionButtons, ask } from "../actions.js";
+import { ApiError, call, STALE } from "../api.js";
+import { healthTable } from "../bounds.js";
 import { band } from "../charts.js";
 import { h, refill } from "../dom.js";
 import {
-  address,
-  brief,
+  capitalize,
+  formatBriefDuration,
+  formatDuration,
+  formatEnum,
+  formatLabels,
+  formatResult,
   hostOf,
-  labelled,
-  moment,
+  hostUrl,
   now,
   number,
-  ofHost,
   plural,
   poolId,
+  resourceUrl,
   seconds,
-  sentence,
   since,
-  span,
-  told,
-  words,
+  timestamp,
   workerId,
 } from "../format.js";
-import { want } from "../live.js";
-import { around, ORDERS } from "../orders.js";
-import { glyph, kind, ORDER, stateOf, STATES } from "../states.js";
-import { locked, soon, state } from "../store.js";
-import { pageOf } from "../jobs.js";
-import { whyWorker } from "../why.js";
+import { subscribe } from "../live.js";
+import { ACTIONS, poolContextFor } from "../orders.js";
+import { glyph, ORDER, stateOf, STATES, workerState } from "../states.js";
+import { readOnlyReason, state, throttle } from "../store.js";
+import { jobUrl } from "../jobs.js";
+import { explainWorker } from "../why.js";
 
 /**
  * @typedef {import("../types.d.ts").Worker} Worker
@@ -38,12 +38,12 @@ import { whyWorker } from "../why.js";
  * @typedef {import("../orders.js").Verb} Verb
  */
 
-const [HOUR_MS, RETURNS] = [3_600_000, 8];
+const [HOUR_MS, MAX_RETURNS] = [3_600_000, 8];
 /** A worker that changes all the time is read no more often. */
-const READ_MS = 700;
+const RELOAD_INTERVAL_MS = 700;
 
 /** The state that a return led to. @type {Record<string, import("../types.d.ts").State>} */
-const LED_TO = {
+const STATE_AFTER_RETURN = {
   RESULT_ACCEPTED: "AVAILABLE",
   RESULT_RETIRED: "RETIRED",
   RESULT_MAINTENANCE: "MAINTENANCE",
@@ -52,14 +52,14 @@ const LED_TO = {
 
 /** How a return ended. @param {Return} ret */
 function result({ result, reason }) {
-  const to = LED_TO[result ?? ""];
+  const to = STATE_AFTER_RETURN[result ?? ""];
   if (!to) return [glyph("CLEANING"), "In progress"];
   if (to === "AVAILABLE") return [glyph(to), "Clean"];
-  return [glyph(to), `${STATES[to].word}${reason ? `: ${words(reason)}` : ""}`];
+  return [glyph(to), `${STATES[to].word}${reason ? `: ${formatEnum(reason)}` : ""}`];
 }
 
 /** What a return took away, and what it could not. @param {Receipt | undefined} receipt */
-export function found(receipt) {
+export function describeLeftovers(receipt) {
   if (!receipt) return "";
   const { steps = [], probes = [] } = receipt;
   const sum = (/** @type {string[]} */ names) =>
@@ -82,13 +82,13 @@ function lastHour(history) {
   const parts = history.map(({ state, at, until, jobId }) => {
     const name = stateOf(state);
     const [begin, end] = [Date.parse(at), until ? Date.parse(until) : to];
-    const lasts = span((end - begin) / 1000);
+    const lasts = formatDuration((end - begin) / 1000);
     return {
       name,
       at: begin,
       until: end,
       label: jobId || STATES[name].word,
-      long: brief((end - Math.max(begin, from)) / 1000),
+      long: formatBriefDuration((end - Math.max(begin, from)) / 1000),
       title: `${STATES[name].word} for ${lasts}${jobId ? `, ${jobId}` : ""}`,
     };
   }).filter((part) => part.until > from);
@@ -96,7 +96,7 @@ function lastHour(history) {
     parts.filter((part) => part.name === name).reduce((sum, part) => sum + part.until - Math.max(part.at, from), 0) /
     1000;
   const sums = ORDER.filter((name) => length(name) > 0.01).map((name) =>
-    h("span", { class: "tally" }, glyph(name), STATES[name].word, h("b", {}, span(length(name))))
+    h("span", { class: "tally" }, glyph(name), STATES[name].word, h("b", {}, formatDuration(length(name))))
   );
   return [h("h2", {}, "Last hour"), band(parts, from, to), h("p", { class: "sums" }, sums)];
 }
@@ -110,8 +110,8 @@ function returnTable(returns) {
       h(
         "td",
         {},
-        h("a", { href: address(ret.name) }, moment(ret.beganAt)),
-        h("span", { class: "dim" }, " ", since(ret.beganAt, brief), " ago"),
+        h("a", { href: resourceUrl(ret.name) }, timestamp(ret.beganAt)),
+        h("span", { class: "dim" }, " ", since(ret.beganAt, formatBriefDuration), " ago"),
       ),
       h(
         "td",
@@ -120,8 +120,8 @@ function returnTable(returns) {
         ret.outcome === "JOB_OUTCOME_FAILURE" ? h("span", { class: "dim" }, " failed") : null,
       ),
       h("td", {}, result(ret)),
-      h("td", { class: "num" }, span(seconds(ret.took))),
-      h("td", {}, found(ret.receipt)),
+      h("td", { class: "num" }, formatDuration(seconds(ret.took))),
+      h("td", {}, describeLeftovers(ret.receipt)),
     );
   const titles = ["Began", "Job", "Result", "Took", "Found"].map((title) =>
     h("th", { scope: "col", class: title === "Took" ? "num" : null }, title)
@@ -139,38 +139,38 @@ function health({ name, recovering }, receipt) {
       "li",
       { class: probe.passed ? null : "missed" },
       h("b", {}, `Probe ${probe.name}`),
-      ` ${probe.passed ? "passed" : "failed"} in ${span(seconds(probe.took))}`,
+      ` ${probe.passed ? "passed" : "failed"} in ${formatDuration(seconds(probe.took))}`,
       h("code", {}, probe.detail),
     )
   );
-  const seen = measures(receipt?.measures, bounds, recovering);
+  const seen = healthTable(receipt?.measures, bounds, recovering);
   return [h("h2", {}, "Health at the last return"), seen, h("ul", { class: "probes" }, probes)];
 }
 
 /** Its failures of the last time, each `ProbeFailed(db)@7` with its return. @param {Worker} worker */
-function falls({ name, falls = [] }) {
-  const items = falls.map((fall) => {
-    const [what = "", token = ""] = fall.split("@");
-    const link = h("a", { href: address(`${name}/returns/${token}`) }, sentence(told(what)));
+function recentFailures({ name, falls = [] }) {
+  const items = falls.map((failure) => {
+    const [what = "", token = ""] = failure.split("@");
+    const link = h("a", { href: resourceUrl(`${name}/returns/${token}`) }, capitalize(formatResult(what)));
     return h("li", {}, link, h("span", { class: "dim" }, ` in return ${token}`));
   });
   return falls.length ? [h("h2", {}, "Recent failures"), h("ol", { class: "falls" }, items)] : [];
 }
 
-/** @param {Worker} one */
-function facts(one) {
-  const rest = one.probation ? `${plural(one.probation, "lease")} more must succeed` : "";
+/** @param {Worker} worker */
+function facts(worker) {
+  const rest = worker.probation ? `${plural(worker.probation, "lease")} more must succeed` : "";
   const all = /** @type {[string, import("../types.d.ts").Child][]} */ ([
-    ["Uses", number(one.uses)],
-    ["Agent", one.agent],
-    ["Labels", labelled(one.labels, ", ")],
-    ["Annotations", labelled(one.annotations, ", ")],
-    ["Registered", one.registeredAt ? [since(one.registeredAt, brief), " ago"] : ""],
-    ["Host supports", one.capabilities?.join(", ")],
-    ["Host lacks", one.missingCapabilities?.join(", ")],
+    ["Uses", number(worker.uses)],
+    ["Agent", worker.agent],
+    ["Labels", formatLabels(worker.labels, ", ")],
+    ["Annotations", formatLabels(worker.annotations, ", ")],
+    ["Registered", worker.registeredAt ? [since(worker.registeredAt, formatBriefDuration), " ago"] : ""],
+    ["Host supports", worker.capabilities?.join(", ")],
+    ["Host lacks", worker.missingCapabilities?.join(", ")],
     ["Probation", rest],
-    ["Failed jobs", one.failedJobs?.join(", ")],
-    ["Last token", one.token],
+    ["Failed jobs", worker.failedJobs?.join(", ")],
+    ["Last token", worker.token],
   ]);
   return [
     h("h2", {}, "Facts"),
@@ -179,7 +179,7 @@ function facts(one) {
 }
 
 /** @param {string} pool @param {string} id @returns {import("../types.d.ts").Page} */
-function missing(pool, id) {
+function notFoundPage(pool, id) {
   const events = h("a", { href: `#/events?${new URLSearchParams({ pool, find: id })}` }, "its events");
   const about = "It never joined, or it was retired some time ago and then removed. What is known of it: ";
   const element = h(
@@ -192,104 +192,115 @@ function missing(pool, id) {
 }
 
 /** How many of the last returns failed in the same way, one after the other. @param {Return[]} returns */
-function alike([first, ...before]) {
+function countRepeatedFailures([first, ...before]) {
   if (first?.result !== "RESULT_MAINTENANCE") return 0;
   const other = before.findIndex(({ result, reason }) => result !== first.result || reason !== first.reason);
   return 1 + (other < 0 ? before.length : other);
 }
 
-/** What it does now, and what to do about it. @param {Worker} one @param {Return[]} returns */
-function verdict(one, returns) {
-  const lost = state.pools.get(`pools/${poolId(one.name)}`)?.spec?.retention?.lost;
-  const why = whyWorker(one, { logTime: state.header.logTimeMs, lost, failures: alike(returns) });
-  const evidence = one.maintenance?.evidence;
-  const host = hostOf(one);
+/** What it does now, and what to do about it. @param {Worker} worker @param {Return[]} returns */
+function summary(worker, returns) {
+  const lost = state.pools.get(`pools/${poolId(worker.name)}`)?.spec?.retention?.lost;
+  const why = explainWorker(worker, {
+    logTime: state.header.logTimeMs,
+    lost,
+    failures: countRepeatedFailures(returns),
+  });
+  const evidence = worker.maintenance?.evidence;
+  const host = hostOf(worker);
   const links = [
-    h("a", { href: `#/pools/${poolId(one.name)}` }, poolId(one.name)),
+    h("a", { href: `#/pools/${poolId(worker.name)}` }, poolId(worker.name)),
     " / ",
     h(
       "a",
-      { href: ofHost("-", one.agent ?? ""), title: "All workers of this host" },
+      { href: hostUrl("-", worker.agent ?? ""), title: "All workers of this host" },
       host ? `host ${host}` : "its host",
     ),
   ];
   return [
     h("p", { class: "crumbs" }, links),
-    h("h1", {}, workerId(one.name)),
+    h("h1", {}, workerId(worker.name)),
     h(
       "p",
       { class: "now" },
-      glyph(kind(one)),
-      h("b", {}, STATES[kind(one)].word),
+      glyph(workerState(worker)),
+      h("b", {}, STATES[workerState(worker)].word),
       h("span", { class: "dim" }, " for "),
-      since(one.since),
+      since(worker.since),
     ),
     h(
       "p",
       {},
       why.text,
       " ",
-      one.lease ? h("a", { href: pageOf({ worker: one.name, epoch: one.lease.epoch }) }, "See the job") : null,
+      worker.lease ? h("a", { href: jobUrl({ worker: worker.name, epoch: worker.lease.epoch }) }, "See the job") : null,
     ),
     evidence ? h("pre", { class: "evidence" }, h("code", {}, evidence)) : null,
     why.todo ? h("p", { class: "todo" }, why.todo) : null,
-    buttons([one], () => around([one]), why.verb),
+    actionButtons([worker], () => poolContextFor([worker]), why.verb),
   ];
 }
 
 /** @param {string} pool @param {string} id @param {URLSearchParams} query @returns {Promise<import("../types.d.ts").Page>} */
 export async function worker(pool, id, query) {
   const name = `pools/${pool}/workers/${id}`;
-  want([pool]);
+  subscribe([pool]);
   /** It stays the same object, so that a dialog about it sees it change. @type {Worker} */
-  const one = { name, state: "" };
+  const current = { name, state: "" };
   /** @type {HistoryPart[]} */
   let history = [];
   /** @type {Return[]} */
   let returns = [];
-  const [head, hour, past] = [h("header", { class: "verdict" }), h("section"), h("section")];
-  const [well, known] = [h("section"), h("section")];
+  const [head, hour, returnsSection] = [h("header", { class: "verdict" }), h("section"), h("section")];
+  const [healthSection, factsSection] = [h("section"), h("section")];
   const fill = () => {
-    refill(head, verdict(one, returns));
+    refill(head, summary(current, returns));
     refill(hour, lastHour(history));
   };
   const read = async () => {
     const [found, parts, listed] = await Promise.all([
       call("WorkerService/GetWorker", { name, ...STALE }),
       call("WorkerService/GetWorkerHistory", { name, ...STALE }),
-      call("LeaseService/ListReturns", { parent: name, pageSize: RETURNS, ...STALE }),
+      call("LeaseService/ListReturns", { parent: name, pageSize: MAX_RETURNS, ...STALE }),
     ]);
-    for (const key of Object.keys(one)) Reflect.deleteProperty(one, key);
-    Object.assign(one, found.worker);
+    for (const key of Object.keys(current)) Reflect.deleteProperty(current, key);
+    Object.assign(current, found.worker);
     [history, returns] = [parts.parts ?? [], listed.returns ?? []];
     fill();
-    refill(past, returnTable(returns));
+    refill(returnsSection, returnTable(returns));
     const receipt = returns.find((ret) => ret.receipt)?.receipt;
-    refill(well, health(one, receipt));
-    refill(known, falls(one), facts(one));
+    refill(healthSection, health(current, receipt));
+    refill(factsSection, recentFailures(current), facts(current));
   };
   try {
     await read();
-  } catch (problem) {
-    if (problem instanceof Refused && problem.code === "not_found") return missing(pool, id);
-    throw problem;
+  } catch (error) {
+    if (error instanceof ApiError && error.code === "not_found") return notFoundPage(pool, id);
+    throw error;
   }
-  const element = h("div", { class: "worker" }, head, hour, past, h("div", { class: "halves" }, well, known));
-  const again = soon(read, READ_MS);
+  const element = h(
+    "div",
+    { class: "worker" },
+    head,
+    hour,
+    returnsSection,
+    h("div", { class: "halves" }, healthSection, factsSection),
+  );
+  const reloadSoon = throttle(read, RELOAD_INTERVAL_MS);
   return {
     title: `${pool}/${id}`,
     element,
     // A runbook may link to an order. It opens the same dialog, and nothing happens without a click there.
     shown: () => {
       const verb = /** @type {Verb} */ (query.get("order"));
-      if (Object.hasOwn(ORDERS, verb ?? "") && ORDERS[verb].can(one) && !locked()) {
-        ask(verb, [one], () => around([one]));
+      if (Object.hasOwn(ACTIONS, verb ?? "") && ACTIONS[verb].can(current) && !readOnlyReason()) {
+        ask(verb, [current], () => poolContextFor([current]));
       }
     },
     each: fill,
-    changed: ({ workers, gone, anew }) => {
+    changed: ({ workers, gone, resync }) => {
       if (gone?.includes(name)) element.dispatchEvent(new Event("again", { bubbles: true }));
-      else if (anew || workers?.some((worker) => worker.name === name)) again();
+      else if (resync || workers?.some((worker) => worker.name === name)) reloadSoon();
     },
     command: () => `remuda worker get ${pool}/${id}`,
   };
