@@ -1,5 +1,5 @@
-// Buttons for orders, and the dialog that says first what will happen to whom and which command does the same.
-// It always opens with the gentlest choice; nothing is remembered from the last time.
+// The buttons for operator actions, and the confirmation dialog that shows an action's effects and the equivalent
+// command. The dialog always opens with the least disruptive options, and does not remember earlier choices.
 import { announce, h, refill } from "./dom.js";
 import { plural, shortName } from "./format.js";
 import { ACTIONS, command, sendAction } from "./orders.js";
@@ -13,13 +13,17 @@ import { readOnlyReason } from "./store.js";
  * @typedef {import("./orders.js").Verb} Verb
  */
 
-/** Orders to several workers are given so many at a time. */
+/** The maximum number of requests in flight when an action applies to several workers. */
 const MAX_CONCURRENT_ACTIONS = 4;
-/** Whoever holds a worker may change while a person reads. The button then waits until the new text can have been read. */
+/**
+ * How often the dialog is refreshed, and how long its submit button is disabled after the worker's state or lease
+ * changes. The delay gives the user time to read the new text.
+ */
 const [REFRESH_MS, CONFIRM_DELAY_MS] = [200, 1000];
 
 /**
- * Puts a text on the clipboard. Pages that came over plain HTTP may only do so by way of a selection.
+ * Copies an element's text to the clipboard. Pages served over plain HTTP have no clipboard API, so they copy a
+ * selection instead.
  * @param {Element} element
  */
 async function copy(element) {
@@ -28,9 +32,9 @@ async function copy(element) {
   document.execCommand("copy");
 }
 
-/** A command that can be copied. @param {string} text */
+/** Creates a command line with a Copy button. `set` replaces the command. @param {string} text */
 export function copyable(text) {
-  // The button looks for its command when it is pressed: what `refill` keeps may be another element than at first.
+  // Look up the command at click time, because `refill` may have kept a different element than the one created here.
   const onClick = async (/** @type {Event} */ event) => {
     const button = /** @type {HTMLElement} */ (event.currentTarget);
     const line = button.parentElement?.querySelector("code");
@@ -46,14 +50,14 @@ export function copyable(text) {
   return {
     element: h("div", { class: "command" }, prompt, code, button),
     set: (/** @type {string} */ next) => {
-      // The same text again would end a selection in it.
+      // Assigning the same text again would clear the user's selection.
       if (code.textContent !== next) code.textContent = next;
     },
   };
 }
 
 /**
- * What happens, for one worker or for those of several that can be given the order.
+ * Returns sentences that describe what an action will do, and how many of the workers it skips.
  * @param {Verb} verb @param {Worker[]} all @param {ActionOptions} chosen @param {PoolContext} poolContext
  */
 function describeEffects(verb, all, chosen, poolContext) {
@@ -72,7 +76,10 @@ function describeEffects(verb, all, chosen, poolContext) {
   ].filter(Boolean);
 }
 
-/** Gives an order to these workers, a few at a time. @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen */
+/**
+ * Sends an action for each worker, a few at a time, and returns the failures.
+ * @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen
+ */
 async function sendToAll(verb, workers, chosen) {
   /** @type {{worker: Worker, problem: import("./api.js").ApiError}[]} */
   const refused = [];
@@ -87,7 +94,10 @@ async function sendToAll(verb, workers, chosen) {
   return refused;
 }
 
-/** Why it was refused, and whether it may have been done all the same. @param {import("./api.js").ApiError} problem */
+/**
+ * Describes a failed request, with a warning if the action may still have taken effect.
+ * @param {import("./api.js").ApiError} problem
+ */
 function describeError(problem) {
   const unknown = !problem.code || problem.facts.outcome === "unknown";
   const warning = unknown ? " The action may still have taken effect: check the worker before you try again." : "";
@@ -95,7 +105,7 @@ function describeError(problem) {
 }
 
 /**
- * The choices that matter for these workers.
+ * Creates the radio buttons for an action's options. Options that apply to none of the workers are hidden.
  * @param {Verb} verb @param {Worker[]} eligible @param {ActionOptions} chosen @param {() => void} changed
  */
 function optionFields(verb, eligible, chosen, changed) {
@@ -120,8 +130,8 @@ function optionFields(verb, eligible, chosen, changed) {
 }
 
 /**
- * Asks for an order to these workers, of which it leaves out those to whom it cannot be given.
- * @param {Verb} verb @param {Worker[]} all @param {() => PoolContext} poolContext how the pool is now
+ * Opens the confirmation dialog for an action. Workers to which the action does not apply are skipped.
+ * @param {Verb} verb @param {Worker[]} all @param {() => PoolContext} poolContext returns the pool's current state
  */
 export function ask(verb, all, poolContext) {
   const action = ACTIONS[verb];
@@ -130,14 +140,17 @@ export function ask(verb, all, poolContext) {
   for (const field of action.fields ?? []) chosen[field.name] = field.values[0]?.[0] ?? "";
   const holders = () => all.map((worker) => `${workerState(worker)} ${worker.lease?.epoch}`).join();
   let [lastHolders, pausedUntil, sending] = [holders(), 0, false];
-  /** Those to whom it can be given, as the dialog shows them. They change while a person reads, and while orders are sent. */
+  /**
+   * The workers to which the action applies, as the dialog last showed them. They are copies, because the originals
+   * keep changing while the user reads and while requests are sent.
+   */
   let eligible = all.filter(action.can);
   const list = h("ul", { class: "effects" });
   const refusal = h("div", { class: "refusal", role: "alert" });
   const line = copyable("");
   const submitButton = h("button", { type: "submit", class: "primary" }, action.label);
   const update = () => {
-    // In a busy pool somebody always comes and goes; there the sums are what counts.
+    // Pause only for a single worker. In a busy pool some lease is always changing, and only the totals matter.
     if (lastHolders !== holders() && all.length === 1) pausedUntil = Date.now() + CONFIRM_DELAY_MS;
     lastHolders = holders();
     eligible = all.filter(action.can).map((worker) => ({ ...worker }));
@@ -198,7 +211,10 @@ export function ask(verb, all, poolContext) {
   update();
 }
 
-/** Opens a dialog, which is gone once it is closed. @param {import("./dom.js").Props} props @param {Element[]} content */
+/**
+ * Opens a modal dialog, which is removed from the document when it closes.
+ * @param {import("./dom.js").Props} props @param {Element[]} content
+ */
 export function openDialog(props, ...content) {
   const dialog = h("dialog", props, content);
   dialog.addEventListener("close", () => dialog.remove());
@@ -211,13 +227,14 @@ export function openDialog(props, ...content) {
 }
 
 /**
- * The orders for these workers, always in the same places; what cannot be given says why.
- * @param {Worker[]} all @param {() => PoolContext} poolContext @param {string} [recommended] the one that helps
+ * Creates the action buttons for these workers. Each button keeps its position, and a disabled one explains why it is
+ * disabled.
+ * @param {Worker[]} all @param {() => PoolContext} poolContext @param {string} [recommended] the action to highlight
  */
 export function actionButtons(all, poolContext, recommended) {
   const disabledReason = (/** @type {Verb} */ verb) =>
     readOnlyReason() || (all.some(ACTIONS[verb].can) ? "" : ACTIONS[verb].not);
-  // Looked up when pressed: the element may have become another order's meanwhile.
+  // Read the action at click time, because `refill` may have reused the button for another action.
   const onClick = (/** @type {Event} */ event) => {
     const verb = /** @type {Verb} */ (/** @type {HTMLElement} */ (event.currentTarget).dataset.verb);
     if (disabledReason(verb)) announce(disabledReason(verb));

@@ -1,32 +1,39 @@
-// Calls to the replica that serves this page: the same as over gRPC, as JSON.
+// Calls the API of the replica that serves this page. The methods are those of the gRPC API, encoded as JSON.
 import { syncClock } from "./format.js";
 
-/** Longer than the replica takes to give up itself; and how long an answer may take that has begun, on a slow line. */
+/**
+ * The timeout for the response headers, which is longer than the replica's own timeout, and the timeout for the body,
+ * which allows for slow connections.
+ */
 const [TIMEOUT_MS, BODY_TIMEOUT_MS] = [12_000, 120_000];
-/** Where the calls go: beside the console, which may stand below a path of another page. */
+/** The base URL of the API. It is relative, because a proxy may serve the console under a path prefix. */
 export const API = new URL("../api/", import.meta.url).href;
-/** Items of one page of a list. */
+/** The number of items to request per page. */
 const PAGE_SIZE = 1000;
 /**
- * Only one replica knows the next page, and others may be behind the same address: so often it is asked for before the list begins
- * anew, and so often that begins.
+ * How often to try fetching one page, and how often to try the whole list. A page token is valid only on the replica
+ * that issued it, and a load balancer may send the request to another one.
  */
 const [PAGE_ATTEMPTS, LIST_ATTEMPTS] = [12, 3];
 
-/** The fields of workers that lists show. The stream sends the same; `live.rs` has them, too. */
+/** The worker fields that lists display. This must match the fields that the event stream sends; see `live.rs`. */
 export const WORKER_FIELDS =
   "name,state,labels,uses,agent,executionEndpoint,cordon,run,lease.jobId,lease.epoch,lease.grantedAt,maintenance.reason,maintenance.subject,maintenance.actor,maintenance.actorReason,maintenance.retryAtMs,maintenance.givenUp,retiredReason,since";
 
-/** What this replica knows, also without a leader. */
+/** Request options for a stale read, which this replica can serve even without a leader. */
 export const STALE = { read: { consistency: "CONSISTENCY_STALE" } };
 
-/** The codes of a login before the replica, which has run out and comes again with the page: it leads there, or says 401. */
+/** The error code for a redirect to the login page of an authenticating proxy. */
 const PROXY_LOGIN_CODE = "http_login";
-/** Whether this was refused by such a login. @param {unknown} error */
+/**
+ * Returns true if an authenticating proxy responded with a redirect or 401 because its session has expired. Reloading
+ * the page renews that session.
+ * @param {unknown} error
+ */
 export const needsProxyLogin = (error) =>
   error instanceof ApiError && [PROXY_LOGIN_CODE, "http_401"].includes(error.code);
 
-/** Why a call was refused. Without a code the replica did not answer, and nobody knows whether it did what was asked. */
+/** A failed call. An empty `code` means that the replica did not respond, so the call may have taken effect. */
 export class ApiError extends Error {
   /** @param {{code?: string, message?: string, reason?: string, remedy?: string, facts?: Record<string, string>}} problem */
   constructor({ code, message, reason, remedy, facts }) {
@@ -38,7 +45,10 @@ export class ApiError extends Error {
   }
 }
 
-/** Sends a request to this replica. @param {string} path @param {object} request @returns {Promise<any>} */
+/**
+ * Posts a JSON request to this replica and returns the response. Throws `ApiError` on failure.
+ * @param {string} path @param {object} request @returns {Promise<any>}
+ */
 async function post(path, request) {
   let response;
   const controller = new AbortController();
@@ -60,26 +70,26 @@ async function post(path, request) {
   } finally {
     clearTimeout(timeout);
   }
-  // A replica leads nowhere else: this is the login of what is before it.
+  // Replicas never redirect API calls, so this is a proxy that redirects to its login page.
   if (response.type === "opaqueredirect") {
     throw new ApiError({ code: PROXY_LOGIN_CODE, message: "You have to sign in again." });
   }
-  // What is between the browser and the replica may answer in its own way: with 502 where the replica did not answer it.
+  // A proxy may send an error that is not JSON, such as a 502 when the replica did not respond to it.
   const problem = await response.json().catch(() => ({ message: `${response.status} ${response.statusText}` }));
   throw new ApiError({ ...problem, code: problem.code || (response.status < 500 ? `http_${response.status}` : "") });
 }
 
 /**
- * Makes a call, such as `WorkerService/GetWorker`.
+ * Calls a method, such as `WorkerService/GetWorker`.
  * @param {string} method @param {object} request @returns {Promise<any>}
  */
 export const call = (method, request = {}) => post(`remuda.v1.${method}`, request);
 
-/** Signs in with an access token, or out with an empty one. @param {string} token @returns {Promise<any>} */
+/** Signs in with an access token, or signs out if the token is empty. @param {string} token @returns {Promise<any>} */
 export const setSession = (token) => post("session", { token });
 
 /**
- * Does this so often at most, while what it asks for is refused as an expired page.
+ * Calls `read` until it no longer fails with `PAGE_EXPIRED`, up to `maxAttempts` times.
  * @template T @param {number} maxAttempts @param {() => Promise<T>} read @returns {Promise<T>}
  */
 async function retryIfPageExpired(maxAttempts, read) {
@@ -94,7 +104,7 @@ async function retryIfPageExpired(maxAttempts, read) {
 }
 
 /**
- * All pages of a list. `field` is that of the answer which has the items.
+ * Fetches all pages of a list. `field` names the response field that contains the items.
  * @param {string} method @param {object} request @param {string} field @returns {Promise<any[]>}
  */
 export const list = (method, request, field) =>

@@ -1,4 +1,4 @@
-// The frame around the pages: addresses, the way to find things, and how old what is seen is.
+// The application shell: routing, the header and footer, and the banner that warns about stale data.
 import { copyable } from "./actions.js";
 import { ApiError, call, needsProxyLogin } from "./api.js";
 import { announce, h, refill, s } from "./dom.js";
@@ -21,9 +21,12 @@ import { addListener, initStore, poll, reloadPage, staleness, state, throttle } 
 
 /** @typedef {import("./types.d.ts").Page} Page */
 
-/** A page that could not be read is tried again after this long. */
+/** The delay before retrying a page that failed to load. */
 const RETRY_MS = 2000;
-/** How often it is asked where the other replicas are; and, while the stream is broken, whether anybody may look at all. */
+/**
+ * How often to fetch the addresses of the other replicas, and how often to check that the user is still signed in while
+ * the event stream is down.
+ */
 const [REPLICAS_POLL_MS, DISCONNECTED_POLL_MS] = [30_000, 5000];
 
 const NAVIGATION = [
@@ -44,27 +47,30 @@ const accountButton = h("button", {
 
 /** @type {Page} */
 let page = { title: "", element: main };
-/** Counts how often a page was asked for: one that comes late is dropped. */
+/** Increases with each navigation, so that a page that finishes loading after a newer navigation is discarded. */
 let navigationId = 0;
 let retryTimer = 0;
-/** The last line of a page is the command that prints the same. */
+/** The equivalent `remuda` command, shown at the bottom of each page. */
 const commandLine = copyable("");
-/** How far each entry of the browser's history was scrolled, for the way back. @type {Map<string, number>} */
+/** The scroll position of each history entry, which is restored when the user goes back. @type {Map<string, number>} */
 const scrollPositions = new Map();
 let currentEntry = "";
 /** @type {import("./types.d.ts").Replica[]} */
 let replicas = [];
 
-/** What the address names. */
+/** Parses the URL fragment into a page name, path segments and query. */
 function currentRoute() {
   const [path = "", search] = location.hash.replace(/^#\/?/, "").split("?");
   const [name = "", ...rest] = path.split("/");
-  // Whoever is no operator has come for a job.
+  // Users who are signed in but are not operators are most likely looking for a job.
   const defaultPage = !location.hash && state.account && !state.write ? "jobs" : "overview";
   return { name: name || defaultPage, rest, query: new URLSearchParams(search) };
 }
 
-/** A part of an address. A `%` that was typed, or cut off from its digits, stands for itself. @param {string} part */
+/**
+ * Decodes a path segment. A segment with an invalid `%` escape, such as a truncated one, is returned unchanged.
+ * @param {string} part
+ */
 function decodeSegment(part) {
   try {
     return decodeURIComponent(part);
@@ -73,7 +79,10 @@ function decodeSegment(part) {
   }
 }
 
-/** The page of this address. @param {ReturnType<typeof currentRoute>} at @returns {Promise<Page> | undefined} */
+/**
+ * Loads the page for a route. Returns undefined if there is no such page.
+ * @param {ReturnType<typeof currentRoute>} at @returns {Promise<Page> | undefined}
+ */
 function loadPage({ name, rest, query }) {
   const [first = "", second = "", third = ""] = rest.map(decodeSegment);
   /** @type {Record<string, () => Promise<Page>>} */
@@ -89,21 +98,24 @@ function loadPage({ name, rest, query }) {
   return Object.hasOwn(pages, name) ? pages[name]?.() : undefined;
 }
 
-/** The entry of the browser's history at which it stands. */
+/** Returns the ID of the current history entry, and assigns one if it has none. */
 function historyEntryId() {
   const known = history.state?.entry ?? `${performance.now()}`;
   history.replaceState({ entry: known }, "");
   return known;
 }
 
-/** Instead of a page. @param {string} title @param {string} text @returns {Page} */
+/**
+ * Creates a page that shows only a message and a link to the overview.
+ * @param {string} title @param {string} text @returns {Page}
+ */
 function messagePage(title, text) {
   const back = h("p", {}, text, " ", h("a", { href: "#/" }, "Overview"));
   return { title, element: h("section", { class: "blank" }, h("h1", {}, title), back) };
 }
 
 /**
- * Instead of what this account may not see: what it may, with the same filters.
+ * Creates the page for a denied request. It links to the pools that the account can see, with the same filters.
  * @param {string} why @param {ReturnType<typeof currentRoute>} at @returns {Page}
  */
 function forbiddenPage(why, { name, query }) {
@@ -118,7 +130,10 @@ function forbiddenPage(why, { name, query }) {
 }
 
 let signInRequired = false;
-/** Nobody knows who asks, or not any more. Nothing is read until somebody signs in, which loads the page anew. */
+/**
+ * Shows the sign-in form because the user is not, or is no longer, authenticated. Nothing more is fetched until the
+ * user signs in, which reloads the page.
+ */
 function requireSignIn() {
   if (!signInRequired) {
     disconnect();
@@ -130,7 +145,7 @@ function requireSignIn() {
   updateStatus();
 }
 
-/** Shows the page that the address names. What was there stays until that is read. */
+/** Loads and shows the page for the current URL. The previous page stays visible while it loads. */
 async function navigate() {
   const id = ++navigationId;
   clearTimeout(retryTimer);
@@ -175,7 +190,10 @@ async function navigate() {
   scrollTo(0, scrollPositions.get(currentEntry) ?? 0);
 }
 
-/** Consoles of other replicas that this browser may reach: one on loopback is on its own machine. */
+/**
+ * Returns the other replicas whose consoles this browser may be able to reach. Loopback addresses count only if this
+ * page is on loopback too.
+ */
 function otherConsoles() {
   return replicas.filter(({ id, adminEndpoint = "" }) => {
     const [, host = ""] = adminEndpoint.split("://");
@@ -211,7 +229,7 @@ function updateStatus() {
   refill(container, h("div", { class: "banner" }, glyph("LOST"), h("p", {}, age, text), h("p", {}, elsewhere)));
 }
 
-/** What stands above and below all pages. */
+/** Renders the header and footer that all pages share. */
 function renderFrame() {
   const full = s("path", { d: "M1 1h6v6H1zM9 9h6v6H9z" });
   const hollow = s("path", { class: "hollow", d: "M9.7 1.7h4.6v4.6H9.7zM1.7 9.7h4.6v4.6H1.7z" });
@@ -224,7 +242,7 @@ function renderFrame() {
   const label = h("span", {}, "Find a worker, job, host or pool");
   const search = h("button", { type: "button", class: "find", onclick: openFinder }, label, h("kbd", {}, "/"));
   document.getElementById("top")?.append(mark, h("nav", { "aria-label": "Pages" }, links), search, status);
-  // The address names a page, and no place in one.
+  // The URL fragment is used for routing, so the skip link must move the focus without changing it.
   document.querySelector(".skip")?.addEventListener("click", (event) => {
     event.preventDefault();
     main.focus();
@@ -264,7 +282,7 @@ async function start() {
       if (needsProxyLogin(error)) reloadPage();
       throw error;
     });
-    // One that does not answer the others right now may answer this browser.
+    // Keep the last known address of an unreachable replica, since this browser may still be able to reach it.
     replicas = (now.replicas ?? []).map((replica) => ({ ...known.get(replica.id), ...replica }));
   };
   readReplicas().catch(() => {});
@@ -273,7 +291,7 @@ async function start() {
   addListener((update) => {
     page.changed?.(update);
     if (update.state) updateStatus();
-    // A stream does not tell why it is refused.
+    // EventSource does not report why it failed, so make a normal call to detect an expired sign-in.
     if (staleness()?.why === "connection") checkAccess();
   });
   setInterval(() => {

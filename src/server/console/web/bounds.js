@@ -1,4 +1,5 @@
-// Health measures against the pool's bounds. All bounds stand on one line: right of it a measure is well, left of it it is not.
+// The table that compares health measurements with the pool's thresholds. Each gauge has its threshold at the same
+// position, with healthy values to the right and unhealthy ones to the left.
 import { h } from "./dom.js";
 import { bytes } from "./format.js";
 
@@ -11,7 +12,10 @@ const ms = (n) => `${n} ms`;
 /** @param {number} n */
 const thousandth = (n) => (n / 1000).toFixed(2);
 
-/** Field of Measures and of HealthSettings, its name, whether the bound is the least or the most, how it is written. */
+/**
+ * For each measurement: its field in `Measures` and `HealthSettings`, its label, whether the threshold is a minimum or
+ * a maximum, and its formatter.
+ */
 const MEASURES = /** @type {[string, string, "least" | "most", (n: number) => string][]} */ ([
   ["diskFreeBytes", "Disk free", "least", bytes],
   ["diskFreePermille", "Disk free, share", "least", permille],
@@ -27,7 +31,7 @@ const MEASURES = /** @type {[string, string, "least" | "most", (n: number) => st
   ["clockSkewMs", "Clock skew", "most", ms],
   ["roundTripMs", "Round trip", "most", ms],
 ]);
-/** These are left out of a message where they are zero; others then were not measured. */
+/** The measurements that the JSON encoding omits when they are zero. Any other missing field was not measured. */
 const ZERO_IF_ABSENT = new Set([
   "diskFreeBytes",
   "diskFreePermille",
@@ -35,13 +39,14 @@ const ZERO_IF_ABSENT = new Set([
   "memoryAvailableBytes",
   "runnablePerCpuPermille",
 ]);
-/** As `Worker.recovering` names them. @param {string} name */
+/** Converts a field name to the snake case that `Worker.recovering` uses. @param {string} name */
 const snakeCase = (name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
 
 /**
- * @param {Record<string, any> | undefined} measured what was measured
- * @param {Record<string, any>} bounds the pool's
- * @param {string[]} recovering what must be better than its bound to count as well again
+ * Renders the measurements that have thresholds as a table, and lists the others below it.
+ * @param {Record<string, any> | undefined} measured the measurements in a receipt
+ * @param {Record<string, any>} bounds the pool's health settings
+ * @param {string[]} recovering the measurements that must pass their threshold by the recovery margin
  */
 export function healthTable(measured, bounds, recovering = []) {
   if (!measured) return h("p", { class: "dim" }, "Not measured yet.");

@@ -1,4 +1,5 @@
-// Small charts, all drawn here: who is free and who waits, two percentiles over an hour, and a band of states.
+// Small charts, drawn without a library: worker counts, free workers and waiting jobs, latency percentiles, and a
+// timeline of states.
 import { h, s } from "./dom.js";
 import { formatDuration, minute, number, seconds } from "./format.js";
 import { glyph, ORDER, STATES } from "./states.js";
@@ -10,8 +11,8 @@ import { glyph, ORDER, STATES } from "./states.js";
  */
 
 /**
- * A pool as a row of marks, in the order of states. Small pools have a mark for each worker; in large ones each stands for
- * several, and what is there has at least one.
+ * Draws a pool as a row of marks, sorted by state. A small pool has one mark per worker. In a large pool each mark
+ * stands for several workers, but every state that occurs gets at least one.
  * @param {Counts} counts
  */
 export function strip(counts, maxMarks = 40) {
@@ -29,16 +30,19 @@ export function strip(counts, maxMarks = 40) {
   return h("span", { class: "strip", "aria-hidden": "true" }, glyphs);
 }
 
-/** The fewest free workers and the most waiting jobs of an hour. @param {Minute[]} minutes */
+/** Returns the lowest number of free workers and the highest number of waiting jobs. @param {Minute[]} minutes */
 export const extremes = (minutes) => ({
   fewest: Math.min(...minutes.map((m) => m.freeLeast ?? 0)),
   most: Math.max(...minutes.map((m) => m.waiting ?? 0)),
 });
 
-/** Minutes of a chart. Of a pool that is younger fewer are known: they stand at its end. */
+/** The number of minutes that a chart covers. A younger pool has fewer, which are aligned to the right. */
 const MINUTES_PER_HOUR = 60;
 
-/** Minute by minute: free workers above the line, waiting jobs below it. @param {Minute[]} minutes */
+/**
+ * Draws a bar chart with one bar per minute: free workers above the axis and waiting jobs below it.
+ * @param {Minute[]} minutes
+ */
 export function headroom(minutes, { width = 180, up = 24, down = 12 } = {}) {
   const [maxFree, maxWaiting] = ["free", "waiting"].map((key) =>
     Math.max(1, ...minutes.map((m) => m[/** @type {"free"} */ (key)] ?? 0))
@@ -73,8 +77,8 @@ const [WIDTH, HEIGHT, LEFT] = [560, 150, 44];
 const tick = (sec) => (sec < 1 ? `${sec * 1000} ms` : sec < 60 ? `${sec} s` : sec < 3600 ? `${sec / 60} min` : "1 h");
 
 /**
- * Median and 99th percentile over an hour, on a scale of powers, since what hurts is ten times slower and not one second.
- * Minutes in which nothing happened are left out.
+ * Draws the median and 99th percentile over an hour. The scale is logarithmic, because ratios matter more than absolute
+ * differences. Minutes without samples are left out.
  * @param {Minute[]} minutes @param {Measure} median @param {Measure} tail @param {string} label
  */
 export function latency(minutes, median, tail, label) {
@@ -88,9 +92,9 @@ export function latency(minutes, median, tail, label) {
   const y = (/** @type {number} */ value) =>
     HEIGHT - 18 - (Math.log(Math.max(value, low) / low) / Math.log(high / low)) * (HEIGHT - 30);
   const [first, end] = [MINUTES_PER_HOUR - minutes.length, MINUTES_PER_HOUR - 1];
-  /** The place of a minute, which may be before the first that is known. */
+  /** Returns the x coordinate of a minute. `i` is negative for minutes before the first known one. */
   const x = (/** @type {number} */ i) => LEFT + ((first + i) / end) * (WIDTH - LEFT - 6);
-  /** A line through the minutes in which something happened. One between two empty ones is a dot. */
+  /** Draws a line through the minutes that have samples. An isolated minute is drawn as a dot. */
   const series = (/** @type {string} */ name, /** @type {Measure} */ key) => {
     const has = (/** @type {number} */ i) => minutes[i]?.[key] !== undefined;
     let [line, dots] = ["", ""];
@@ -152,23 +156,26 @@ export function latency(minutes, median, tail, label) {
 }
 
 /**
- * @typedef {object} Part a time in a band
- * @property {string} name a state, or another class
+ * @typedef {object} Part an interval in a timeline
+ * @property {string} name a worker state or another CSS class
  * @property {number} at
  * @property {number} until
  * @property {string} label
- * @property {string} [long] where there is room
+ * @property {string} [long] additional text, shown if there is room
  * @property {string} title
  */
 
-/** States side by side, each as wide as it lasted. @param {Part[]} parts @param {number} from @param {number} to */
+/**
+ * Draws a timeline in which the width of each part is proportional to its duration.
+ * @param {Part[]} parts @param {number} from @param {number} to
+ */
 export function band(parts, from, to) {
   const length = to - from;
   const spans = parts.map(({ name, at, until, label, long, title }) => {
     const begin = Math.max(at, from);
     const share = ((Math.min(until, to) - begin) / length) * 100;
     if (share <= 0) return null;
-    // What is as short as a moment is in sight, at the end too.
+    // Keep very short parts visible, even at the right edge.
     const css = { left: `min(${((begin - from) / length) * 100}%, 100% - 3px)`, width: `${share}%` };
     const labels = share > 7 ? [h("span", {}, label), long ? h("span", {}, long) : null] : null;
     return h("span", { class: `part ${name.toLowerCase()}`, title, css }, labels);
@@ -177,7 +184,7 @@ export function band(parts, from, to) {
   return h("div", { class: "bandbox" }, h("div", { class: "band" }, spans), h("div", { class: "times dim" }, marks));
 }
 
-/** "48: 30 busy, 13 available". @param {Counts} counts */
+/** Summarizes worker counts, as in "43: 30 busy, 13 available". @param {Counts} counts */
 export function tally(counts) {
   const total = ORDER.reduce((sum, state) => sum + counts[state], 0);
   const parts = ORDER.filter((state) => counts[state]);

@@ -1,14 +1,18 @@
-// Elements without markup strings: nothing that a job or a host said is ever parsed as HTML.
+// Helpers that build DOM elements without markup strings, so that text from a job or host is never parsed as HTML.
 
 const SVG = "http://www.w3.org/2000/svg";
 
 /** @typedef {import("./types.d.ts").Child} Child */
 /** @typedef {Record<string, any>} Props */
 
-/** Signs that turn or hide the text around them, by which a job's name could make a sentence say something else. */
+/**
+ * Unicode control characters that reorder or hide the surrounding text. A job's name could use them to change the
+ * meaning of a sentence.
+ */
 const BIDI_CONTROLS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u206f\ufff9-\ufffb]/g;
 
 /**
+ * Applies `props` to an element and appends its children.
  * @template {Element} E
  * @param {E} element @param {Props | null} props @param {Child[]} children
  */
@@ -27,7 +31,7 @@ function populate(element, props, children) {
 }
 
 /**
- * What is to be shown of these; numbers are, nothing and `false` are not.
+ * Flattens children into nodes and strings. Drops null, undefined, booleans and empty strings, but keeps 0.
  * @param {Child[]} children @returns {(Node | string)[]}
  */
 function toNodes(children) {
@@ -37,27 +41,27 @@ function toNodes(children) {
 }
 
 /**
- * An HTML element: attributes, `on…` listeners, `css` for single properties.
+ * Creates an HTML element. `props` contains attributes, `on…` event listeners, and style properties under `css`.
  * @template {keyof HTMLElementTagNameMap} T
  * @param {T} tag @param {Props | null} [props] @param {Child[]} children
  */
 export const h = (tag, props, ...children) =>
-  // Browsers that translate a page must leave commands as they are.
+  // Stop browsers from translating commands.
   populate(document.createElement(tag), tag === "code" ? { translate: "no", ...props } : props ?? null, children);
 
-/** The same for SVG. @param {string} tag @param {Props | null} [props] @param {Child[]} children */
+/** Creates an SVG element, like `h`. @param {string} tag @param {Props | null} [props] @param {Child[]} children */
 export const s = (tag, props, ...children) =>
   populate(/** @type {SVGElement} */ (document.createElementNS(SVG, tag)), props ?? null, children);
 
-/** Says something to screen readers. @param {string} text */
+/** Announces a message to screen readers. @param {string} text */
 export function announce(text) {
   const liveRegion = document.getElementById("said");
   if (liveRegion) liveRegion.textContent = text;
 }
 
 /**
- * Makes `element` contain this by changing what is there, so that focus, clicks and selections under way survive. Listeners stay
- * those of the first time: they must look at the present state when they are called.
+ * Replaces the children of `element` by patching the existing nodes, which preserves focus, selections and clicks in
+ * progress. Reused nodes keep their original listeners, so a listener must look up the current state when it runs.
  * @param {Element} element @param {Child[]} children
  */
 export function refill(element, ...children) {
@@ -70,7 +74,10 @@ export function refill(element, ...children) {
   while (element.childNodes.length > next.length) element.lastChild?.remove();
 }
 
-/** @param {ChildNode} old @param {Node} next */
+/**
+ * Updates `old` in place to match `next`, or replaces it if they are of different kinds.
+ * @param {ChildNode} old @param {Node} next
+ */
 function patchNode(old, next) {
   if (old.isEqualNode(next)) return;
   if (old instanceof Text && next instanceof Text) {
@@ -83,7 +90,7 @@ function patchNode(old, next) {
   }
   for (const { name } of [...old.attributes]) if (!next.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of next.attributes) {
-    // The policy of the page forbids styles as text in an attribute.
+    // The content security policy forbids setting the `style` attribute directly.
     if (name === "style") /** @type {HTMLElement} */ (old).style.cssText = value;
     else if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }

@@ -1,4 +1,4 @@
-// One field for everything that has a name: jobs, workers, hosts, pools.
+// The search dialog, which finds jobs, workers, hosts and pools by name.
 import { openDialog } from "./actions.js";
 import { h } from "./dom.js";
 import { hostOf, hostUrl, isOnHost, poolId, resourceUrl, shortName } from "./format.js";
@@ -6,17 +6,17 @@ import { jobStatus, jobUrl, listEndedJobs, listInAllPools, waiterAsJob } from ".
 import { glyph, STATES, workerState } from "./states.js";
 import { state } from "./store.js";
 
-/** So many are shown: who sees more types more. */
+/** The maximum number of results. The user can type more to narrow the search. */
 const MAX_RESULTS = 12;
-/** What is looked at of workers. */
+/** The worker fields that the search needs. */
 const FIELDS = "name,state,labels,agent,executionEndpoint,lease.jobId,lease.epoch";
-/** Of so many ended jobs a part of the name is enough. */
+/** The number of recently ended jobs to search. */
 const MAX_ENDED_JOBS = 1000;
 
 /** @typedef {{href: string, what: import("./types.d.ts").State, name: string, about: string}} Hit */
 
 /**
- * What has this text in its name.
+ * Returns the pools, jobs, hosts and workers whose names contain `text`.
  * @param {string} text @param {import("./types.d.ts").Worker[]} workers @param {import("./types.d.ts").Waiter[]} waiters
  * @param {import("./types.d.ts").Job[]} ended jobs that have ended
  */
@@ -58,7 +58,7 @@ export function search(text, workers, waiters, ended = []) {
   return hits;
 }
 
-/** Opens the field. */
+/** Opens the search dialog. */
 export function openFinder() {
   const results = h("ul", { id: "found", role: "listbox", "aria-label": "Found" });
   let [hits, selected] = [/** @type {Hit[]} */ ([]), 0];
@@ -97,7 +97,7 @@ export function openFinder() {
       selected = (selected + step + hits.length) % Math.max(1, hits.length);
       draw();
     } else if (event.key === "Enter" && hit) {
-      // The button that opened this has the focus again, and the key would press it.
+      // Closing the dialog returns the focus to the button that opened it, which this key would then press.
       event.preventDefault();
       location.hash = hit.href;
       dialog.close();

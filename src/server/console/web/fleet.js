@@ -1,17 +1,17 @@
-// The workers of one pool or of all, read once and then kept up to date by the stream.
+// Tracks the workers of one pool or all pools, by listing them once and then applying updates from the event stream.
 //
-// What the stream does not cover for a moment, because another tab had it or it was cut, is read anew. A worker stays the same
-// object while its fields change, so that maps and lists find it again.
+// The workers are listed again if the stream has missed updates, because it was disconnected or its subscription did
+// not include the pool. Each worker is updated in place, so that maps and lists can identify it by reference.
 import { list, WORKER_FIELDS } from "./api.js";
 import { subscribe } from "./live.js";
 import { addListener, isStreamed } from "./store.js";
 
 /** @typedef {import("./types.d.ts").Worker} Worker */
 
-/** Without a stream they are read all the same after this long: old workers are better than none. */
+/** How long to wait for the stream before listing the workers without it. Stale data is better than none. */
 const STREAM_TIMEOUT_MS = 3000;
 const collator = new Intl.Collator("en", { numeric: true });
-/** All that a worker can lose by a change. */
+/** The optional fields of a worker, which are cleared if an update omits them. */
 const EMPTY = {
   labels: undefined,
   uses: undefined,
@@ -25,11 +25,15 @@ const EMPTY = {
   since: undefined,
 };
 
-/** The worker as it is by now: the same object, if there was one. @param {Worker | undefined} worker @param {Worker} next */
+/**
+ * Updates `worker` in place and returns it, or returns a new object if `worker` is undefined.
+ * @param {Worker | undefined} worker @param {Worker} next
+ */
 const updateWorker = (worker, next) => Object.assign(worker ?? {}, EMPTY, next);
 
 /**
- * Follows the workers of a pool, `-` for all. `tell` gets those that changed, or nothing if there are more or fewer than before.
+ * Watches the workers of a pool, or of all pools if `pool` is `-`. `onChange` receives the changed workers, or no
+ * argument if workers were added, removed or listed again.
  * @param {string} pool @param {(changed?: Worker[]) => void} onChange
  */
 export function watchWorkers(pool, onChange) {
@@ -37,7 +41,10 @@ export function watchWorkers(pool, onChange) {
   let known = new Map();
   /** @type {Worker[]} */
   let all = [];
-  /** What the stream said while they were read. @type {{workers: Worker[], gone: string[]}[] | null} */
+  /**
+   * The stream messages that arrived while a list request was in flight, or null if none is.
+   * @type {{workers: Worker[], gone: string[]}[] | null}
+   */
   let buffered = null;
   let [needsReload, closed] = [true, false];
   /** @type {PromiseWithResolvers<void>} */
@@ -48,7 +55,10 @@ export function watchWorkers(pool, onChange) {
     all = [...known.values()].sort((a, b) => collator.compare(a.name, b.name));
   }
 
-  /** @param {{workers: Worker[], gone: string[]}} said @returns {Worker[] | undefined} */
+  /**
+   * Applies a stream message. Returns the changed workers, or undefined if workers were added or removed.
+   * @param {{workers: Worker[], gone: string[]}} message @returns {Worker[] | undefined}
+   */
   function apply({ workers, gone }) {
     const changed = [];
     let membershipChanged = false;
@@ -82,7 +92,7 @@ export function watchWorkers(pool, onChange) {
     } catch (error) {
       needsReload = true;
       first.reject(error);
-      // Tried again with the next message of the stream.
+      // The stream's next state message triggers a retry.
     } finally {
       buffered = null;
     }
@@ -110,7 +120,7 @@ export function watchWorkers(pool, onChange) {
   check();
   return {
     all: () => all,
-    /** Once they are read the first time. */
+    /** Settles when the first list request finishes. */
     first: first.promise,
     close() {
       closed = true;

@@ -1,14 +1,14 @@
-// Numbers, times and names as people read them. Times are in the reader's zone; each has its age beside it.
+// Formats numbers, times and names for display. Times are shown in the browser's time zone.
 import { h } from "./dom.js";
 
-/** A duration as messages have it, "1.5s". @param {string | undefined} duration */
+/** Parses a protobuf JSON duration, such as "1.5s", into seconds. @param {string | undefined} duration */
 export const seconds = (duration) => (duration ? Number.parseFloat(duration) : 0);
 /** @param {number | string | undefined} n */
 export const number = (n) => Number(n ?? 0).toLocaleString("en").replaceAll(",", "\u2009");
 /** @param {number | string} n @param {string} one @param {string} [many] */
 export const plural = (n, one, many = `${one}s`) => `${number(n)} ${Number(n) === 1 ? one : many}`;
 
-/** 0.0043 → "4 ms", 75 → "1 min 15 s", 90000 → "1 d 1 h". @param {number} sec */
+/** Formats seconds: 0.0043 → "4 ms", 75 → "1 min 15 s", 180000 → "2 d 2 h". @param {number} sec */
 export function formatDuration(sec) {
   if (sec < 0.001) return "0 ms";
   if (sec < 1) return `${Math.round(sec * 1000)} ms`;
@@ -21,7 +21,7 @@ export function formatDuration(sec) {
   return hour % 24 && day < 10 ? `${day} d ${hour % 24} h` : `${day} d`;
 }
 
-/** One unit only, for narrow columns. @param {number} sec */
+/** Formats seconds with a single unit, for narrow columns. @param {number} sec */
 export function formatBriefDuration(sec) {
   if (sec < 60) return sec < 1 ? formatDuration(sec) : `${Math.floor(sec)} s`;
   if (sec < 3600) return `${Math.floor(sec / 60)} min`;
@@ -29,12 +29,16 @@ export function formatBriefDuration(sec) {
   return `${Math.floor(sec / 86400)} d`;
 }
 
-/** How far the replica's clock is ahead of this machine's, in milliseconds. */
+/** How far the replica's clock is ahead of the browser's, in milliseconds. */
 let clockOffsetMs = 0;
-/** Ages are by the replica's clock: that of a browser may be wrong. @param {string | null} date */
+/**
+ * Updates the clock offset using a response's `Date` header. Ages use the replica's clock, because the browser's may be
+ * wrong.
+ * @param {string | null} date
+ */
 export function syncClock(date) {
   const offset = date ? Date.parse(date) - Date.now() : NaN;
-  // The date has whole seconds, and was on its way.
+  // Ignore small offsets, because the header has a resolution of one second and spent time in transit.
   if (Number.isFinite(offset)) clockOffsetMs = Math.abs(offset) > 3000 ? offset : 0;
 }
 export const now = () => Date.now() + clockOffsetMs;
@@ -45,34 +49,40 @@ const short = new Intl.DateTimeFormat(undefined, CLOCK);
 const fullFormat = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 const day = new Intl.DateTimeFormat(undefined, { day: "numeric", month: "short" });
 
-/** @typedef {string | number | undefined} Timestamp a time as messages have it, or in milliseconds */
+/** @typedef {string | number | undefined} Timestamp an RFC 3339 time, or Unix milliseconds */
 /** @param {Timestamp} at */
 export const time = (at) => (at === undefined ? "" : clock.format(new Date(at)));
 /** @param {Timestamp} at */
 export const minute = (at) => (at === undefined ? "" : short.format(new Date(at)));
-/** Seconds since then; never less than none. @param {Timestamp} at */
+/** Returns the seconds since `at`, or 0 if it is in the future. @param {Timestamp} at */
 export const age = (at) => (at === undefined ? 0 : Math.max(0, (now() - new Date(at).getTime()) / 1000));
-/** Seconds until then. @param {Timestamp} at */
+/** Returns the seconds until `at`, or 0 if it is in the past. @param {Timestamp} at */
 export const secondsUntil = (at) => (at === undefined ? 0 : Math.max(0, (new Date(at).getTime() - now()) / 1000));
 
-/** Seconds after which a time needs its day. */
+/** One day in seconds. Older timestamps are shown with their date. */
 export const DAY = 86400;
 
-/** "15:20:11" of today, "18 Dec" of another day; the whole of it as a title. @param {string | undefined} at */
+/**
+ * Renders a time as "15:20:11", or as "18 Dec" if it is at least a day old. The tooltip has the full date and time.
+ * @param {string | undefined} at
+ */
 export function timestamp(at) {
   if (!at) return "";
   const text = age(at) < DAY ? time(at) : day.format(new Date(at));
   return h("time", { datetime: at, title: fullFormat.format(new Date(at)) }, text);
 }
 
-/** As `moment`, with the time of another day as well, "18 Dec 15:20". @param {string | undefined} at */
+/**
+ * Like `timestamp`, but older times also include the time of day, as in "18 Dec 15:20".
+ * @param {string | undefined} at
+ */
 export function timestampWithTime(at) {
   const then = timestamp(at);
   if (then && age(at) >= DAY) then.append(` ${minute(at)}`);
   return then;
 }
 
-/** "3 min", kept up to date by `keepAges`. @param {string | undefined} at */
+/** Renders the time since `at`, such as "3 min". `refreshAges` keeps it up to date. @param {string | undefined} at */
 export function since(at, format = formatDuration) {
   if (!at) return "";
   const attributes = {
@@ -82,7 +92,7 @@ export function since(at, format = formatDuration) {
   };
   return h("time", attributes, format(age(at)));
 }
-/** @param {Element} root */
+/** Updates all elements under `root` that `since` created. @param {Element} root */
 export function refreshAges(root) {
   for (const element of /** @type {NodeListOf<HTMLTimeElement>} */ (root.querySelectorAll("time[data-age]"))) {
     const text = (element.dataset.age === "brief" ? formatBriefDuration : formatDuration)(age(element.dateTime));
@@ -98,56 +108,69 @@ export function bytes(n) {
   return `${amount < 10 && i ? amount.toFixed(1) : Math.round(amount)} ${units[i]}`;
 }
 
-/** @param {string} name of a pool or of what is in it */
+/** @param {string} name the resource name of a pool, or of a resource in it */
 export const poolId = (name) => name.split("/")[1] ?? "";
-/** @param {string} name of a worker or of what is in it */
+/** @param {string} name the resource name of a worker, or of one of its returns */
 export const workerId = (name) => name.split("/")[3] ?? "";
-/** `pools/ci/workers/w` as `ci/w`, which every command takes. @param {string} name */
+/** Shortens `pools/ci/workers/w` to `ci/w`, the form that commands accept. @param {string} name */
 export const shortName = (name) => name.split("/").filter((_, i) => i % 2).slice(0, 2).join("/");
-/** The address of the page about a pool, a worker or a return. @param {string} name */
+/** Returns the URL of the page for a pool, worker or return. @param {string} name */
 export function resourceUrl(name) {
   const ids = name.split("/").filter((_, i) => i % 2).map(encodeURIComponent);
   return `#/${["", "pools", "workers", "returns"][ids.length]}/${ids.join("/")}`;
 }
 
 /**
- * The host in a worker's endpoint. Agents on loopback are told apart by their ports. Empty while the agent is silent.
+ * Returns the host in a worker's endpoint, or an empty string while its agent is disconnected. Loopback hosts include
+ * the port, to tell their agents apart.
  * @param {import("./types.d.ts").Worker} worker
  */
 function endpointOf({ executionEndpoint }) {
   const [, host = "", port = ""] = executionEndpoint?.match(/^https?:\/\/(\[.*?\]|[^:/#]*)(:\d+)?/) ?? [];
   return isLoopback(host) ? `${host}${port}` : host;
 }
-/** A worker's host as people know it: by its label `host` or `hostname`, else by its address. @param {import("./types.d.ts").Worker} worker */
+/**
+ * Returns the display name of a worker's host: its `host` or `hostname` label, or else its address.
+ * @param {import("./types.d.ts").Worker} worker
+ */
 export const hostOf = (worker) => worker.labels?.host || worker.labels?.hostname || endpointOf(worker);
-/** Whether a worker's host is found by this text, in small letters. @param {import("./types.d.ts").Worker} worker @param {string} text */
+/**
+ * Returns true if the name or address of a worker's host contains `text`, which must be lowercase.
+ * @param {import("./types.d.ts").Worker} worker @param {string} text
+ */
 export const isOnHost = (worker, text) =>
   [hostOf(worker), endpointOf(worker)].some((host) => host.toLowerCase().includes(text));
-/** The address of the page about the workers of a host. @param {string} pool or `-` @param {string} agent */
+/**
+ * Returns the URL of the page that lists a host's workers.
+ * @param {string} pool a pool's ID, or `-` for all pools @param {string} agent
+ */
 export const hostUrl = (pool, agent) => `#/pools/${pool}?${new URLSearchParams({ labels: agent, by: "host" })}`;
-/** Whether this is the machine itself. @param {string} host */
+/** Returns true if `host` is a loopback address or `localhost`, with or without a port. @param {string} host */
 export const isLoopback = (host) => /^(127(\.\d+){3}|\[::1\]|localhost)(:\d+)?$/.test(host);
 
-/** Names that people know by other words. */
+/** Clearer replacements for some of the API's enum values. */
 const DISPLAY_NAMES = new Map([
   ["declared broken", "reported broken"],
   ["drained", "job stopped at its deadline"],
   ["revoked", "job stopped by an operator"],
   ["unclean", "not clean"],
 ]);
-/** @param {string} name in small letters, with spaces */
+/** @param {string} name an enum value in lowercase, with spaces */
 const displayName = (name) => DISPLAY_NAMES.get(name) ?? name;
 
-/** `Failed(ProbeFailed(db))`, as the registry names a result, as "failed: probe failed: db". @param {string} name */
+/** Formats a registry result: `Failed(ProbeFailed(db))` → "failed: probe failed: db". @param {string} name */
 export const formatResult = (name) =>
   name.split(/[()]+/).filter(Boolean).map((part) =>
     /^[A-Z][a-zA-Z]+$/.test(part) ? displayName(part.replace(/(?<=[a-z])(?=[A-Z])/g, " ").toLowerCase()) : part
   ).join(": ");
 
-/** DISK_LOW as "disk low". @param {string | undefined} constant */
+/** Formats an enum value: `DISK_LOW` → "disk low". @param {string | undefined} constant */
 export const formatEnum = (constant) => displayName((constant ?? "").toLowerCase().replaceAll("_", " "));
-/** "Disk low". @param {string} text */
+/** Converts the first character to uppercase. @param {string} text */
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-/** Labels as a text, in an order of its own: messages have them in any. @param {Record<string, string> | undefined} labels */
+/**
+ * Formats labels as `key=value` pairs. They are sorted, because the API returns them in any order.
+ * @param {Record<string, string> | undefined} labels
+ */
 export const formatLabels = (labels, separator = " ") =>
   Object.entries(labels ?? {}).map(([key, value]) => (value ? `${key}=${value}` : key)).sort().join(separator);

@@ -1,14 +1,15 @@
-// All workers of a pool at once, on a canvas: 4 or 10,000. A worker keeps its place while states change, so that a person
-// learns where things are. One element has the focus; arrow keys walk, Enter opens, and the worker under it is told in words.
+// A canvas that shows all workers of a pool at once, whether there are 4 or 10,000. A worker keeps its position when
+// its state changes, so that users can find it again. The canvas is a single focusable element: the arrow keys select a
+// worker, which is announced to screen readers, and Enter opens it.
 import { announce, h } from "./dom.js";
 import { resourceUrl, workerId } from "./format.js";
 import { ORDER, sprites, STATES, workerState } from "./states.js";
 
 /** @typedef {import("./types.d.ts").Worker} Worker */
 
-/** Sizes of a place, of which the largest is taken that has all workers in sight. */
+/** The possible cell sizes in pixels. The grid uses the largest one at which all workers fit. */
 const CELL_SIZES = [26, 22, 18, 15, 13, 11, 9, 8, 7];
-/** Below this size there is no room for more than the state. */
+/** Cells smaller than this show only the state, without the cordon mark. */
 const MIN_DETAIL_SIZE = 10;
 
 /** @param {{describe: (worker?: Worker) => void, open: (worker: Worker) => void}} options */
@@ -18,23 +19,23 @@ export function grid({ describe, open }) {
   const context = /** @type {CanvasRenderingContext2D} */ (canvas.getContext("2d", { willReadFrequently: true }));
   /** @type {Worker[]} */
   let shown = [];
-  /** Their places in the order of `shown`, as pairs of numbers. */
+  /** The x and y coordinates of each worker, in the order of `shown`. */
   let positions = new Float32Array();
   /** @type {Map<Worker, number>} */
   let indexes = new Map();
-  /** @type {[string, number][]} name and length of each group; one without a name if they are not grouped */
+  /** The name and size of each group. Ungrouped workers form one unnamed group. @type {[string, number][]} */
   let groups = [];
   /** @type {ReturnType<typeof sprites> | undefined} */
   let marks;
   let [cell, scale, selected, frame] = [22, 1, -1, 0];
-  /** The width for which all have their places. */
+  /** The canvas width for which `positions` was computed. */
   let layoutWidth = 0;
   /** @type {Set<number>} */
   const dirty = new Set();
   const colours = { ink: "", dim: "" };
 
   /**
-   * A name as far as there is room. Names of hosts differ at their ends, so the middle is left out.
+   * Shortens a name to fit `maxWidth`. It removes the middle, because host names usually differ at the end.
    * @param {string} name @param {number} maxWidth
    */
   function truncate(name, maxWidth) {
@@ -45,7 +46,10 @@ export function grid({ describe, open }) {
     return text;
   }
 
-  /** Gives each worker its place. Returns where the names of groups stand. @param {number} width @param {number} gutter */
+  /**
+   * Computes the position of each worker. Returns the y coordinate of each group's label, and the total height.
+   * @param {number} width @param {number} gutter
+   */
   function arrange(width, gutter) {
     const maxHeight = Math.min(520, innerHeight * 0.55);
     const gap = groups.length > 1 ? 0.35 : 0;
@@ -93,7 +97,7 @@ export function grid({ describe, open }) {
   }
 
   /**
-   * All at once, copied as pixels: ten thousand separate drawings would take a tenth of a second.
+   * Draws all workers by copying pixels. Ten thousand separate draw calls would take a tenth of a second.
    * @param {ReturnType<typeof sprites>} marks
    */
   function drawAllAsPixels(marks) {
@@ -141,7 +145,7 @@ export function grid({ describe, open }) {
     for (const i of dirty) draw(i);
     dirty.clear();
   }
-  /** @param {number | undefined} i */
+  /** Schedules a worker to be redrawn in the next frame. @param {number | undefined} i */
   const invalidate = (i) => {
     if (i === undefined || i < 0) return;
     dirty.add(i);
@@ -158,7 +162,7 @@ export function grid({ describe, open }) {
     describe(worker);
     if (aloud && worker) announce(`${workerId(worker.name)}, ${STATES[workerState(worker)].word}`);
   }
-  /** The number of the worker there, or -1. @param {PointerEvent | MouseEvent} event */
+  /** Returns the index of the worker under the pointer, or -1. @param {PointerEvent | MouseEvent} event */
   function indexAt(event) {
     const box = canvas.getBoundingClientRect();
     const [x, y] = [event.clientX - box.left, event.clientY - box.top];
@@ -174,7 +178,10 @@ export function grid({ describe, open }) {
     canvas.style.cursor = i < 0 ? "" : "pointer";
   });
   canvas.addEventListener("pointerleave", () => select(-1));
-  /** Like a link: with the middle button, Ctrl or Cmd in a tab of its own. @param {MouseEvent} event */
+  /**
+   * Opens the clicked worker. As with a link, the middle button, Ctrl or Cmd opens it in a new tab.
+   * @param {MouseEvent} event
+   */
   const clicked = (event) => {
     const worker = shown[indexAt(event)];
     if (!worker || event.button > 1) return;
@@ -207,7 +214,7 @@ export function grid({ describe, open }) {
       select(Math.min(end, Math.max(0, to)), true);
     } else if (event.key === "Enter" && worker) open(worker);
   });
-  // Its height follows from its width, and must not change while sizes are told.
+  // Defer the layout, because it changes the canvas height, which must not happen in a ResizeObserver callback.
   const observer = new ResizeObserver(() => {
     if (canvas.clientWidth !== layoutWidth) requestAnimationFrame(layout);
   });
@@ -217,7 +224,10 @@ export function grid({ describe, open }) {
 
   return {
     element: canvas,
-    /** Shows these, in groups if `by` names one for each. @param {Worker[]} workers @param {(worker: Worker) => string} [by] */
+    /**
+     * Shows these workers, grouped by the name that `by` returns for each.
+     * @param {Worker[]} workers @param {(worker: Worker) => string} [by]
+     */
     show(workers, by) {
       const parts = by ? [...Map.groupBy(workers, by)] : [/** @type {[string, Worker[]]} */ (["", workers])];
       if (by) parts.sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
@@ -228,7 +238,7 @@ export function grid({ describe, open }) {
       selected = -1;
       layout();
     },
-    /** Draws only these again. @param {Worker[]} workers */
+    /** Redraws only these workers. @param {Worker[]} workers */
     changed(workers) {
       for (const worker of workers) invalidate(indexes.get(worker));
     },

@@ -1,4 +1,4 @@
-// Jobs that wait, run and have ended, in one form; where their pages are; and the dialog that stops one.
+// A common representation of waiting, running and ended jobs, with their URLs and the dialog that stops a job.
 import { copyable, openDialog } from "./actions.js";
 import { ApiError, call, list, STALE } from "./api.js";
 import { announce, h, refill } from "./dom.js";
@@ -13,10 +13,13 @@ import { readOnlyReason, staleness, state } from "./store.js";
  * @typedef {import("./types.d.ts").Worker} Worker
  */
 
-/** What is looked at of the workers that have a job. */
+/** The worker fields that describe a running job. */
 const FIELDS =
   "name,labels,agent,executionEndpoint,lease.jobId,lease.epoch,lease.grantedAt,lease.holder,lease.jobLabels";
-/** Each state with the shape of a worker's that is like it. @type {Record<string, [string, import("./types.d.ts").State]>} */
+/**
+ * The label of each job state, and the worker state whose icon it uses.
+ * @type {Record<string, [string, import("./types.d.ts").State]>}
+ */
 const STATES = {
   STATE_WAITING: ["waiting", "READY"],
   STATE_RUNNING: ["running", "BUSY"],
@@ -29,20 +32,27 @@ const STATES = {
 
 /** @param {Job} job */
 export const isLive = (job) => ["STATE_WAITING", "STATE_RUNNING"].includes(job.state);
-/** How it stands, with its shape. @param {Job} job */
+/** Returns the icon and label of a job's state, and the exit code if it failed. @param {Job} job */
 export function jobStatus({ state, exitCode }) {
   const [word, shape] = STATES[state] ?? ["unknown", "RETIRED"];
   return [glyph(shape), word, state === "STATE_FAILED" && exitCode !== undefined ? ` (${exitCode})` : ""];
 }
-/** Whose job of a CI system it is: most of them are called `build` or `test`. @param {Job} job */
+/**
+ * Returns the repository or pipeline of a CI job. Its name alone says little, as most are `build` or `test`.
+ * @param {Job} job
+ */
 export const origin = ({ jobLabels }) => jobLabels?.repository ?? jobLabels?.pipeline;
-/** The name that means no other job, as a shell takes it. @param {Job} job */
+/** Returns the job's unambiguous name, `ID@EPOCH`, quoted as a shell argument. @param {Job} job */
 export const exactName = ({ jobId, epoch }) => `${jobId.startsWith("-") ? "-- " : ""}${quote(`${jobId}@${epoch}`)}`;
-/** The address of its page. @param {Pick<Job, "worker" | "epoch" | "waiter">} job */
+/** Returns the URL of a job's page. @param {Pick<Job, "worker" | "epoch" | "waiter">} job */
 export const jobUrl = ({ worker, epoch, waiter }) =>
   `#/jobs/${poolId(waiter?.pool ?? worker)}/${waiter ? "-" : workerId(worker)}/${epoch}`;
 
-/** In the order in which they will be served. In a pool that is not shared they come in that order. @param {Waiter[]} waiters */
+/**
+ * Sorts waiters by pool, and then in the order in which they will be served. The waiters of a pool that is not shared
+ * are already in that order.
+ * @param {Waiter[]} waiters
+ */
 export function sortByServiceOrder(waiters) {
   const rank = (/** @type {Waiter} */ { heldBackBy, stuck, reason, ahead = 0 }) =>
     !reason ? 0 : heldBackBy || stuck ? 2 ** 32 : ahead;
@@ -81,8 +91,8 @@ export function runningJobs(worker) {
 }
 
 /**
- * All items of a list; an account that has only some pools asks for each of them.
- * @param {string} method @param {string} poolField the field of the request that names a pool
+ * Fetches all items of a list. If the account can access only some pools, lists each of those separately.
+ * @param {string} method @param {string} poolField the request field that selects a pool
  * @param {object} request @param {string} field
  */
 export async function listInAllPools(method, poolField, request, field) {
@@ -95,7 +105,10 @@ export async function listInAllPools(method, poolField, request, field) {
   }
 }
 
-/** Those that wait in the order of their queues, then those that run, the newest first. @returns {Promise<Job[]>} */
+/**
+ * Returns the waiting jobs in queue order, followed by the running jobs with the newest first.
+ * @returns {Promise<Job[]>}
+ */
 export async function listLiveJobs() {
   const waiters = await listInAllPools("PoolService/ListWaiters", "pool", {}, "waiters");
   const request = { readMask: FIELDS, states: ["STATE_BUSY"] };
@@ -103,14 +116,17 @@ export async function listLiveJobs() {
   return [...waiters.map(waiterAsJob), ...busy.sort((a, b) => (BigInt(a.epoch) < BigInt(b.epoch) ? 1 : -1))];
 }
 
-/** The last so many that have ended and fit. @param {object} request @param {number} limit @returns {Promise<Job[]>} */
+/**
+ * Returns up to `limit` of the most recently ended jobs that match `request`.
+ * @param {object} request @param {number} limit @returns {Promise<Job[]>}
+ */
 export async function listEndedJobs(request, limit) {
   /** @type {Job[]} */
   const jobs = [];
   let pageToken = "";
   do {
     const page = { ...request, ...STALE, pageSize: limit - jobs.length, pageToken };
-    // Behind an address of several replicas a further page may be refused.
+    // Behind a load balancer, another replica may reject the page token. Return the jobs fetched so far.
     const response = await call("JobService/ListEndedJobs", page).catch((error) => {
       if (!pageToken) throw error;
       return {};
@@ -121,10 +137,17 @@ export async function listEndedJobs(request, limit) {
   return jobs;
 }
 
-/** Why no job can be stopped here, or nothing. Whose jobs an account may stop is for the cluster to say. */
+/**
+ * Returns the reason why no job can be stopped from this console, or an empty string. The cluster decides which jobs an
+ * account may stop.
+ */
 export const stopDisabledReason = () => (state.account && !staleness() ? "" : readOnlyReason());
 
-/** Asks whether to stop a job. The order names its lease, so that it never meets the next one. @param {Job} job */
+/**
+ * Opens the dialog that stops a job. The request names the job's lease, so it cannot stop a later job on the same
+ * worker.
+ * @param {Job} job
+ */
 export function confirmStop(job) {
   const refusal = h("div", { class: "refusal", role: "alert" });
   const line = copyable(`remuda stop ${exactName(job)}`);

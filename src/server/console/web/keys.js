@@ -1,5 +1,5 @@
-// Keys that work on every page, and the dialog that lists them. Single letters can be switched off: who speaks to the machine,
-// or hits keys by accident, would set them off.
+// Global keyboard shortcuts, and the dialog that lists them. The shortcuts can be disabled, because speech input or
+// accidental key presses would trigger them.
 import { openDialog } from "./actions.js";
 import { h } from "./dom.js";
 import { openFinder } from "./finder.js";
@@ -25,17 +25,17 @@ let shortcutsEnabled = true;
 try {
   shortcutsEnabled = localStorage.getItem(STORAGE_KEY) !== "off";
 } catch {
-  // A browser that stores nothing begins with the keys each time.
+  // If storage is unavailable, the shortcuts are enabled on each page load.
 }
 
-/** Lists the keys. */
+/** Opens the dialog that lists the shortcuts. */
 export function showShortcuts() {
   const onchange = () => {
     shortcutsEnabled = checkbox.checked;
     try {
       localStorage.setItem(STORAGE_KEY, shortcutsEnabled ? "on" : "off");
     } catch {
-      // They are as chosen until the page is closed.
+      // If storage is unavailable, the choice lasts until the page is closed.
     }
   };
   const checkbox = h("input", { type: "checkbox", checked: shortcutsEnabled, onchange });

@@ -1,21 +1,21 @@
-// A table of any length: only the rows in sight exist. The whole length is told to screen readers.
+// A virtualized table, which renders only the visible rows. It reports the total row count to screen readers.
 import { h, refill } from "./dom.js";
 
-/** Rows above and below those in sight. */
+/** The number of extra rows to render above and below the visible ones. */
 const OVERSCAN_ROWS = 8;
-/** The height of a row of two lines on phones, see `style.css`. */
+/** The height in pixels of a two-line row on narrow screens; see `pages.css`. */
 const NARROW_ROW_HEIGHT = 50;
 
 /**
  * @template Item
  * @typedef {object} ListOptions
  * @property {string} label
- * @property {[string, string][]} columns title and class of each
- * @property {(item: Item) => import("./types.d.ts").Child[]} row the contents of the cells
- * @property {(item: Item) => string | null} [href] where a row leads
- * @property {number} [link] the number of the cell that is the link; it covers the whole row
- * @property {number} [line] height of a row
- * @property {string} [empty] what stands there without items
+ * @property {[string, string][]} columns the title and CSS class of each column
+ * @property {(item: Item) => import("./types.d.ts").Child[]} row returns the contents of a row's cells
+ * @property {(item: Item) => string | null} [href] returns the URL that a row links to
+ * @property {number} [link] the index of the cell that contains the link, which covers the whole row
+ * @property {number} [line] the row height in pixels
+ * @property {string} [empty] the text to show if there are no items
  */
 
 /** @template Item @param {ListOptions<Item>} options */
@@ -79,7 +79,7 @@ export function list({ columns, row, href, link = 0, line = 30, label, empty = "
       scroller.scrollTop = scroller.scrollHeight;
       paint();
     },
-    /** Shows these with more before them than before, where the reader stays at the same row. @param {Item[]} next */
+    /** Shows a list that has gained items at the front, and keeps the same rows in view. @param {Item[]} next */
     extend(next) {
       const more = next.length - items.length;
       const at = scroller.scrollTop;
@@ -88,12 +88,12 @@ export function list({ columns, row, href, link = 0, line = 30, label, empty = "
       scroller.scrollTop = at + more * height;
       paint();
     },
-    /** Draws again if one of these is in sight. @param {Item[]} some */
+    /** Redraws the table if any of these items is currently rendered. @param {Item[]} some */
     changed(some) {
       const set = new Set(some);
       if (drawn.some((item) => set.has(item))) paint(true);
     },
-    /** The first item in sight. */
+    /** Returns the first visible item. */
     top: () => items[Math.ceil(scroller.scrollTop / height)],
     atEnd: () => scroller.scrollHeight - scroller.scrollTop - scroller.clientHeight < height * 2,
     atTop: () => scroller.scrollTop < height * OVERSCAN_ROWS,

@@ -1,56 +1,69 @@
-// One stream from the replica for all tabs of this browser, since over HTTP/1.1 a browser has six connections to a place in
-// all.
+// The event stream from the replica. All tabs of a browser share one stream, because browsers allow only six HTTP/1.1
+// connections per host.
 //
-// One tab holds a lock and with it the stream, and passes on what it hears. A hidden tab lets go of both after a while. Where
-// pages have no locks, as over plain HTTP from another machine, each visible tab has a stream of its own.
+// The tab that holds a Web Lock owns the stream and broadcasts its messages to the other tabs. A hidden tab releases
+// the lock and the stream after a while. If Web Locks are unavailable, as over plain HTTP from another machine, each
+// visible tab opens its own stream.
 
 import { API } from "./api.js";
 
 /** @typedef {import("./types.d.ts").Messages} Messages */
 /** @typedef {keyof Messages} Kind */
 
-/** Consoles of several clusters may stand below paths of one place. */
+/**
+ * The name of the lock and the broadcast channel. It includes the API URL, because one origin may serve the consoles of
+ * several clusters under different paths.
+ */
 const NAME = `remuda-console ${API}`;
 const KINDS = /** @type {const} */ (["state", "workers", "events", "stale", "gone"]);
-/** A broken stream is tried again after this long. */
+/** The delay before reopening a stream that has failed or ended. */
 const RETRY_MS = 1000;
-/** The replica says something every five seconds. Where nothing comes for longer, something in between keeps it until the end. */
+/**
+ * The replica sends a message at least every five seconds. A longer silence suggests that a proxy is buffering the
+ * response until it ends.
+ */
 const SILENCE_TIMEOUT_MS = 7000;
-/** Then the stream is asked for in pieces, one each second; and after this long as a whole again. */
+/**
+ * How long to fall back to polling after such a silence, before trying a continuous stream again. Each poll is a stream
+ * that ends once it has caught up.
+ */
 const POLLING_DURATION_MS = 600_000;
-/** What several tabs ask for within this time is asked for at once. */
+/** Subscription changes within this time are combined, so that the stream is reopened only once. */
 const DEBOUNCE_MS = 50;
-/** A hidden tab lets go after this long. */
+/** How long a hidden tab keeps receiving updates. */
 const HIDDEN_TIMEOUT_MS = 30_000;
-/** How often a tab says what it shows, and for how long that counts. */
+/** How often a tab sends its subscription to the stream's owner, and how long the owner remembers it. */
 const [HEARTBEAT_MS, TAB_TIMEOUT_MS] = [5000, 16_000];
 
 const channel = new BroadcastChannel(NAME);
 const tabId = crypto.getRandomValues(new Uint32Array(2)).join("-");
 const canShare = "locks" in navigator;
 
-/** What this tab shows. */
+/** The pools whose workers this tab displays, and whether it wants routine lease events. */
 let subscription = { pools: /** @type {string[]} */ ([]), routine: false };
-/** What the others show, and when they said so. @type {Map<string, {want: typeof subscription, at: number}>} */
+/**
+ * The subscriptions of the other tabs, with the time at which each was received.
+ * @type {Map<string, {want: typeof subscription, at: number}>}
+ */
 const otherTabs = new Map();
-/** What resumes after the last message. */
+/** The ID of the last message, with which a new stream resumes. */
 let resumeToken = "";
-/** The last state, for tabs that come later. */
+/** The last `state` message, which is sent to tabs that join later. */
 let latestState = "";
-/** This tab takes part; it has the stream; it never takes part again. */
+/** Whether this tab receives updates, whether it owns the stream, and whether it has disconnected for good. */
 let [joined, ownsStream, stopped] = [false, false, false];
 /** @type {EventSource | undefined} */
 let source;
 let currentQuery = "";
 let [openTimer, hiddenTimer, silenceTimer] = [0, 0, 0];
-/** Until then the stream comes in pieces. */
+/** The time until which to poll instead of streaming. */
 let pollUntil = 0;
-/** Ends this tab's part in it. */
+/** Stops receiving updates, and releases the lock and the stream if this tab has them. */
 let leave = () => {};
 /** @type {(kind: Kind, data: any) => void} */
 let listener = () => {};
 
-/** What all tabs together need, as the replica is asked for it. */
+/** Returns the query string that covers the subscriptions of all tabs. */
 function streamQuery() {
   for (const [tab, { at }] of otherTabs) if (Date.now() - at > TAB_TIMEOUT_MS) otherTabs.delete(tab);
   const wants = [subscription, ...[...otherTabs.values()].map(({ want }) => want)];
@@ -59,7 +72,7 @@ function streamQuery() {
   return String(new URLSearchParams({ pools: pools.includes("-") ? "-" : pools.join(","), routine }));
 }
 
-/** Opens the stream, or another one if more or less is needed by now. */
+/** Opens the stream if this tab owns it, or reopens it if the subscriptions have changed. */
 function open() {
   const next = streamQuery();
   if (!ownsStream || (source && next === currentQuery)) return;
@@ -110,7 +123,10 @@ function close() {
   source = undefined;
 }
 
-/** @param {Kind} kind @param {string} data @param {string} id */
+/**
+ * Delivers a stream message to all tabs, including this one.
+ * @param {Kind} kind @param {string} data @param {string} id
+ */
 function broadcast(kind, data, id) {
   if (canShare) channel.postMessage({ kind, data, id });
   receive(kind, data, id);
@@ -123,7 +139,7 @@ function receive(kind, data, id) {
   listener(kind, JSON.parse(data));
 }
 
-/** Tells the tab with the stream what this one shows. */
+/** Sends this tab's subscription to the tab that owns the stream. */
 function sendSubscription() {
   if (canShare && joined && !ownsStream) channel.postMessage({ tab: tabId, want: subscription });
 }
@@ -148,7 +164,7 @@ channel.addEventListener("message", ({ data }) => {
   }
 });
 
-/** Takes part: with the stream, or with what another tab hears. */
+/** Starts receiving updates: through another tab at first, and through its own stream once this tab gets the lock. */
 function join() {
   joined = true;
   const controller = new AbortController();
@@ -178,7 +194,7 @@ document.addEventListener("visibilitychange", () => {
   if (stopped) return;
   if (document.hidden) hiddenTimer = setTimeout(() => leave(), HIDDEN_TIMEOUT_MS);
   else if (!joined) {
-    // What was missed meanwhile is read anew.
+    // Reload the data instead of replaying the updates that were missed while the tab was hidden.
     resumeToken = "";
     listener("gone", { slept: true });
     join();
@@ -187,7 +203,7 @@ document.addEventListener("visibilitychange", () => {
 
 let lastTickAt = 0;
 function tick() {
-  // The machine or the tab slept, and the others may have forgotten this one.
+  // A late tick means that the machine or tab was suspended, so the owner may have dropped this tab's subscription.
   if (joined && lastTickAt && Date.now() - lastTickAt > TAB_TIMEOUT_MS - HEARTBEAT_MS) {
     listener("gone", { slept: true });
   }
@@ -195,25 +211,31 @@ function tick() {
   sendSubscription();
 }
 
-/** Begins to listen. @param {(kind: Kind, data: any) => void} onMessage */
+/**
+ * Starts receiving updates, and passes each message to `onMessage`.
+ * @param {(kind: Kind, data: any) => void} onMessage
+ */
 export function connect(onMessage) {
   listener = onMessage;
   join();
   setInterval(tick, HEARTBEAT_MS);
 }
 
-/** Ends listening for good: nobody knows who asks, and a stream would be refused each time. */
+/** Stops receiving updates for good. This is for unauthenticated users, whose streams would always be refused. */
 export function disconnect() {
   stopped = true;
   leave();
 }
 
-/** Somebody else looks from now on, in all tabs: what one account is sent may not be for another. */
+/**
+ * Tells the other tabs that the user has signed in or out, so that the stream is reopened with the new account's
+ * permissions.
+ */
 export function notifyAccountChanged() {
   channel.postMessage({ signed: true });
 }
 
-/** From here on workers of these pools are sent, `-` for all; the routine of leases only if asked for. */
+/** Subscribes this tab to the workers of `pools`, where `-` means all pools. `routine` adds routine lease events. */
 export function subscribe(/** @type {string[]} */ pools, routine = false) {
   subscription = { pools, routine };
   if (ownsStream && source && streamQuery() !== currentQuery) openIn(DEBOUNCE_MS);

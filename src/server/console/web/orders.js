@@ -1,8 +1,8 @@
-// What an operator can order: when, with which choices, what it does to whom, the command that does the same, and the call.
-// The first choice is always the gentlest.
+// Defines the operator actions on workers: when each applies, its options, the description of its effects, the
+// equivalent command and the API call. The first value of each option is the least disruptive.
 //
-// An order that stops a job names the lease it is about. So it never meets the job that has come in its place, and a worker
-// that nobody held when it was given is never told to stop a job.
+// A request that stops a job names the job's lease, so it cannot stop a later job on the same worker. For a worker that
+// had no lease when the user confirmed, the request never asks to stop a job immediately.
 import { ApiError, call } from "./api.js";
 import { age, formatDuration, plural, poolId, seconds, shortName } from "./format.js";
 import { countByState, parseCounts, workerState } from "./states.js";
@@ -14,34 +14,37 @@ import { state } from "./store.js";
  * @typedef {import("./types.d.ts").PoolContext} PoolContext
  * @typedef {"cordon" | "uncordon" | "drain" | "maintenance" | "resume" | "release" | "retire"} Verb
  *
- * @typedef {object} Field a choice in the dialog
+ * @typedef {object} Field an option in an action's dialog
  * @property {string} name
  * @property {string} label
  * @property {[string, string][]} values
- * @property {(worker: Worker) => boolean} [asked] whether it matters for a worker
+ * @property {(worker: Worker) => boolean} [asked] whether the option applies to a worker
  *
  * @typedef {object} Action
  * @property {string} label
- * @property {string} [title] stands before the worker's name in the dialog, if the label cannot
- * @property {string} says
- * @property {(worker: Worker) => boolean} can
- * @property {string} not why it cannot be given
+ * @property {string} [title] replaces `label` before the worker's name in the dialog's heading
+ * @property {string} says the button's tooltip
+ * @property {(worker: Worker) => boolean} can whether the action applies to a worker
+ * @property {string} not the explanation to show if the action does not apply
  * @property {Field[]} [fields]
  * @property {(worker: Worker, chosen: ActionOptions, context: PoolContext) => string[]} effects
- * @property {(jobs: number, chosen: ActionOptions, context: PoolContext) => string[]} many the same for several workers
- * @property {(worker: Worker, chosen: ActionOptions) => string[]} [flags]
- * @property {(chosen: ActionOptions) => boolean} [harsh]
- * @property {string} method
- * @property {(worker: Worker, chosen: ActionOptions) => object} [request]
+ *   describes the effects on one worker
+ * @property {(jobs: number, chosen: ActionOptions, context: PoolContext) => string[]} many
+ *   describes the effects on several workers, of which `jobs` are leased
+ * @property {(worker: Worker, chosen: ActionOptions) => string[]} [flags] the flags of the equivalent command
+ * @property {(chosen: ActionOptions) => boolean} [harsh] whether to style the submit button as destructive
+ * @property {string} method the method of `WorkerService` to call
+ * @property {(worker: Worker, chosen: ActionOptions) => object} [request] additional request fields
  */
 
-/** Where orders come from. The replica puts the account before it of whoever has signed in. */
+/** The actor to record for actions. The replica prefixes it with the account of the signed-in user. */
 const ACTOR = "console";
-/** An order that is not answered is sent so often, and never taken after this long. */
+/** The maximum number of attempts for a request, and the time after which the cluster no longer executes it. */
 const [ATTEMPTS, RETRY_WINDOW_MS] = [4, 60_000];
 
 /**
- * A word as a shell takes it. Job keys and labels are whatever a job says; what cannot be seen is written as its number.
+ * Quotes a shell argument. Job keys and labels can contain any character, so unprintable ones are written as Unicode
+ * escapes.
  * @param {string} text
  */
 export function quote(text) {
@@ -58,15 +61,23 @@ export function quote(text) {
 const describeJob = ({ lease }) => `${lease?.jobId}, which has run for ${formatDuration(age(lease?.grantedAt))},`;
 /** @param {Worker} worker */
 const isLeased = (worker) => Boolean(worker.lease);
-/** Whether it is in Maintenance only until it is tried again by itself. @param {Worker} worker */
+/** Returns true if the worker is in Maintenance and will be retried automatically. @param {Worker} worker */
 const hasRetryScheduled = (worker) => workerState(worker) === "MAINTENANCE" && Boolean(worker.maintenance?.retryAtMs);
-/** Whether it is in use, or comes back by itself. @param {Worker} worker */
+/** Returns true unless the worker is retired, or in Maintenance with no retry scheduled. @param {Worker} worker */
 const isInService = (worker) => !["MAINTENANCE", "RETIRED"].includes(workerState(worker)) || hasRetryScheduled(worker);
-/** What was ordered for after the job or the cleaning, but no cordon. @param {Worker} worker */
+/**
+ * Returns true if an operator has scheduled a state change for after the worker's job or cleaning. A plain cordon and a
+ * drain with a deadline do not count.
+ * @param {Worker} worker
+ */
 const hasPendingMove = (worker) =>
   ["BUSY", "CLEANING"].includes(workerState(worker)) && Boolean(worker.cordon?.then) && !worker.cordon?.drainDeadlineMs;
 
-/** How their pool is besides these workers; if they are of several, the one with the fewest free. @param {Worker[]} workers */
+/**
+ * Returns the capacity of the workers' pool, not counting these workers. If they are in several pools, uses the one
+ * with the fewest free workers.
+ * @param {Worker[]} workers
+ */
 export function poolContextFor(workers) {
   const pools = [...Map.groupBy(workers, ({ name }) => poolId(name))].map(([pool, selected]) => {
     const { workers: all, waiting = 0, spec } = state.pools.get(`pools/${pool}`) ?? {};
@@ -75,7 +86,7 @@ export function poolContextFor(workers) {
   const [least] = pools.sort((a, b) => a.free - b.free || b.waiting - a.waiting);
   return { ...(least ?? { free: 0, waiting: 0 }), pool: pools.length > 1 ? least?.pool : undefined };
 }
-/** @param {PoolContext} around */
+/** @param {PoolContext} context */
 function describeCapacity({ free, waiting, pool = "the pool" }) {
   if (free) return `${plural(free, "other worker")} of ${pool} ${free === 1 ? "is" : "are"} free.`;
   return `No other worker of ${pool} is free${waiting ? `, and ${plural(waiting, "job waits", "jobs wait")}` : ""}.`;
@@ -85,13 +96,16 @@ const describeStop = (worker, { spec }) =>
   `${describeJob(worker)} is stopped now: TERM, and KILL after ${
     formatDuration(seconds(spec?.lease?.stopGrace ?? "5s"))
   }. Its work is lost.`;
-/** What happens to the jobs of several workers. @param {number} jobs @param {string} text */
+/**
+ * Returns `text`, or a sentence that nothing is interrupted if there are no jobs.
+ * @param {number} jobs @param {string} text
+ */
 const describeJobs = (jobs, text) => (jobs ? text : "Nobody holds them, so nothing is interrupted.");
 /** @param {number} jobs */
 const describeStopAll = (jobs) =>
   describeJobs(jobs, `${plural(jobs, "job is", "jobs are")} stopped now. Their work is lost.`);
 
-/** The lease that an order is about, where it stops the job. @param {Worker} worker */
+/** Returns the request field that restricts an action to the worker's current lease. @param {Worker} worker */
 const leaseCondition = (worker) => ({ epoch: worker.lease?.epoch });
 /** @param {Worker} worker @param {boolean} now */
 const nowFlags = (worker, now) => now && isLeased(worker) ? ["--now", `--epoch ${worker.lease?.epoch}`] : [];
@@ -113,7 +127,8 @@ const AFTER_IDLE_DRAIN = {
   retired: "It is retired at once.",
 };
 /**
- * How long the job of a drained worker may go on: nobody's job is stopped that was not there.
+ * Returns the deadline for a drain. For a worker without a lease, "now" becomes 10 minutes, so that a job that has just
+ * started is not stopped unseen.
  * @param {Worker} worker @param {ActionOptions} chosen
  */
 const drainDeadline = (worker, { deadline }) => (deadline === "now" && !isLeased(worker) ? "10m" : deadline ?? "2h");
@@ -326,7 +341,10 @@ export const ACTIONS = {
   },
 };
 
-/** The command that does the same. @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen */
+/**
+ * Returns the `remuda` command that is equivalent to an action.
+ * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen
+ */
 export function command(verb, worker, chosen) {
   const flags = ACTIONS[verb].flags?.(worker, chosen) ?? [];
   const reason = chosen.reason ? [`--reason ${quote(chosen.reason)}`] : [];
@@ -336,9 +354,10 @@ export function command(verb, worker, chosen) {
 const pause = (/** @type {number} */ ms) => new Promise((done) => setTimeout(done, ms));
 
 /**
- * Gives an order to one worker. One that is not answered is sent again, and takes effect once at most.
+ * Sends an action for one worker. Retries if there is no response or the cluster is unavailable. All attempts have the
+ * same request ID, so the action takes effect at most once.
  * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen
- * @returns {Promise<ApiError | null>} why it was refused
+ * @returns {Promise<ApiError | null>} the error, or null on success
  */
 export async function sendAction(verb, worker, chosen) {
   const { method, request } = ACTIONS[verb];

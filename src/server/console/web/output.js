@@ -1,18 +1,25 @@
-// A job's output as text: colours stay, a carriage return begins its line anew, and other control characters are left out.
+// Renders a job's terminal output. Colors and bold text are kept, a carriage return restarts its line, and other
+// control sequences are dropped.
 import { h } from "./dom.js";
 
-/** So many characters are shown of a command, its last ones. */
+/** The number of characters to keep from the end of a command's output. */
 export const MAX_OUTPUT_CHARS = 1 << 20;
-/** A line without an end is drawn again with each piece; a longer one counts as whole. */
+/** An unterminated line is rendered again whenever output arrives. Beyond this length, it is treated as complete. */
 const MAX_LINE_CHARS = 1 << 16;
-/** A sequence for a terminal, with the numbers and the letter of one that begins with `ESC [`; or a single control character. */
+/**
+ * Matches a terminal escape sequence or a single control character. For a sequence that begins with `ESC [`, it
+ * captures the parameters and the final letter.
+ */
 const CONTROL =
   // deno-lint-ignore no-control-regex
   /\x1b\[([0-?]*)[ -/]*([@-~])|\x1b[\]PX^_][^\x07\x1b\n]*(?:\x07|\x1b\\)?|\x1b[ -/]*[0-~]?|[^\P{Cc}\t\n]/gu;
 
 /** @typedef {{colour: number | null, bold: boolean}} TextStyle */
 
-/** The style after `ESC [ numbers m`. Colours beyond the first sixteen are the usual one. @param {TextStyle} style @param {string} numbers */
+/**
+ * Returns the style after the SGR sequence `ESC [ numbers m`. Colors beyond the first 16 become the default color.
+ * @param {TextStyle} style @param {string} numbers
+ */
 function applySgr({ colour, bold }, numbers) {
   const rest = numbers.split(";").map((number) => Number(number));
   for (let n = rest.shift(); n !== undefined; n = rest.shift()) {
@@ -28,7 +35,10 @@ function applySgr({ colour, bold }, numbers) {
   return { colour, bold };
 }
 
-/** Lines as an element, and the style after them. @param {string} text @param {TextStyle} style @returns {[HTMLElement, TextStyle]} */
+/**
+ * Renders lines of output. Returns the element and the style that is in effect at their end.
+ * @param {string} text @param {TextStyle} style @returns {[HTMLElement, TextStyle]}
+ */
 function renderLines(text, style) {
   const element = h("span");
   const last = (/** @type {string} */ line) => line.split("\r").findLast(Boolean) ?? "";
@@ -51,7 +61,7 @@ function renderLines(text, style) {
   return [element, style];
 }
 
-/** The output of one command. It stays at its end while the reader is there. */
+/** Creates the view of one command's output. It follows new output while it is scrolled to the bottom. */
 export function output() {
   const [complete, partial] = [h("span"), h("span")];
   const element = h(
@@ -66,7 +76,7 @@ export function output() {
     style: /** @type {TextStyle} */ ({ colour: null, bold: false }),
   });
   const streams = { stdout: stream(), stderr: stream() };
-  /** Characters of each child of `whole`. @type {number[]} */
+  /** The number of characters in each child of `complete`. @type {number[]} */
   const sizes = [];
   /** Complete lines that were added since the last `draw`. */
   let [pending, pendingSize] = [h("span"), 0];

@@ -1,10 +1,11 @@
-// Labels in the Kubernetes grammar, so that a filter here and `--selector` of a command mean the same:
-// `a=b`, `a!=b`, `a in (b,c)`, `a notin (b)`, `a`, `!a`, joined by commas.
+// Label selectors in Kubernetes syntax, so that a filter means the same as the `--selector` flag. A selector is a
+// comma-separated list of `a=b`, `a!=b`, `a in (b,c)`, `a notin (b)`, `a` and `!a`.
 
 /** @typedef {Record<string, string>} Labels */
 
 /**
- * The test that a selector is; what makes no sense fits nothing.
+ * Parses a selector into a predicate on labels. A term that cannot be parsed is treated as a label key, and so matches
+ * nothing unless it is negated.
  * @param {string} text @returns {(labels: Labels | undefined) => boolean}
  */
 export function selector(text) {
@@ -18,7 +19,7 @@ function parseRequirement(part) {
   const [, key = "", setOperator, values = ""] = part.match(/^([\w./-]+)\s+(in|notin)\s*\(([^)]*)\)$/) ?? [];
   if (setOperator) {
     const all = values.split(",").map((value) => value.trim());
-    // As in Kubernetes, `notin` and `!=` fit workers without the label, too.
+    // As in Kubernetes, `notin` and `!=` also match workers that do not have the label.
     return (labels) => (Object.hasOwn(labels, key) && all.includes(labels[key] ?? "")) === (setOperator === "in");
   }
   const [, name = "", operator, value] = part.match(/^([\w./-]+)\s*(!=|==?)\s*(.*)$/) ?? [];

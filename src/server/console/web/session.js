@@ -1,13 +1,16 @@
-// Signing in with an access token. The browser keeps it where no page can read it, this one included.
+// Signs in and out with an access token. The token is stored in an HttpOnly cookie, which scripts cannot read.
 import { ApiError, setSession } from "./api.js";
 import { h } from "./dom.js";
 import { isLoopback } from "./format.js";
 import { notifyAccountChanged } from "./live.js";
 
-/** Whether this was refused because nobody knows who asks. @param {unknown} error */
+/** Returns true if a call failed because the user is not signed in. @param {unknown} error */
 export const isUnauthenticated = (error) => error instanceof ApiError && error.code === "unauthenticated";
 
-/** Whether the browser keeps cookies of this page. `navigator.cookieEnabled` does not tell of all ways to block them. */
+/**
+ * Returns true if the browser stores cookies for this page. `navigator.cookieEnabled` misses some ways of blocking
+ * them.
+ */
 function keepsCookies() {
   document.cookie = "remuda-trial=1; SameSite=Strict";
   const isKept = document.cookie.includes("remuda-trial=1");
@@ -15,7 +18,10 @@ function keepsCookies() {
   return isKept;
 }
 
-/** Signs in, or out without a token, and begins anew as somebody else. @param {string} token */
+/**
+ * Signs in, or signs out if the token is empty. Then notifies the other tabs and reloads the page.
+ * @param {string} token
+ */
 async function switchAccount(token) {
   if (token && !keepsCookies()) throw new Error("This browser blocks cookies here. Allow them, to sign in.");
   await setSession(token);
@@ -25,7 +31,7 @@ async function switchAccount(token) {
 
 /**
  * Signs in with the token of a link such as `#/sign-in?token=..`, which `remuda dev` prints, and reloads the page.
- * @returns {Promise<boolean>} false if the address is not such a link
+ * @returns {Promise<boolean>} false if the URL is not such a link
  */
 export async function followSignInLink() {
   const token = /^#\/sign-in\?token=(.+)$/.exec(location.hash)?.[1];
@@ -42,8 +48,8 @@ export async function followSignInLink() {
 export const signOut = () => switchAccount("").catch(() => {});
 
 /**
- * Asks for an access token in the place of a page.
- * @param {Element} container @param {boolean} [isOptional] whether the page can be seen without
+ * Shows the sign-in form in `container`.
+ * @param {Element} container @param {boolean} [isOptional] whether the user can continue without signing in
  */
 export function signIn(container, isOptional = false) {
   if (container.querySelector("input[name=token]")) return;
@@ -54,7 +60,8 @@ export function signIn(container, isOptional = false) {
     required: true,
     "aria-label": "Access token",
   });
-  // Password managers keep a token under this name, and so several apart. The token says whose it is.
+  // Password managers need a user name to tell several tokens apart, so fill in the account name that the token
+  // contains.
   const account = h("input", {
     type: "text",
     name: "username",
@@ -77,7 +84,7 @@ export function signIn(container, isOptional = false) {
   const about = h("p", {}, "Enter your account's access token. An admin creates one with ");
   about.append(h("code", {}, "remuda account create"), ".");
   const form = h("form", { onsubmit }, account, token, h("button", {}, "Sign in"));
-  // Others could read it on the way.
+  // Over plain HTTP, others on the network could read the token.
   const insecureNotice = h("p", {}, "Open this page by https, or on the replica's own machine, to sign in.");
   const onclick = () => container.dispatchEvent(new Event("again"));
   const back = isOptional

@@ -1,4 +1,5 @@
-// Starts the console. While replicas of two releases are behind one address, its files may not fit together: then it tries again.
+// Loads the console, and retries if that fails. During a rolling upgrade, a load balancer may serve incompatible
+// modules of two releases.
 const RETRY_MS = 3000;
 
 import("./app.js").catch(() => {

@@ -1,5 +1,6 @@
-// The seven states of a worker: word, shape and colour, drawn by one description in the page and on the canvas. Hollow is free,
-// filled is taken, half is on its way. Only what needs a look has a warm colour and a shape with corners of its own.
+// The label, icon and color of each of the seven worker states. The same definitions are used for SVG and for the
+// canvas. A hollow square is free, a filled one is leased and a half-filled one is being cleaned. Only the states that
+// need attention have a warm color and a distinctive shape.
 import { s } from "./dom.js";
 
 /**
@@ -10,7 +11,7 @@ import { s } from "./dom.js";
  */
 
 /**
- * In the order in which they are told. `shape` is drawn in a field of 10 by 10.
+ * The states in display order. `shape` consists of SVG paths in a 10 by 10 box.
  * @type {Record<State, {word: string, shape: [Paint, string][]}>}
  */
 export const STATES = {
@@ -24,12 +25,15 @@ export const STATES = {
 };
 export const ORDER = /** @type {State[]} */ (Object.keys(STATES));
 
-/** The state in a message's word for it: `STATE_BUSY` is `BUSY`. @param {string | undefined} word */
+/** Converts the API's name for a state: `STATE_BUSY` → `BUSY`. @param {string | undefined} word */
 export const stateOf = (word) => /** @type {State} */ ((word ?? "").replace("STATE_", ""));
 /** @param {Worker} worker */
 export const workerState = (worker) => stateOf(worker.state);
 
-/** The shape as an image that says its word, or says nothing beside a text that does. @param {State} state */
+/**
+ * Creates the icon of a state. Screen readers skip it unless `hasLabel` is true, since it usually accompanies a text.
+ * @param {State} state
+ */
 export function glyph(state, hasLabel = false) {
   const parts = STATES[state].shape.map(([paint, d]) => s("path", { class: paint, d }));
   const attributes = hasLabel ? { role: "img", "aria-label": STATES[state].word } : { "aria-hidden": "true" };
@@ -37,7 +41,7 @@ export function glyph(state, hasLabel = false) {
 }
 
 /**
- * Shapes for a canvas, one small picture per state, so that ten thousand cost ten thousand copies and no paths.
+ * Renders one sprite per state, so that a canvas with ten thousand workers can copy images instead of drawing paths.
  * @param {number} size @param {number} scale @returns {Record<State, HTMLCanvasElement>}
  */
 export function sprites(size, scale) {
@@ -52,7 +56,7 @@ export function sprites(size, scale) {
     context.scale(picture.width / 10, picture.height / 10);
     const ink = colour(`--${state.toLowerCase()}`);
     for (const [paint, d] of STATES[state].shape) {
-      // Thousands of outlines would be noise.
+      // Fade the outlines of small sprites, since thousands of them would look noisy.
       if (paint === "line" && size < 9 && state === "AVAILABLE") context.globalAlpha = 0.45;
       const path = new Path2D(d);
       context.strokeStyle = context.fillStyle = paint === "soft" ? colour("--available-soft") : ink;
@@ -76,7 +80,10 @@ export function countByState(workers) {
   return counts;
 }
 
-/** The numbers of a pool. @param {import("./types.d.ts").WorkerCounts | undefined} message */
+/**
+ * Converts the API's worker counts to a record with an entry for every state.
+ * @param {import("./types.d.ts").WorkerCounts | undefined} message
+ */
 export function parseCounts(message) {
   const counts = zeroCounts();
   for (const [state, n] of Object.entries(message ?? {})) {
@@ -85,7 +92,7 @@ export function parseCounts(message) {
   return counts;
 }
 
-/** "3 busy, 1 lost". @param {Counts} counts @param {(n: number) => string} format */
+/** Formats the nonzero counts, as in "3 busy, 1 lost". @param {Counts} counts @param {(n: number) => string} format */
 export const formatCounts = (counts, format = String) =>
   ORDER.filter((state) => counts[state]).map((state) => `${format(counts[state])} ${STATES[state].word.toLowerCase()}`)
     .join(", ");

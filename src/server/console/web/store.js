@@ -1,4 +1,4 @@
-// What the console knows of the whole cluster, how old it is, and who is told when it changes.
+// The cluster state that all pages share. This module tracks how stale it is, and notifies listeners when it changes.
 import { list } from "./api.js";
 import { connect } from "./live.js";
 
@@ -8,35 +8,47 @@ import { connect } from "./live.js";
  * @typedef {import("./types.d.ts").Messages} Messages
  */
 
-/** The replica says something at least every five seconds. */
+/** The silence after which the connection counts as lost. The replica sends a message at least every five seconds. */
 const SILENCE_TIMEOUT_MS = 8000;
-/** A page that is younger does not load itself anew, else two releases behind one name would have it do so for ever. */
+/**
+ * The minimum time between loading the page and reloading it automatically. Without it, two releases behind one load
+ * balancer would cause a reload loop.
+ */
 const MIN_AGE_FOR_RELOAD_MS = 60_000;
 
-/** Pages wait for the first message for so long. */
+/** How long to wait for the stream's first message before showing a page. */
 const FIRST_MESSAGE_TIMEOUT_MS = 1500;
 
 export const state = {
   /** @type {import("./types.d.ts").Header} */
   header: { clusterId: "", servedBy: "" },
-  /** By name. @type {Map<string, Pool>} */
+  /** The pools by resource name. @type {Map<string, Pool>} */
   pools: new Map(),
-  /** Whether this replica takes orders from here; not known at first. @type {boolean | undefined} */
+  /**
+   * Whether the user may make changes on this replica. Undefined until the first message.
+   * @type {boolean | undefined}
+   */
   write: undefined,
-  /** Whether this replica has TLS; not known at first. @type {boolean | undefined} */
+  /** Whether this replica uses TLS. Undefined until the first message. @type {boolean | undefined} */
   encrypted: undefined,
-  /** Who has signed in, if anybody. @type {string | null} */
+  /** The account of the signed-in user, if any. @type {string | null} */
   account: null,
 };
-/** The pools whose workers the stream sends, `-` for all; nothing before the first message. */
+/** The pools whose workers the stream sends, separated by commas, or `-` for all. Empty until the first message. */
 let streamedPools = "";
 let build = "";
-/** When the replica last said something, and since when it has heard no leader, by this machine's clock. */
+/**
+ * When the last message arrived and since when the replica has had no leader (0 if it has one), both by the browser's
+ * clock, and whether the stream has failed.
+ */
 let [lastMessageAt, leaderlessSince, broken] = [Date.now(), 0, false];
 
 /** @type {Set<(news: Update) => void>} */
 const listeners = new Set();
-/** Calls back with what changed. Returns a function that ends it. @param {(news: Update) => void} listener */
+/**
+ * Registers a listener for updates, and returns a function that removes it.
+ * @param {(news: Update) => void} listener
+ */
 export function addListener(listener) {
   listeners.add(listener);
   return () => {
@@ -48,17 +60,17 @@ function notify(update) {
   for (const listener of [...listeners]) listener(update);
 }
 
-/** Whether workers of this pool come by the stream. @param {string} pool */
+/** Returns true if the stream currently sends the workers of this pool. @param {string} pool */
 export const isStreamed = (pool) => streamedPools === "-" || streamedPools.split(",").includes(pool);
 
-/** Why what is shown is old, and for how many seconds it has been; nothing if it is not. */
+/** Returns why the displayed data is stale and for how many seconds it has been, or null if it is current. */
 export function staleness() {
   const silence = Date.now() - lastMessageAt;
   if (broken || silence > SILENCE_TIMEOUT_MS) return { why: "connection", seconds: silence / 1000 };
   return leaderlessSince ? { why: "leader", seconds: (Date.now() - leaderlessSince) / 1000 } : null;
 }
 
-/** Why nothing can be changed here, or nothing. */
+/** Returns the reason why the user cannot make changes, or an empty string if changes are allowed. */
 export function readOnlyReason() {
   const why = staleness()?.why;
   if (why === "connection") return "No connection: nothing can be changed until it is back.";
@@ -69,13 +81,13 @@ export function readOnlyReason() {
   return "This console is read-only. The command line can do it, or a replica with console.write = true.";
 }
 
-/** Reads all pools with their settings. */
+/** Fetches all pools with their settings. */
 async function readPools() {
   const pools = await list("PoolService/ListPools", {}, "pools");
   state.pools = new Map(pools.map((pool) => [pool.name, pool]));
 }
 let reading = false;
-/** Reads them again, but not twice at the same time. */
+/** Fetches the pools again and notifies the listeners. Does nothing if a refresh is already in flight. */
 async function refreshPools() {
   if (reading) return;
   reading = true;
@@ -83,13 +95,13 @@ async function refreshPools() {
     await readPools();
     notify({ state: true });
   } catch {
-    // They are read with the next message that tells of another pool.
+    // The next state message that differs from the known pools triggers a retry.
   } finally {
     reading = false;
   }
 }
 
-/** Loads the page anew, unless it is young or somebody is about to give an order. */
+/** Reloads the page, unless it was loaded recently or a dialog is open. */
 export function reloadPage() {
   if (!document.querySelector("dialog[open]") && performance.now() > MIN_AGE_FOR_RELOAD_MS) location.reload();
 }
@@ -132,17 +144,20 @@ function handleMessage(kind, message) {
     notify({ resync: true });
   } else if (kind === "workers") notify(message);
   else {
-    // Probes that are suspended stand in the pool, and do not change its etag.
+    // Refresh after any event about a pool itself, because suspending a probe changes the pool but not its etag.
     if (message.events.some((/** @type {any} */ event) => event.pool && !event.worker)) refreshPools();
     notify(message);
   }
 }
 
-/** Reads what every page needs, and begins to listen. Fails if the replica does not answer; then call it again. */
+/**
+ * Fetches the pools and connects to the event stream. Throws if the replica does not respond, in which case it can be
+ * called again.
+ */
 export async function initStore() {
   await readPools();
   connect(handleMessage);
-  // What may be ordered here comes with the first message. Something may be in its way, and pages do without it.
+  // The first message says whether changes are allowed. A proxy may delay it, so continue without it after a timeout.
   await new Promise((done) => {
     const unsubscribe = addListener(() => done(unsubscribe()));
     setTimeout(done, FIRST_MESSAGE_TIMEOUT_MS);
@@ -150,8 +165,8 @@ export async function initStore() {
 }
 
 /**
- * Does this again and again while somebody looks, until the function that it returns is called. What cannot be read stays as it
- * was.
+ * Calls `read` every `ms` milliseconds while the tab is visible, and ignores errors. Returns a function that stops
+ * polling.
  * @param {() => Promise<unknown>} read @param {number} ms
  */
 export function poll(read, ms) {
@@ -162,7 +177,7 @@ export function poll(read, ms) {
     try {
       await read();
     } catch {
-      // Its age is shown above the page.
+      // Keep the old data. The banner warns the user if the replica is unreachable.
     } finally {
       busy = false;
     }
@@ -171,7 +186,8 @@ export function poll(read, ms) {
 }
 
 /**
- * A function that has this done soon: once more if it is asked for meanwhile, but with so many milliseconds in between.
+ * Returns a function that schedules a call to `read`, with at least `ms` milliseconds between calls. Requests that
+ * arrive during a call or the pause after it are combined into one further call.
  * @param {() => Promise<unknown>} read @param {number} ms
  */
 export function throttle(read, ms) {

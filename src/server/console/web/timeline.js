@@ -1,4 +1,5 @@
-// Events in their order: those that were, read in pieces backwards or forwards, and those that come.
+// An ordered window of events. It can be extended backward and forward in pages, and appends live events once it has
+// reached the present.
 import { call, STALE } from "./api.js";
 import { state } from "./store.js";
 
@@ -7,46 +8,54 @@ import { state } from "./store.js";
  * @typedef {import("./types.d.ts").Update} Update
  */
 
-/** Events of a piece backwards. */
+/** The number of events per page when reading backward. */
 const PAGE_SIZE = 500;
-/** Revisions of a piece forwards, without and with the routine. */
+/** The number of revisions to read forward at a time, without and with routine events. */
 const [FORWARD_REVISIONS, FORWARD_REVISIONS_WITH_ROUTINE] = [20_000, 2_000];
-/** More are not kept; the oldest go first. */
+/** The maximum number of events to keep. The oldest are dropped first. */
 const MAX_EVENTS = 20_000;
-/** An answer can have none, where all is routine. For something to see, so many more are asked for. */
+/** The maximum number of pages to read in search of an event to show. A page is empty if all its events are routine. */
 const MAX_EMPTY_PAGES = 10;
 
 /** @param {Event} a @param {Event} b */
 const compareEvents = (a, b) => Number(a.revision) - Number(b.revision) || (a.ordinal ?? 0) - (b.ordinal ?? 0);
 
-/** @param {{pool: string, routine: boolean}} asked `pool` is empty for all */
+/** @param {{pool: string, routine: boolean}} filter an empty `pool` means all pools */
 export function timeline({ pool, routine }) {
   const parent = pool && `pools/${pool}`;
   /** @type {Event[]} */
   let events = [];
-  /** All events are there from the one revision up to the other; without an end those that come are added. */
+  /**
+   * The window covers the revisions `from` to `until`. If `until` is 0, it reaches the present and follows live events.
+   */
   let [from, until] = [0, 0];
   let [more, leftOut] = [false, 0];
-  /** The piece that is being read. @type {Promise<void> | null} */
+  /** The load that is in flight, if any. @type {Promise<void> | null} */
   let reading = null;
-  /** What comes while the present is read. @type {Event[] | null} */
+  /** The live events that arrive while the latest page is being loaded. @type {Event[] | null} */
   let buffered = null;
-  /** The last revision that is known: a stream that begins anew may send some again. */
+  /** The last revision that was added. A reopened stream may send some events again. */
   let lastRevision = 0;
 
-  /** Reads what was before a revision, or the latest. @param {number} before @param {number} [pageSize] */
+  /**
+   * Fetches the events before a revision, or the latest events if `before` is 0.
+   * @param {number} before @param {number} [pageSize]
+   */
   const read = (before, pageSize = PAGE_SIZE) => {
     const beforeRevision = String(before);
     return call("EventService/ListEvents", { parent, beforeRevision, pageSize, routine, ...STALE });
   };
-  /** One piece at a time. @param {() => Promise<void>} load */
+  /**
+   * Starts `load` unless another load is in flight, and returns the load that is running.
+   * @param {() => Promise<void>} load
+   */
   const exclusive = (load) => {
     reading ??= load().finally(() => {
       [reading, buffered] = [null, null];
     });
     return reading;
   };
-  /** Adds what came, if it is not there already. @param {Event[]} incoming */
+  /** Appends the events that are not yet in the window. Returns true if there were any. @param {Event[]} incoming */
   const add = (incoming) => {
     const next = incoming.filter((event) => Number(event.revision) > lastRevision).sort(compareEvents);
     events.push(...next);
@@ -59,7 +68,7 @@ export function timeline({ pool, routine }) {
     more: () => more,
     leftOut: () => leftOut,
     follows: () => !until,
-    /** Begins with the latest. */
+    /** Resets the window to the latest events. */
     async latest() {
       await reading?.catch(() => {});
       await exclusive(async () => {
@@ -71,12 +80,12 @@ export function timeline({ pool, routine }) {
       });
       if (!events.length) await this.older();
     },
-    /** Begins at a revision. @param {number} revision */
+    /** Resets the window to start at a revision. @param {number} revision */
     begin(revision) {
       [events, from, until, more] = [[], revision, revision, true];
       return this.newer();
     },
-    /** Reads what was before, until there is something. */
+    /** Extends the window backward until it has gained at least one event, or `MAX_EMPTY_PAGES` were empty. */
     older: () =>
       exclusive(async () => {
         const before = events.length;
@@ -87,7 +96,7 @@ export function timeline({ pool, routine }) {
           leftOut += response.leftOut ?? 0;
         }
       }),
-    /** Reads the next piece after the last one; the one that reaches the present is the last. */
+    /** Extends the window forward by one range of revisions. Once it reaches the present, it follows live events. */
     newer: () =>
       exclusive(async () => {
         if (!until) return;
@@ -108,7 +117,7 @@ export function timeline({ pool, routine }) {
         [lastRevision, until] = [reached, last ? 0 : end];
         if (last) add(buffered ?? []);
       }),
-    /** Takes what has come. Returns whether there is more to be seen. @param {Update} update */
+    /** Handles an update from the stream. Returns true if events were appended. @param {Update} update */
     take(update) {
       const all = [...update.events ?? [], ...(routine ? update.routine ?? [] : [])];
       const incoming = all.filter((event) => !parent || event.pool === parent);

@@ -1,5 +1,5 @@
-// The shapes of the JSON that the replica sends, as far as the console reads them, and of what its modules pass to each other.
-// For checks and editors only: browsers never get this file. What each field means is said in `proto/remuda/v1`.
+// Types for the parts of the API's JSON that the console reads, and for the values that its modules exchange. This file
+// is only for type checking and is not served to browsers. The API's fields are documented in `proto/remuda/v1`.
 
 export type State = "BUSY" | "CLEANING" | "READY" | "AVAILABLE" | "MAINTENANCE" | "LOST" | "RETIRED";
 export type Counts = Record<State, number>;
@@ -46,7 +46,7 @@ export interface Run {
   phase?: string;
 }
 
-/** A worker as lists have it. Of one that is looked at alone the further fields are known, too. */
+/** A worker. Lists fetch only the fields in `WORKER_FIELDS`, and the worker page fetches all of them. */
 export interface Worker {
   name: string;
   state: string;
@@ -268,7 +268,7 @@ export interface ClusterStatus {
   leaders?: { id: string; term: string; from: string; to?: string }[];
 }
 
-/** What the stream says, by the names of its messages; see `live.rs`. */
+/** The messages of the event stream by name; see `live.rs`. */
 export interface Messages {
   state: {
     header: Header;
@@ -282,58 +282,61 @@ export interface Messages {
   workers: { workers: Worker[]; gone: string[] };
   events: { events: Event[]; routine: Event[]; more: boolean };
   stale: { ageMs: number };
-  /** Not from the replica: this tab slept, and what the stream covers is not known. */
+  /**
+   * Updates were missed. The browser itself sends this with `slept` after the tab was hidden or suspended, when it no
+   * longer knows which pools the stream covers.
+   */
   gone: { slept?: boolean };
-  /** Not from the replica: the stream broke. */
+  /** The stream has failed. This comes from the browser, not from the replica. */
   broken: Record<string, never>;
 }
 
-/** What changed since the last time. */
+/** A change that the store reports to its listeners. */
 export interface Update {
-  /** Numbers of pools, or who leads. */
+  /** True if the shared state may have changed, such as the pools' counts, the leader or the connection status. */
   state?: boolean;
   workers?: Worker[];
   gone?: string[];
   events?: Event[];
-  /** The routine of leases, if this or another tab has asked for it. */
+  /** Routine lease events, if this tab or another one has subscribed to them. */
   routine?: Event[];
-  /** There were more at once than the stream sends. */
+  /** True if there were more events than the stream sends in one message. */
   more?: boolean;
-  /** Something was missed: what a page has read must be read again. */
+  /** True if updates were missed, so the page must reload its data. */
   resync?: boolean;
 }
 
 export interface Page {
   title: string;
   element: HTMLElement;
-  /** The command that prints the same. */
+  /** Returns the `remuda` command that prints the same information. */
   command?: () => string;
-  /** Called once the page stands. */
+  /** Called after the page has been added to the document. */
   shown?: () => void;
-  /** Called each second. */
+  /** Called every second while the tab is visible. */
   each?: () => void;
   changed?: (news: Update) => void;
-  /** Called when another page comes. */
+  /** Called when the page is replaced or discarded. */
   close?: () => void;
 }
 
-/** How a pool is while an order is asked for. */
+/** The capacity and settings of a pool, with which a dialog describes an action's effects. */
 export interface PoolContext {
-  /** Free workers besides those that it is about. */
+  /** The number of free workers, not counting those that the action applies to. */
   free: number;
   waiting: number;
   spec?: PoolSpec;
-  /** Its name, if they are of several pools. */
+  /** The pool's ID. Set only if the workers are in several pools. */
   pool?: string;
 }
 
-/** What was chosen in the dialog of an order. */
+/** The options that the user has chosen in an action's dialog. */
 export type ActionOptions = { reason: string; [field: string]: string };
 
-/** What an element can contain. */
+/** A value that can be passed as the child of an element. */
 export type Child = Node | string | number | boolean | null | undefined | Child[];
 
-/** A job. One that waits has `waiter`, no worker, and the waiter's number as its epoch. */
+/** A job. A waiting job has `waiter` set, an empty `worker`, and the waiter's number as its `epoch`. */
 export interface Job {
   jobId: string;
   worker: string;

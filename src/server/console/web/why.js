@@ -1,5 +1,5 @@
-// Why a job waits, why a worker is not on offer, and what needs attention, in sentences. Pure: what the replica said in, words
-// out.
+// Turns API data into sentences that explain why a job waits, why a worker is unavailable and what needs attention.
+// These functions have no side effects.
 import {
   age,
   capitalize,
@@ -22,7 +22,10 @@ import { formatCounts, parseCounts, workerState } from "./states.js";
  * @typedef {import("./types.d.ts").State} State
  */
 
-/** Why this job waits, and whether it is served without anybody's doing. @param {import("./types.d.ts").Waiter} waiter */
+/**
+ * Explains why a job is waiting, and whether it can be served without an operator's help.
+ * @param {import("./types.d.ts").Waiter} waiter
+ */
 export function explainWait(waiter) {
   const { fits, selector, worker, count = 1, expiresAt, stuck, ahead, heldBackBy, expectedWait } = waiter;
   const counts = { ...parseCounts(fits), RETIRED: 0 };
@@ -52,7 +55,7 @@ export function explainWait(waiter) {
   return `${would}: ${formatCounts(counts)}.${place}${shared}${formatExpectedWait(seconds(expectedWait))}`;
 }
 
-/** A wait that is expected, rounded as the command line does it. @param {number} wait in seconds */
+/** Formats an expected wait, rounded in the same way as on the command line. @param {number} wait in seconds */
 function formatExpectedWait(wait) {
   if (!(wait >= 5)) return "";
   const rounded = wait < 55
@@ -63,10 +66,10 @@ function formatExpectedWait(wait) {
   return ` About ${rounded} to go.`;
 }
 
-/** Who stopped a job, or is about to, where that is the pool's `make_way`. */
+/** The actor that is recorded when a job is preempted under the pool's `make_way` setting. */
 export const PREEMPTION_ACTOR = "make_way";
 
-/** Why a worker is in Maintenance, in words. @param {string} reason @param {string} [subject] */
+/** Formats the reason why a worker is in Maintenance. @param {string} reason @param {string} [subject] */
 export function formatReason(reason, subject) {
   const special = {
     PROBE_FAILED: `probe ${subject} failed`,
@@ -80,7 +83,10 @@ export function formatReason(reason, subject) {
   return special ?? formatEnum(reason);
 }
 
-/** The same, with the operator, where it is for their sake. @param {import("./types.d.ts").Maintenance} maintenance */
+/**
+ * Like `formatReason`, but also names the operator if one sent the worker to Maintenance.
+ * @param {import("./types.d.ts").Maintenance} maintenance
+ */
 export function describeMaintenance({ reason: name, subject, actor, actorReason }) {
   const byOperator = actor && ["OPERATOR", "HELD"].includes(name);
   return `${formatReason(name, subject)}${byOperator ? ` by ${formatActor({ actor, reason: actorReason })}` : ""}`;
@@ -100,7 +106,7 @@ const RETIRED = {
   DO_NOT_REUSE: "Its job said that it must not be used again.",
   DEPARTED: "Its agent gave it up, for example because its host shut down. It returns if the agent registers it again.",
 };
-/** What follows once a worker is free. @type {Record<string, string>} */
+/** Describes the state that a worker moves to after its job and cleaning. @type {Record<string, string>} */
 const THEN = {
   READY: "stays cordoned",
   MAINTENANCE: "goes to Maintenance",
@@ -108,13 +114,19 @@ const THEN = {
   RETIRED: "is retired",
 };
 
-/** The same in a row of a list: "job, then Maintenance by ..". @type {Record<string, string>} */
+/** Short forms of `THEN` for table rows, as in "build-7, then Maintenance by alice". @type {Record<string, string>} */
 export const NEXT = { READY: "cordoned", MAINTENANCE: "Maintenance", HELD: "kept as it is", RETIRED: "retired" };
 
-/** Who keeps a worker out of use. @param {{actor?: string, reason?: string}} order */
+/**
+ * Formats the actor of an operator action, with the reason if there is one.
+ * @param {{actor?: string, reason?: string}} order
+ */
 export const formatActor = ({ actor, reason }) => `${actor || "somebody"}${reason ? ` (${reason})` : ""}`;
 
-/** Seconds from now to a log time. @param {string | undefined} at @param {string | undefined} now */
+/**
+ * Returns the seconds from the log time `now` until the log time `at`.
+ * @param {string | undefined} at @param {string | undefined} now
+ */
 const secondsUntilLogTime = (at, now) => Math.max(0, (Number(at ?? 0) - Number(now ?? 0)) / 1000);
 
 /** @typedef {{text: string, todo?: string, verb?: string}} Explanation */
@@ -164,7 +176,7 @@ function explainMaintenance({ maintenance }, logTime, failures) {
 }
 
 /**
- * What a worker does now, and what a person can do.
+ * Explains a worker's state. The result may include advice (`todo`) and a recommended action (`verb`).
  * @param {Worker} worker @param {{logTime?: string, lost?: string, failures?: number}} known @returns {Explanation}
  */
 export function explainWorker(worker, { logTime, lost, failures = 0 }) {
@@ -206,7 +218,10 @@ export function explainWorker(worker, { logTime, lost, failures = 0 }) {
 
 /** @typedef {{state: State, subject: string, text: string, href: string, link: string}} NeedSummary */
 
-/** What needs attention, in a sentence. @param {Need} need @returns {NeedSummary} */
+/**
+ * Describes a need (a problem that needs attention) in a sentence, with an icon and a link.
+ * @param {Need} need @returns {NeedSummary}
+ */
 export function describeNeed(need) {
   const { pool: name, subject = "", detail = "", worker, count = 1, since } = need;
   const pool = poolId(name);

@@ -1,4 +1,4 @@
-// Is the registry itself well, and how much may fail before it stops?
+// The cluster page, which shows the health of the replicas and how many can fail before the cluster stops.
 import { copyable } from "../actions.js";
 import { call } from "../api.js";
 import { band } from "../charts.js";
@@ -25,12 +25,12 @@ import { poll, state } from "../store.js";
  */
 
 const [POLL_MS, DAY_MS] = [2000, 86_400_000];
-/** A replica that has not applied more entries is not in step. */
+/** A replica that is this many log entries behind the leader is out of sync. */
 const MAX_LAG_ENTRIES = 1000;
-/** A disk that is fuller is shown as such. */
+/** Disk usage above this fraction is highlighted. */
 const DISK_WARNING_RATIO = 0.85;
 
-/** What each check is about. @type {Record<string, string>} */
+/** The label of each health check. @type {Record<string, string>} */
 const CHECKS = {
   NO_LEADER: "Leader",
   NO_SPARE: "One more may fail",
@@ -48,11 +48,12 @@ const CHECKS = {
   REPLICA_WAITING: "No replica waits to be added",
 };
 
-/** A text in which commands stand between backticks. @param {string} text */
+/** Renders a text, turning the parts between backticks into code elements. @param {string} text */
 const prose = (text) => text.split("`").map((part, i) => (i % 2 ? h("code", {}, part) : part));
 
 /**
- * What is known of all replicas together. One that is cut off from the others may take itself for the leader for a while.
+ * Determines the leader, the replicas that are in sync, and how many more voters can fail. A partitioned replica may
+ * still consider itself the leader for a while, so the `NO_LEADER` check takes precedence.
  * @param {ClusterStatus} status
  */
 function assess({ replicas = [], leaderId = "0", checks = [] }) {
@@ -139,7 +140,7 @@ function row(replica, status) {
   );
 }
 
-/** Where nothing is encrypted, these two have passed since there is nothing to look at. */
+/** The checks that pass trivially without TLS. They are then replaced by a single "Not encrypted" item. */
 const TLS_CHECKS = ["PLAIN_TEXT", "CERTIFICATE_EXPIRES"];
 
 /** @param {HealthCheck} check */
@@ -165,7 +166,7 @@ function check({ name, result, problem, remedy }) {
   );
 }
 
-/** Who led, as far as this replica knows. @param {ClusterStatus} status */
+/** Renders the leaders of the last 24 hours, as far as this replica knows them. @param {ClusterStatus} status */
 function leaders({ leaders = [], replicas = [], ...status }) {
   const to = now();
   const times = leaders.map(({ id, term, from, to: end }) => ({

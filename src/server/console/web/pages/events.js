@@ -1,4 +1,5 @@
-// What happens, as it happens. What is routine can be left out; any place can be shared and gone on from.
+// The events page, which follows events live. Routine events can be hidden, and the URL records the scroll position so
+// that it can be shared.
 import { h } from "../dom.js";
 import {
   age,
@@ -23,14 +24,14 @@ import { timeline } from "../timeline.js";
 import { formatReason } from "../why.js";
 
 /** @typedef {import("../types.d.ts").Event} Event */
-/** @typedef {Event & {times: number}} Line an event, or several that are the same but for the worker */
+/** @typedef {Event & {times: number}} Line an event, or several that differ only in their worker */
 
-/** An address follows after this long, since browsers take few changes of it a second. */
+/** The delay before updating the URL. Browsers limit how often it can change. */
 const URL_DELAY_MS = 200;
-/** Where more happens than the stream sends, the latest are read so often. */
+/** The minimum interval between reloads when there are more events than the stream can send. */
 const RELOAD_INTERVAL_MS = 1000;
 
-/** Events whose names say little to people; `remuda events` has the names. @type {Record<string, string>} */
+/** Clearer titles for some event kinds. `remuda events` prints the original names. @type {Record<string, string>} */
 const EVENT_TITLES = {
   WORKER_MAINTAINED: "Taken out of service",
   WORKER_WITHHELD: "Stays cordoned",
@@ -44,7 +45,7 @@ const EVENT_TITLES = {
 /** @param {Event} event */
 const title = ({ kind }) => EVENT_TITLES[kind] ?? capitalize(formatEnum(kind));
 
-/** What happened to many at the same moment for the same reason is one line. @param {Event[]} events */
+/** Merges consecutive events that differ only in their worker into one line. @param {Event[]} events */
 function groupEvents(events) {
   /** @type {Line[]} */
   const lines = [];
@@ -58,13 +59,16 @@ function groupEvents(events) {
   return lines;
 }
 
-/** What more there is to say. @param {Event} event */
+/** Returns the text for the About column: the cause, job, actor and detail. @param {Event} event */
 function describeEvent({ kind, cause = "", jobId, actor, detail = "" }) {
   const why = cause === "RETURNED" || detail.startsWith(cause) ? "" : formatEnum(cause);
   return [why, jobId, actor ? `by ${actor}` : "", formatDetail(kind, detail)].filter(Boolean).join(", ");
 }
 
-/** The detail of an event in words. What people wrote stays as it is. @param {string} kind @param {string} detail */
+/**
+ * Formats the detail of an event. Text that a user wrote is left unchanged.
+ * @param {string} kind @param {string} detail
+ */
 function formatDetail(kind, detail) {
   if (kind === "RETURN_ENDED") return formatResult(detail);
   if (kind === "RUN_FAILED" || kind === "WORKER_FAILED") {
@@ -72,14 +76,14 @@ function formatDetail(kind, detail) {
     const [name = "", ...subject] = verdict.split(" ");
     return [formatReason(name, subject.join(" ")), ...more].join("; ");
   }
-  // Each failure has the number of its return.
+  // Each failure ends in `@` and the number of its return, which is not shown.
   if (kind === "WORKER_FLAPPING") {
     return detail.split(" ").map((failure) => formatResult(failure.replace(/@.*/, ""))).join(", ");
   }
   return detail === "CLEAN" || kind.startsWith("WAITER_") ? "" : detail;
 }
 
-/** Where a line leads. @param {Line} line */
+/** Returns the URL that a line links to, or null. @param {Line} line */
 function target({ times, pool, to, returnName, worker }) {
   if (times > 1 && pool) return `${resourceUrl(pool)}?state=${stateOf(to).toLowerCase()}`;
   const name = returnName || worker || pool;
@@ -115,7 +119,7 @@ const table = () =>
   });
 
 /**
- * The fields above the events.
+ * Creates the filter controls above the list.
  * @param {{pool: string, routine: boolean, text: string}} filter @param {(needsReload: boolean) => void} changed
  */
 function filters(filter, changed) {
@@ -152,7 +156,7 @@ function filters(filter, changed) {
 export async function events(query) {
   const filter = { pool: query.get("pool") ?? "", routine: query.has("all"), text: query.get("find") ?? "" };
   const from = Number(query.get("from") ?? 0);
-  /** The reader stays where he is; something was missed since; the address is due. */
+  /** Whether the list has stopped following new events, whether events were missed, and the timer for `updateUrl`. */
   let [paused, missed, urlTimer] = [from > 0, false, 0];
   subscribe([], filter.routine);
   let feed = timeline(filter);
@@ -181,11 +185,14 @@ export async function events(query) {
     const follows = paused ? ", held where you are: scroll to the end to follow" : ", following";
     summary.textContent = `${plural(shown, "event")}${routine}${follows}. `;
     earlier.hidden = !feed.more();
-    // Browsers take few changes of the address a second.
+    // Debounce, because browsers limit how often the URL can change.
     clearTimeout(urlTimer);
     urlTimer = setTimeout(updateUrl, URL_DELAY_MS);
   };
-  /** The address says what is shown and, where it is held, from which revision on: it can be shared, or opened again later. */
+  /**
+   * Stores the filters in the URL, along with the first visible revision if the list is paused. The view can then be
+   * shared or bookmarked.
+   */
   const updateUrl = () => {
     const params = new URLSearchParams();
     if (filter.pool) params.set("pool", filter.pool);
@@ -200,7 +207,7 @@ export async function events(query) {
     await feed.older();
     show(true);
   };
-  /** Reads the latest, of another pool or with other events if they are asked for. */
+  /** Loads the latest events for the current filters, and follows new ones. */
   const reload = async () => {
     subscribe([], filter.routine);
     const next = timeline(filter);

@@ -1,4 +1,5 @@
-// Which workers are shown: by state, by a text, and in which groups. The address has it all, so that every view can be shared.
+// The controls that filter workers by state or text, and group them. Their values are stored in the URL, so that every
+// view can be shared.
 import { h, refill } from "../dom.js";
 import { hostOf, isOnHost, number, poolId, shortName } from "../format.js";
 import { quote } from "../orders.js";
@@ -11,11 +12,12 @@ import { countByState, glyph, ORDER, STATES, workerState } from "../states.js";
  * @typedef {(worker: Worker) => string} Group
  */
 
-/** Workers whose labels are looked at. */
+/** The number of workers to sample for label keys. */
 const LABEL_SAMPLE_SIZE = 300;
 
 /**
- * What to call the host of each agent. The address of a silent one is not known: it is told by a worker.
+ * Returns a display name for the host of each agent. The address of a disconnected agent is unknown, so its host is
+ * named after one of its workers.
  * @param {Worker[]} all @returns {Map<string | undefined, string>}
  */
 function hostNames(all) {
@@ -27,7 +29,10 @@ function hostNames(all) {
   return names;
 }
 
-/** How workers can be grouped: by host, and by labels in which they differ. @param {Worker[]} all @param {boolean} pools */
+/**
+ * Returns the available groupings: by host, by pool if `pools` is true, and by each label in which the workers differ.
+ * @param {Worker[]} all @param {boolean} pools
+ */
 function groupings(all, pools) {
   const labels = new Set(all.slice(0, LABEL_SAMPLE_SIZE).flatMap((worker) => Object.keys(worker.labels ?? {})));
   const differ = [...labels].filter((key) => all.some((worker) => worker.labels?.[key] !== all[0]?.labels?.[key]));
@@ -40,21 +45,25 @@ function groupings(all, pools) {
 }
 
 /**
- * Whether a text is a part of a name, and no selector: it has no sign of one, and is no label.
+ * Returns true if `text` is part of a name rather than a label selector, because it contains no selector syntax and is
+ * not a label key.
  * @param {string} text @param {Worker[]} all
  */
 const isName = (text, all) =>
   /^[\w./:[\]-]+$/.test(text) &&
   !all.slice(0, LABEL_SAMPLE_SIZE).some(({ labels }) => Object.hasOwn(labels ?? {}, text));
 
-/** Whether its name or that of its job has this text. @param {string} text @returns {(worker: Worker) => boolean} */
+/**
+ * Returns a predicate for workers whose name or job ID contains `text`.
+ * @param {string} text @returns {(worker: Worker) => boolean}
+ */
 const matchesName = (text) => ({ name, lease }) =>
   shortName(name).includes(text) || Boolean(lease?.jobId.includes(text));
 
 /** @param {string} text @param {Worker[]} all @returns {(worker: Worker) => boolean} */
 function textFilter(text, all) {
   if (!text) return () => true;
-  // The page of a host names its agent: a job of the same name is not meant.
+  // Links to a host filter by its exact agent ID, which must not also match a job of that name.
   if (all.some(({ agent }) => agent === text)) return ({ agent }) => agent === text;
   if (isName(text, all)) {
     const matches = matchesName(text);
@@ -65,8 +74,9 @@ function textFilter(text, all) {
 }
 
 /**
- * The filters above a list of workers. `changed` is called when a person changes them.
- * @param {string} id of the pool, `-` for all @param {URLSearchParams} query @param {() => void} changed
+ * Creates the filter controls above a list of workers. `changed` is called when the user changes them.
+ * @param {string} id the pool's ID, or `-` for all pools
+ * @param {URLSearchParams} query @param {() => void} changed
  */
 export function filters(id, query, changed) {
   const states = (query.get("state") ?? "").toUpperCase().split(",").filter((state) => state in STATES);
@@ -77,7 +87,7 @@ export function filters(id, query, changed) {
   /** @type {Worker[]} */
   let all = [];
 
-  /** What a person has changed goes into the address. */
+  /** Stores the filters in the URL and calls `changed`. */
   const change = () => {
     const params = new URLSearchParams();
     if (chosen.size) params.set("state", [...chosen].join(",").toLowerCase());
@@ -124,33 +134,33 @@ export function filters(id, query, changed) {
 
   return {
     element: h("div", { class: "filters" }, tallies, input, grouping),
-    /** There are other workers than before. @param {Worker[]} workers */
+    /** Sets the workers to filter, and updates the available groupings. @param {Worker[]} workers */
     offer(workers) {
       all = workers;
       groups = groupings(all, id === "-");
       const options = [["", "Not grouped"], ...[...groups.keys()].map((key) => [key, `By ${key}`])];
       refill(grouping, options.map(([value, label]) => h("option", { value, selected: value === by }, label)));
     },
-    /** Their numbers have changed. */
+    /** Updates the counts on the state buttons. */
     tally() {
       const counts = countByState(all);
       refill(tallies, ORDER.map((state) => button(state, counts[state])));
     },
-    /** Those that are to be shown. */
+    /** Returns the workers that match the filters. */
     fitting() {
       const matches = textFilter(text, all);
       return all.filter((worker) => (!chosen.size || chosen.has(workerState(worker))) && matches(worker));
     },
     any: () => chosen.size > 0 || text !== "",
-    /** How they are grouped, in a word and as a function. */
+    /** Returns the name of the current grouping. `group` returns its function. */
     by: () => by || "name",
     group: () => groups.get(by),
-    /** What follows `remuda worker list` to do the same. */
+    /** Returns the arguments that make `remuda worker list` apply the same filters. */
     flags() {
       const flags = id === "-" ? [] : [`--pool ${id}`];
       if (chosen.size) flags.push(`--state ${[...chosen].join(",").toLowerCase()}`);
       if (text && !isName(text, all)) flags.push(`--selector ${quote(text)}`);
-      // Hosts are not in that list.
+      // The command's output has no hosts, so grep is equivalent only if all matches are by name or job.
       else if (text && this.fitting().every(matchesName(text))) flags.push(`| grep -F -e ${quote(text)}`);
       return flags;
     },

@@ -1,4 +1,4 @@
-// One job: how it stands, its commands and their output as it comes, its worker and return, who has looked into it.
+// The page for one job: its status, its commands with their live output, its worker and return, and who has visited it.
 import { copyable } from "../actions.js";
 import { ApiError, call, list, STALE } from "../api.js";
 import { announce, h, refill } from "../dom.js";
@@ -35,10 +35,10 @@ import { explainWait, PREEMPTION_ACTOR } from "../why.js";
  */
 
 const POLL_MS = 1000;
-/** The last so many commands of a job are shown. */
+/** The number of a job's most recent commands to show. */
 const MAX_COMMANDS = 10;
 
-/** How it stands in a heading, and in a sentence. @param {Job} job */
+/** Returns a heading that describes the job's state, and possibly a sentence with details. @param {Job} job */
 function describeStatus(job) {
   const { jobId, exitCode, stoppedBy = "somebody", stopReason } = job;
   const took = formatDuration(job.endedAt ? seconds(job.took) : age(job.beganAt));
@@ -73,7 +73,7 @@ function facts(job, { visits = [], waited, reason }) {
     : null;
   const visited = (/** @type {Visit} */ { actor, enters, beganAt }) =>
     h("p", {}, timestampWithTime(beganAt), ` ${actor} ${enters ? "ran commands" : "read the output"}`);
-  // Each look is a visit of its own, so only the last one of each kind is shown of each person.
+  // Every access is recorded as a separate visit, so show only the last visit of each kind for each actor.
   const inOrder = visits.toSorted((one, other) => Date.parse(one.beganAt ?? "") - Date.parse(other.beganAt ?? ""));
   const last = [...new Map(inOrder.map((visit) => [`${visit.enters} ${visit.actor}`, visit])).values()];
   /** @type {[string, import("../types.d.ts").Child][]} */
@@ -105,7 +105,11 @@ function describeUsage({ cpuTime, peakMemoryBytes, cpus, memoryLimitBytes }) {
   return peakMemoryBytes ? `${cpu} Peak memory: ${bytes(peakMemoryBytes)}${limit}.` : cpu;
 }
 
-/** Shows a job's commands in `place`, by a visit. Each call reads what is new. @param {Element} container @param {Job} job */
+/**
+ * Shows a job's commands and output in `container`, and returns a function that fetches new output. Access to the
+ * output needs a visit, which the first call starts.
+ * @param {Element} container @param {Job} job
+ */
 function outputReader(container, job) {
   const { worker, epoch } = job;
   const [note, commands] = [h("div"), h("div")];
@@ -144,7 +148,7 @@ function outputReader(container, job) {
       const one = shown.get(id) ?? addCommand(command);
       shown.set(id, one);
       if (one.ended || !command.readable) continue;
-      // A job that writes faster than this reads is shown from near its end.
+      // Skip ahead if the job writes faster than the page reads.
       const from = (/** @type {number | undefined} */ at, all = "0") =>
         Math.max(at ?? 0, Number(all) - MAX_OUTPUT_CHARS);
       const offsets = {
@@ -204,7 +208,8 @@ function notFoundPage(title, text) {
 }
 
 /**
- * @param {string} pool @param {string} id of its worker; `-` for one that waits @param {string} epoch or the number of the waiter
+ * @param {string} pool @param {string} id the worker's ID, or `-` for a waiting job
+ * @param {string} epoch the lease's epoch, or the waiter's number for a waiting job
  * @returns {Promise<import("../types.d.ts").Page>}
  */
 export async function job(pool, id, epoch) {
@@ -260,7 +265,7 @@ export async function job(pool, id, epoch) {
     const details = await find();
     const { job } = details;
     if (!job) {
-      // Tokens grow with time: its lease has a higher one than its waiting had.
+      // The waiter is gone, so look for its lease. Tokens only increase, so the epoch is above the waiter's number.
       const isSameJob = (/** @type {Job} */ other) =>
         !other.waiter && [other.jobId, other.jobLabels?.["acquired-as"]].includes(current.jobId) &&
         other.holder === current.holder &&
@@ -280,7 +285,7 @@ export async function job(pool, id, epoch) {
     title: current.jobId,
     element: h("div", { class: "one-job" }, head, log, h("section", {}, factList), next),
     command: () => `remuda jobs ${exactName(current)}`,
-    // A visit is on record, so none is made for a page that nobody gets to see.
+    // Visits are recorded, so start one only when the page is actually shown.
     shown: () => readOutput().finally(() => isClosed || stops.push(poll(readOutput, POLL_MS))),
     close: () => {
       isClosed = true;

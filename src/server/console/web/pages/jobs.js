@@ -1,4 +1,4 @@
-// All jobs: those that wait, those that run, and the last that have ended.
+// The jobs page, which lists waiting, running and recently ended jobs.
 import { h, refill } from "../dom.js";
 import { formatBriefDuration, formatDuration, number, plural, poolId, seconds, shortName, since } from "../format.js";
 import { isLive, jobStatus, jobUrl, listEndedJobs, listLiveJobs, origin } from "../jobs.js";
@@ -8,7 +8,7 @@ import { explainWait, PREEMPTION_ACTOR } from "../why.js";
 
 /** @typedef {import("../types.d.ts").Job} Job */
 
-/** So many ended jobs are read. Older ones are found by their whole names. */
+/** The number of ended jobs to fetch. Older jobs can only be found by their exact names. */
 const MAX_ENDED_JOBS = 500;
 const [POLL_MS, TYPING_MS] = [2000, 300];
 /** @type {Record<string, (job: Job) => boolean>} */
@@ -77,7 +77,7 @@ export async function jobs(query) {
     const named = chosen.text && last.length >= MAX_ENDED_JOBS
       ? await listEndedJobs({ ...request, jobId: chosen.text }, MAX_ENDED_JOBS)
       : [];
-    // One that has ended between the two reads is in both.
+    // A job that ended between the requests is in both lists.
     const ended = new Map([...last, ...named].map((job) => [job.epoch, job]));
     all = [...live.filter((job) => !ended.has(job.epoch)), ...ended.values()];
     refill(

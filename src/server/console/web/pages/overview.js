@@ -1,4 +1,4 @@
-// Is the fleet well right now, what needs attention, and which pool is too small?
+// The overview page, which shows the health of the fleet, what needs attention, and which pools are too small.
 import { call, STALE } from "../api.js";
 import { extremes, headroom, latency, strip, tally } from "../charts.js";
 import { h, refill } from "../dom.js";
@@ -15,11 +15,11 @@ import { describeNeed } from "../why.js";
  * @typedef {import("../charts.js").Measure} Measure
  */
 
-/** So many needs and pools are shown at once; the rest is a click away. */
+/** The number of needs (problems that need attention) and pools to show until the user asks for more. */
 const [MAX_NEEDS, MAX_POOLS] = [6, 40];
 const [NEEDS_MS, MINUTES_MS] = [3000, 30_000];
 const MINUTE_MS = 60_000;
-/** Needs that are about jobs which wait. */
+/** Matches the kinds of needs that are about waiting jobs. */
 const WAIT_KINDS = /^(POOL_TOO_SMALL|WAITS_IN_VAIN)$/;
 
 /** @returns {import("../types.d.ts").Page} */
@@ -37,11 +37,14 @@ function emptyPage() {
   return { title: "Overview", element, changed };
 }
 
-/** @param {Need[]} needs @param {number} all what needs attention, with the cluster's checks */
+/**
+ * Returns the page's heading, which names the pools that are out of workers.
+ * @param {Need[]} needs @param {number} all the number of problems, including those of the cluster's checks
+ */
 function headline(needs, all) {
   const pools = (/** @type {Need[]} */ some) => [...new Set(some.map((need) => poolId(need.pool)))];
   const waits = needs.filter(({ kind }) => WAIT_KINDS.test(kind));
-  // Who waits for any worker at all, and can never start, is in a pool that has none.
+  // If a job without a selector can never start, its pool has no workers in service.
   const short = pools(waits.filter(({ kind, detail }) => kind === "POOL_TOO_SMALL" || !detail));
   if (!short.length) return all ? "No pool is out of workers." : "All is well.";
   const who = short.length > 3 ? `${number(short.length)} pools` : short.join(" and ");
@@ -50,13 +53,16 @@ function headline(needs, all) {
   return `${who} ${short.length > 1 ? "are" : "is"} out of workers.${others}`;
 }
 
-/** What 9 of 10 minutes stay below. @param {Minute[]} minutes @param {Measure} key */
+/** Formats the 90th percentile of a measure's per-minute values. @param {Minute[]} minutes @param {Measure} key */
 function ninetiethPercentile(minutes, key) {
   const values = minutes.filter((m) => m[key] !== undefined).map((m) => seconds(m[key])).sort((a, b) => a - b);
   return values.length ? formatDuration(values[Math.floor(values.length * 0.9)] ?? 0) : "none";
 }
 
-/** Of each minute the slowest pool, since a mean of percentiles means nothing. @param {Minute[][]} hours @returns {Minute[]} */
+/**
+ * Combines the pools by taking the highest value of each minute, because averaging percentiles is meaningless.
+ * @param {Minute[][]} hours @returns {Minute[]}
+ */
 function slowest(hours) {
   const longest = hours.reduce((most, minutes) => (minutes.length > most.length ? minutes : most), []);
   const keys = /** @type {Measure[]} */ (["acquireWaitP50", "acquireWaitP99", "returnP50", "returnP99"]);
@@ -64,7 +70,7 @@ function slowest(hours) {
     /** @type {Minute} */
     const minute = { at };
     for (const key of keys) {
-      // Those of younger pools begin later, and all end now.
+      // Index from the end, because all series end now but those of younger pools begin later.
       const all = hours.map((minutes) => minutes.at(i - longest.length)?.[key]).filter((value) => value !== undefined);
       if (all.length) minute[key] = all.reduce((most, value) => (seconds(value) > seconds(most) ? value : most));
     }
@@ -73,7 +79,8 @@ function slowest(hours) {
 }
 
 /**
- * The minutes of a pool with the job that has waited there for longest: a wait stands in them only once it has ended.
+ * Adds the pool's longest current wait to its per-minute statistics, which otherwise include only waits that have
+ * ended.
  * @param {Minute[]} minutes @param {Need | undefined} need
  */
 function withWaiting(minutes, need) {
@@ -87,7 +94,7 @@ function withWaiting(minutes, need) {
   });
 }
 
-/** One pool: a row whose cells change in place. @param {Pool} pool */
+/** Creates the table row for a pool. `fill` updates its cells in place. @param {Pool} pool */
 function row({ name, spec }) {
   const [workers, chart, free] = [h("td", { class: "workers" }), h("div", {}), h("p", {})];
   const wait = h("td", { class: "figure", "data-label": "Wait" });
@@ -131,7 +138,10 @@ function fillLatencyCell(cell, minutes, median, tail) {
   );
 }
 
-/** What the checks of the cluster found, told like what pools need, with what failed first. @param {HealthCheck[]} checks */
+/**
+ * Converts the cluster's failed checks and warnings to the form in which the pools' needs are shown.
+ * @param {HealthCheck[]} checks
+ */
 function describeChecks(checks) {
   const describe = (/** @type {HealthCheck} */ { problem }) => ({
     state: /** @type {const} */ ("MAINTENANCE"),
@@ -144,7 +154,7 @@ function describeChecks(checks) {
   return { failed: of("RESULT_FAILED"), warned: of("RESULT_WARNING") };
 }
 
-/** What needs attention. */
+/** Creates the "Needs attention" section. */
 function needsList() {
   const [heading, list] = [h("h2", {}), h("ol", { class: "needs" })];
   /** @type {ReturnType<typeof describeNeed>[]} */
@@ -169,7 +179,7 @@ function needsList() {
   return { element: h("section", {}, heading, list, more), fill };
 }
 
-/** All workers together. */
+/** Renders the number of workers in each state across all pools. */
 function workerTotals() {
   const counts = parseCounts({});
   for (const { workers } of state.pools.values()) {
@@ -214,7 +224,7 @@ export async function overview() {
   const readHours = async () => {
     const names = [...state.pools.keys()].slice(0, maxPools);
     await Promise.all(names.map(async (name) => {
-      // A pool can be gone by now.
+      // The pool may have been deleted in the meantime.
       const response = await call("PoolService/ListPoolMinutes", { name, ...STALE }).catch(() => null);
       if (response) hours.set(name, response.minutes ?? []);
     }));

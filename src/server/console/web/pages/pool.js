@@ -1,4 +1,5 @@
-// Which workers, in what state, why do jobs wait, and what is blocked? Orders for all workers that are shown.
+// The pool page, which shows a pool's workers, its queue and its blocked job keys, and offers bulk actions on the
+// filtered workers.
 import { actionButtons } from "../actions.js";
 import { announce, h, refill } from "../dom.js";
 import { watchWorkers } from "../fleet.js";
@@ -27,12 +28,12 @@ import { queue } from "./queue.js";
 
 /** @typedef {import("../types.d.ts").Worker} Worker */
 
-/** An order can be given to so many workers at once. */
+/** The maximum number of workers for a bulk action. */
 const MAX_BULK_WORKERS = 200;
-/** How often the table follows. */
+/** The minimum interval between redraws of changed table rows. */
 const TABLE_REFRESH_MS = 900;
 
-/** What there is to say of a worker in a row. @param {Worker} worker */
+/** Returns the text for a worker's About column. @param {Worker} worker */
 function describeWorker({ cordon, lease, run, maintenance, retiredReason }) {
   if (lease && cordon?.actor === PREEMPTION_ACTOR) return `${lease.jobId}, being preempted ${cordon.reason}`;
   if (lease && cordon) return `${lease.jobId}, then ${NEXT[cordon.then || "READY"]} by ${formatActor(cordon)}`;
@@ -78,7 +79,7 @@ function notFoundPage(id) {
   return { title: "Not found", element, changed };
 }
 
-/** The name of the pool, where another can be chosen. @param {string} id */
+/** Renders the page's title as a drop-down list of pools. @param {string} id */
 function title(id) {
   const options = [["-", "All pools"], ...[...state.pools.keys()].map((name) => [poolId(name), poolId(name)])];
   const onchange = () => {
@@ -97,7 +98,10 @@ function title(id) {
   );
 }
 
-/** The orders for all workers that are shown, with the one that helps them all. @param {Worker[]} shown */
+/**
+ * Renders the action buttons for all displayed workers. An action is highlighted if it is recommended for all of them.
+ * @param {Worker[]} shown
+ */
 function bulkActions(shown) {
   const [recommended, ...others] = new Set(shown.map((worker) => explainWorker(worker, {}).verb));
   const label = shown.length === 1 ? "For this one:" : `For all ${shown.length}:`;
@@ -107,7 +111,10 @@ function bulkActions(shown) {
   ];
 }
 
-/** The map and the table of workers, and the orders for them. @param {string} id @param {ReturnType<typeof filters>} filter */
+/**
+ * Creates the grid and the table of workers, with the bulk actions.
+ * @param {string} id @param {ReturnType<typeof filters>} filter
+ */
 function workerViews(id, filter) {
   let [all, lastRefreshAt] = [0, 0];
   /** @type {Worker[]} */
@@ -127,7 +134,7 @@ function workerViews(id, filter) {
     },
   });
   const [rows, bulkActionBar] = [table(id), h("div", { class: "together" })];
-  /** Workers whose rows do not show yet what has changed. @type {Set<Worker>} */
+  /** The workers that have changed since the table was last redrawn. @type {Set<Worker>} */
   const dirty = new Set();
   const refreshTable = () => {
     if (!dirty.size || performance.now() - lastRefreshAt < TABLE_REFRESH_MS) return;
@@ -137,7 +144,7 @@ function workerViews(id, filter) {
   };
   return {
     element: h("div", { class: "wide" }, map.element, reading, bulkActionBar, rows.element),
-    /** @param {number} total @param {boolean} force also if they are the same as before */
+    /** @param {number} total @param {boolean} force whether to redraw even if the same workers match */
     show(total, force) {
       const next = filter.fitting();
       const same = all === total && next.length === shown.length && next.every((worker, i) => worker === shown[i]);
@@ -156,7 +163,7 @@ function workerViews(id, filter) {
       for (const worker of changed) dirty.add(worker);
       refreshTable();
     },
-    /** Shows what changed since the table last followed, and which orders can be given by now. */
+    /** Redraws the changed rows, and updates which actions are enabled. Called every second. */
     each() {
       refreshTable();
       if (bulkActionBar.hasChildNodes()) refill(bulkActionBar, bulkActions(shown));
@@ -214,7 +221,7 @@ export async function pool(id, query) {
     shown: () => show(true),
     each: () => {
       workers.each();
-      // What a person is about to press stays where it is.
+      // Do not filter again while the list has the pointer or focus, so that nothing moves just before a click.
       if (filter.any() && workers.element.matches(":hover, :focus-within")) filter.tally();
       else show(false);
       sidebar.fill();

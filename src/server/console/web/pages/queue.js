@@ -1,4 +1,4 @@
-// Beside the workers of a pool: who waits for one, blocked job keys and suspended probes.
+// The sidebar of the pool page, which shows waiting jobs, team shares, blocked job keys and suspended probes.
 import { copyable } from "../actions.js";
 import { call, list, STALE } from "../api.js";
 import { extremes, headroom } from "../charts.js";
@@ -16,17 +16,20 @@ import { explainWait } from "../why.js";
  * @typedef {import("../types.d.ts").Minute} Minute
  */
 
-/** So many of those who wait are shown: the others stand behind them. */
+/** The number of waiters to show from the front of the queue. */
 const MAX_WAITERS = 50;
-/** And so many teams. */
+/** The maximum number of teams to show. */
 const MAX_TEAMS = 12;
 const [QUEUE_POLL_MS, TEAMS_POLL_MS, SLOW_POLL_MS] = [2000, 5000, 30_000];
 
-/** A link to workers that would fit if they were not out of use. @param {Waiter} waiter */
+/**
+ * Returns a link to the workers that match a waiter but are out of service, or null if there are none.
+ * @param {Waiter} waiter
+ */
 function outOfServiceLink({ pool, selector, worker, fits }) {
   const { READY, MAINTENANCE, LOST } = parseCounts(fits);
   const out = READY + MAINTENANCE + LOST;
-  // That of a worker that is wanted by name stands there already.
+  // A waiter that asks for a specific worker already has a link to it.
   if (!out || worker) return null;
   const query = new URLSearchParams({ state: "ready,maintenance,lost", ...(selector ? { labels: selector } : {}) });
   return h(
@@ -37,8 +40,9 @@ function outOfServiceLink({ pool, selector, worker, fits }) {
 }
 
 /**
- * @param {Waiter} waiter @param {boolean} all whether those of all pools are shown
- * @param {Set<string>} explained what others before it want: they wait for the same reason, which is said once
+ * Renders a waiter.
+ * @param {Waiter} waiter @param {boolean} all whether the list includes the waiters of all pools
+ * @param {Set<string>} explained the requests of earlier waiters, so that identical ones are explained only once
  */
 function waiterItem(waiter, all, explained) {
   const { jobId, place, queuedAt, expiresAt, selector, priority, stuck, pool, worker, count = 1, holder } = waiter;
@@ -68,7 +72,10 @@ function waiterItem(waiter, all, explained) {
   );
 }
 
-/** @param {JobKey} key @param {number} limit workers that its jobs may leave dirty */
+/**
+ * Renders a job key with the workers that its jobs left dirty.
+ * @param {JobKey} key @param {number} limit the number of dirty workers at which a key is blocked
+ */
 function jobKeyItem({ pool, team, key: label, workers = [], fenced }, limit) {
   const key = team ? `${team}/${label}` : label;
   const names = workers.map((worker, i) => [
@@ -88,7 +95,10 @@ function jobKeyItem({ pool, team, key: label, workers = [], fenced }, limit) {
   );
 }
 
-/** What each team has. @param {string} label that tells them apart @param {import("../types.d.ts").TeamStats[]} all */
+/**
+ * Renders the number of workers and waiters of each team.
+ * @param {string} label the job label that identifies a team @param {import("../types.d.ts").TeamStats[]} all
+ */
 function teamShares(label, all) {
   const teams = all.filter(({ workers, waiting }) => workers || waiting);
   const max = teams.reduce((sum, { workers = 0 }) => sum + workers, 0) || 1;
@@ -114,7 +124,7 @@ function lastHour(hour) {
   ];
 }
 
-/** The column beside the workers of a pool, `-` for all. @param {string} id */
+/** Creates the sidebar for a pool, or for all pools if `id` is `-`. @param {string} id */
 export async function queue(id) {
   const pool = id === "-" ? "" : `pools/${id}`;
   const [hour, teams, queueSection, probes, keys] = [
@@ -135,7 +145,7 @@ export async function queue(id) {
     return pools.reduce((sum, one) => sum + (one?.waiting ?? 0), 0);
   };
   const fill = () => {
-    // They are read now and then, and who waits is told below at once.
+    // The history is polled infrequently, so use the live count for the last minute to match the queue below.
     const known = minutes.map((minute, i) => (i < minutes.length - 1 ? minute : { ...minute, waiting: total() }));
     if (known.length) refill(hour, lastHour(known));
     const all = Math.max(total(), waiters.length);

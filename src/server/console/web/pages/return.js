@@ -1,4 +1,4 @@
-// What a return found, step by step, and what was seen afterwards.
+// The page for one return, which shows what each cleaning step found and the health checks that followed.
 import { ApiError, call, STALE } from "../api.js";
 import { healthTable } from "../bounds.js";
 import { h, refill } from "../dom.js";
@@ -22,9 +22,9 @@ import { describeLeftovers } from "./worker.js";
  * @typedef {import("../types.d.ts").ClusterStatus} ClusterStatus
  */
 
-/** A return in progress is read so often. */
+/** How often to poll a return that is in progress. */
 const POLL_MS = 1000;
-/** What was observed after a step of the default plan. @type {Record<string, string>} */
+/** What the agent has observed when a step of the default plan succeeds. @type {Record<string, string>} */
 const OBSERVATIONS = {
   stop: "no job process is running",
   strays: "no leftover process",
@@ -35,7 +35,7 @@ const OBSERVATIONS = {
   sockets: "no open socket",
   baseline: "the host is as it was",
 };
-/** Of these, neighbours run at the same time. */
+/** The steps that run concurrently when they are adjacent in the plan. */
 const CONCURRENT_STEPS = new Set(["files", "temp", "ipc", "sockets"]);
 /** @type {Record<string, string>} */
 const CAUSE = {
@@ -47,7 +47,10 @@ const CAUSE = {
 /** @type {Record<string, string>} */
 const OUTCOME = { OUTCOME_TIMED_OUT: "timed out", OUTCOME_SKIPPED: "not tried" };
 
-/** Steps and probes one after the other, each with the time when it began. @param {Receipt} receipt */
+/**
+ * Returns the steps and probes in order, with start times derived from their durations, and the total duration.
+ * @param {Receipt} receipt
+ */
 function schedule({ steps = [], probes = [] }) {
   const stepRows = steps.map((step) => {
     const ok = step.outcome === "OUTCOME_DONE";
@@ -98,7 +101,10 @@ function steps(receipt) {
   return h("table", { class: "steps" }, h("thead", {}, h("tr", {}, titles)), h("tbody", {}, rows.map(row)));
 }
 
-/** What the registry recorded, and who led meanwhile. @param {Return} ret @param {ClusterStatus["leaders"]} leaders */
+/**
+ * Renders the steps of the return that the Raft log recorded, and any leader changes between them.
+ * @param {Return} ret @param {ClusterStatus["leaders"]} leaders
+ */
 function log({ steps = [], receiptDigest }, leaders) {
   const attempts = Math.max(1, ...steps.map(({ attempt }) => attempt ?? 1));
   const rows = steps.flatMap((step, i) => {
@@ -140,7 +146,7 @@ function summary(ret, pool, id) {
   const left = ret.receipt?.steps?.some((step) => Number(step.left ?? 0) > 0);
   const clean = `Removed: ${describeLeftovers(ret.receipt)}.${left ? "" : " Nothing was left."}`;
   const tried = `${plural(attempts, "attempt")} in ${took}`;
-  // A worker that is clean goes to Maintenance too, if its host is not well.
+  // A clean worker also goes to Maintenance if its host is unhealthy.
   const failed = /^(LEFTOVER|CLEANING)_/.test(ret.reason ?? "") ? "Not clean" : "Maintenance";
   /** @type {Record<string, [string, string]>} */
   const ends = {

@@ -1,4 +1,4 @@
-// Why is this worker not available, what do I do, and what did the last returns find?
+// The page for one worker, which explains its state, recommends an action, and shows what its last returns found.
 import { actionButtons, ask } from "../actions.js";
 import { ApiError, call, STALE } from "../api.js";
 import { healthTable } from "../bounds.js";
@@ -39,10 +39,10 @@ import { explainWorker } from "../why.js";
  */
 
 const [HOUR_MS, MAX_RETURNS] = [3_600_000, 8];
-/** A worker that changes all the time is read no more often. */
+/** The minimum interval between reloads of a worker that changes often. */
 const RELOAD_INTERVAL_MS = 700;
 
-/** The state that a return led to. @type {Record<string, import("../types.d.ts").State>} */
+/** The worker state to which each result of a return leads. @type {Record<string, import("../types.d.ts").State>} */
 const STATE_AFTER_RETURN = {
   RESULT_ACCEPTED: "AVAILABLE",
   RESULT_RETIRED: "RETIRED",
@@ -50,7 +50,7 @@ const STATE_AFTER_RETURN = {
   RESULT_LOST: "LOST",
 };
 
-/** How a return ended. @param {Return} ret */
+/** Renders the result of a return. @param {Return} ret */
 function result({ result, reason }) {
   const to = STATE_AFTER_RETURN[result ?? ""];
   if (!to) return [glyph("CLEANING"), "In progress"];
@@ -58,7 +58,10 @@ function result({ result, reason }) {
   return [glyph(to), `${STATES[to].word}${reason ? `: ${formatEnum(reason)}` : ""}`];
 }
 
-/** What a return took away, and what it could not. @param {Receipt | undefined} receipt */
+/**
+ * Summarizes what a cleaning removed and what it could not remove, or names the probe that failed.
+ * @param {Receipt | undefined} receipt
+ */
 export function describeLeftovers(receipt) {
   if (!receipt) return "";
   const { steps = [], probes = [] } = receipt;
@@ -75,7 +78,7 @@ export function describeLeftovers(receipt) {
   return `${parts.join(", ") || "nothing"}${left ? `; ${left} left` : ""}`;
 }
 
-/** The last hour as a band. @param {HistoryPart[]} history */
+/** Renders the worker's states during the last hour as a timeline. @param {HistoryPart[]} history */
 function lastHour(history) {
   const to = now();
   const from = to - HOUR_MS;
@@ -147,7 +150,10 @@ function health({ name, recovering }, receipt) {
   return [h("h2", {}, "Health at the last return"), seen, h("ul", { class: "probes" }, probes)];
 }
 
-/** Its failures of the last time, each `ProbeFailed(db)@7` with its return. @param {Worker} worker */
+/**
+ * Renders the worker's recent failures. Each has the form `ProbeFailed(db)@7`, where 7 identifies the return.
+ * @param {Worker} worker
+ */
 function recentFailures({ name, falls = [] }) {
   const items = falls.map((failure) => {
     const [what = "", token = ""] = failure.split("@");
@@ -191,14 +197,17 @@ function notFoundPage(pool, id) {
   return { title: "Not found", element };
 }
 
-/** How many of the last returns failed in the same way, one after the other. @param {Return[]} returns */
+/** Returns how many of the latest consecutive returns failed for the same reason. @param {Return[]} returns */
 function countRepeatedFailures([first, ...before]) {
   if (first?.result !== "RESULT_MAINTENANCE") return 0;
   const other = before.findIndex(({ result, reason }) => result !== first.result || reason !== first.reason);
   return 1 + (other < 0 ? before.length : other);
 }
 
-/** What it does now, and what to do about it. @param {Worker} worker @param {Return[]} returns */
+/**
+ * Renders the page's header: the worker's state, an explanation, and the action buttons.
+ * @param {Worker} worker @param {Return[]} returns
+ */
 function summary(worker, returns) {
   const lost = state.pools.get(`pools/${poolId(worker.name)}`)?.spec?.retention?.lost;
   const why = explainWorker(worker, {
@@ -245,7 +254,7 @@ function summary(worker, returns) {
 export async function worker(pool, id, query) {
   const name = `pools/${pool}/workers/${id}`;
   subscribe([pool]);
-  /** It stays the same object, so that a dialog about it sees it change. @type {Worker} */
+  /** The worker is updated in place, so that an open dialog sees its changes. @type {Worker} */
   const current = { name, state: "" };
   /** @type {HistoryPart[]} */
   let history = [];
@@ -290,7 +299,7 @@ export async function worker(pool, id, query) {
   return {
     title: `${pool}/${id}`,
     element,
-    // A runbook may link to an order. It opens the same dialog, and nothing happens without a click there.
+    // A runbook can link to an action with `?order=`. This only opens the dialog, which the user must still confirm.
     shown: () => {
       const verb = /** @type {Verb} */ (query.get("order"));
       if (Object.hasOwn(ACTIONS, verb ?? "") && ACTIONS[verb].can(current) && !readOnlyReason()) {
