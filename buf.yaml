@@ -5,7 +5,7 @@ lint:
   use:
     - STANDARD
     - COMMENTS
-  # The name of the package `google.rpc` is given, and does not follow these rules.
+  # The package `google.rpc` is defined by Google, and its name does not follow these rules.
   ignore:
     - proto/google
   rpc_allow_google_protobuf_empty_requests: false

@@ -1,18 +1,18 @@
-# Alert rules for Prometheus. It must scrape every replica (`listen.admin`) and the agents that have `admin`, each cluster
-# under a `job` or a `namespace` of its own. `make test-deployments` tries the rules by alerts_test.yml.
+# Alerting rules for Prometheus. Prometheus must scrape every replica (`listen.admin`) and every agent that sets `admin`. Give each
+# cluster its own `job` or `namespace` label. `make test-deployments` tests these rules with alerts_test.yml.
 groups:
   - name: remuda
     rules:
       - alert: RemudaNoLeader
-        # Without a majority each replica goes on naming the last leader, so the time without contact counts.
+        # Replicas keep reporting the last leader after the majority is lost, so this rule uses the time since contact with a leader.
         expr: min by (job, namespace) (remuda_raft_leader_last_contact_seconds) > 10
         labels:
           severity: critical
         annotations:
           summary: Nothing can be leased or returned. `remuda cluster status` names the replicas to start.
 
-      # A cluster whose metrics are gone is known from those of the last day, and from then on by this alert, until Prometheus
-      # has no addresses of it. `absent` alone would say nothing while another cluster is well.
+      # Fires for a cluster that had metrics during the last day and has none now. After that day, the alert keeps itself firing for
+      # as long as Prometheus still has targets for the cluster. `absent` alone would not fire while another cluster has metrics.
       - alert: RemudaNotScraped
         expr: |
           (
@@ -28,7 +28,7 @@ groups:
         annotations:
           summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
 
-      # Reported by the leader. A restarted replica is missed for less than a minute.
+      # Only the leader reports this metric. The delay allows for a replica restart, which takes less than a minute.
       - alert: RemudaUnhealthy
         expr: max by (job, namespace, check) (remuda_health) == 2
         for: 1m
@@ -37,8 +37,8 @@ groups:
         annotations:
           summary: '{{ $labels.check }} failed. `remuda cluster status --check` says what helps.'
 
-      # Nobody reports for a moment when the leader changes. Here and below the last value counts, so that `for` does not begin
-      # anew.
+      # The metric disappears briefly when the leader changes. This rule and some below use the last value, so that such a gap does
+      # not reset the `for` timer.
       - alert: RemudaWarning
         expr: max by (job, namespace, check) (last_over_time(remuda_health[5m])) == 1
         for: 1h
@@ -74,7 +74,7 @@ groups:
         annotations:
           summary: 'Workers of {{ $labels.pool }} wait for a repair. `remuda worker list --state maintenance` names them.'
 
-      # The metrics of an agent end with its host.
+      # This rule uses the replicas' metrics, because an agent's own metrics disappear with its host.
       - alert: RemudaWorkersLost
         expr: max by (job, namespace, pool) (last_over_time(remuda_workers{state="LOST"}[5m])) > 0
         for: 15m
@@ -91,7 +91,7 @@ groups:
         annotations:
           summary: 'For half an hour jobs have been waiting for workers of {{ $labels.pool }}.'
 
-      # The age is 0 while no replica has been reached since the agent's start.
+      # The heartbeat age stays 0 until the agent first reaches a replica, so this rule also checks the session count.
       - alert: RemudaAgentSilent
         expr: remuda_agent_heartbeat_age_seconds > 30 or remuda_agent_sessions_total == 0
         for: 1m

@@ -1,9 +1,9 @@
-# Tries alerts.yml: `promtool test rules alerts_test.yml`.
+# Tests for alerts.yml. Run them with `promtool test rules alerts_test.yml`.
 rule_files:
   - alerts.yml
 evaluation_interval: 15s
 tests:
-  # All is well, also while one of three replicas is restarted.
+  # A healthy cluster causes no alerts, even while one of its three replicas restarts.
   - interval: 15s
     input_series:
       - series: 'remuda_raft_leader_last_contact_seconds{job="remuda", instance="r1"}'
@@ -26,7 +26,7 @@ tests:
       - {alertname: RemudaPoolTooSmall, eval_time: 45m}
       - {alertname: RemudaWorkersInMaintenance, eval_time: 2h}
 
-  # The majority is gone: the last replica counts the time since its leader was there.
+  # The majority is lost. The remaining replica reports a growing time since its last contact with a leader.
   - interval: 15s
     input_series:
       - series: 'remuda_raft_leader_last_contact_seconds{job="remuda", instance="r1"}'
@@ -42,7 +42,7 @@ tests:
             exp_annotations:
               summary: Nothing can be leased or returned. `remuda cluster status` names the replicas to start.
 
-  # No replica of one cluster is left, and another one is well. Prometheus still has the addresses of the first.
+  # All replicas of one cluster are down while another cluster is healthy. Prometheus still has the targets of the first.
   - interval: 1m
     input_series:
       - series: 'remuda_raft_leader_last_contact_seconds{job="west", instance="r1"}'
@@ -65,8 +65,8 @@ tests:
       - {<<: *west, eval_time: 2d}
       - {alertname: RemudaHealthUnknown, eval_time: 20m}
 
-  # The same in Kubernetes, where both have one job, and addresses go with the pods. A cluster that was deleted is reported for a
-  # day.
+  # The same in Kubernetes, where both clusters share a `job` label and targets disappear with their pods. The alert for a deleted
+  # cluster ends after a day.
   - interval: 1m
     input_series:
       - series: 'remuda_raft_leader_last_contact_seconds{job="remuda", namespace="west", pod="remuda-0"}'
@@ -86,7 +86,7 @@ tests:
               summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
       - {alertname: RemudaNotScraped, eval_time: 25h}
 
-  # The only cluster is gone: one alert, not two.
+  # The only cluster disappears, which must cause one alert rather than two.
   - interval: 1m
     input_series:
       - series: 'remuda_raft_leader_last_contact_seconds{job="remuda", instance="r1"}'
@@ -99,7 +99,7 @@ tests:
             exp_annotations:
               summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
 
-  # No replica was ever reached.
+  # Prometheus has never reached a replica.
   - interval: 1m
     input_series:
       - series: 'up{job="remuda", instance="r1"}'
@@ -112,7 +112,7 @@ tests:
             exp_annotations:
               summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
 
-  # The leader's metrics are missing, and with them all that is wrong. Another cluster reports its own.
+  # The leader's metrics are missing, including the health checks. The health checks of another cluster must not hide this.
   - interval: 1m
     input_series:
       - series: 'remuda_raft_leader_last_contact_seconds{job="west", instance="r2"}'
@@ -132,7 +132,7 @@ tests:
             exp_annotations:
               summary: The leader alone reports what is wrong, and Prometheus does not reach it. Let it scrape every replica.
 
-  # Hosts are gone, and with them what their agents reported.
+  # Hosts are lost, and their agents' metrics disappear with them.
   - interval: 1m
     input_series:
       - series: 'remuda_agent_heartbeat_age_seconds{job="remuda-agents", instance="host-11"}'
@@ -148,7 +148,7 @@ tests:
             exp_annotations:
               summary: Agents of workers of ci do not answer. `remuda worker list --state lost` names them.
 
-  # An agent that has reached no replica since its start has no heartbeat whose age could grow.
+  # An agent has not reached a replica since it started, so its heartbeat age stays 0.
   - interval: 1m
     input_series:
       - series: 'remuda_agent_heartbeat_age_seconds{job="remuda-agents", instance="host-11"}'
@@ -167,7 +167,7 @@ tests:
             exp_annotations:
               summary: The agent reaches no replica. Its log says why, `journalctl -u remuda-agent`.
 
-  # A disk is lost. The leader changes meanwhile, and its successor reports the same.
+  # A disk is lost. The leader then changes, and the new leader reports the same failure.
   - interval: 15s
     input_series:
       - series: 'remuda_health{job="remuda", instance="r1", check="NO_SPARE"}'
@@ -200,7 +200,7 @@ tests:
               summary: Most workers of ci fail the same check. `remuda needs` names it.
       - {alertname: RemudaPoolOutage, eval_time: 17m}
 
-  # What can wait is reported when it has waited.
+  # Warnings fire only after their delays.
   - interval: 1m
     input_series:
       - series: 'remuda_health{job="remuda", instance="r1", check="UPGRADE_UNFINISHED"}'
@@ -241,7 +241,7 @@ tests:
             exp_annotations:
               summary: The agent reaches no replica. Its log says why, `journalctl -u remuda-agent`.
 
-  # The leader changes, and for a moment nobody reports what waits: its time goes on.
+  # Metrics disappear briefly during a leader change, which must not reset the delays of the warnings.
   - interval: 1m
     input_series:
       - series: 'remuda_health{job="remuda", instance="r1", check="UPGRADE_UNFINISHED"}'

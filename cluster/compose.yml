@@ -1,22 +1,22 @@
-# Three replicas on one machine, with a volume each. They stand the loss of a container or a volume, not of the machine.
-# The image is made from packaging/Containerfile: docs/operations/containers.md. Then:
+# Three replicas on one machine, each with its own volume. The cluster survives the loss of a container or a volume, but not of the
+# machine. Build the image from packaging/Containerfile as described in docs/operations/containers.md, and then run:
 #   docker compose --file cluster/compose.yml up --detach
-# Clients and agents use ports 7400, 7410 and 7420 of this machine. For those on other machines set REMUDA_HOST to this
-# machine's address; traffic is neither encrypted nor authenticated.
+# Clients and agents connect to ports 7400, 7410 and 7420 of this machine. If they run on other machines, set REMUDA_HOST to this
+# machine's address. Traffic is neither encrypted nor authenticated.
 name: remuda
 
 x-replica: &replica
   image: remuda
   restart: unless-stopped
-  # Above `shutdown.deadline_ms`: a leader hands over first.
+  # Must exceed `shutdown.deadline_ms`, so that a leader has time to transfer its leadership.
   stop_grace_period: 30s
   healthcheck:
-    # One text: podman-compose garbles lists.
+    # The command is a single string, because podman-compose garbles the list form.
     test: bash -c 'exec 3<>/dev/tcp/127.0.0.1/7402; printf "GET /readyz HTTP/1.0\r\n\r\n" >&3; grep -q " 200 " <&3'
     interval: 5s
     start_period: 1m
 
-# These lie over /etc/remuda/server.toml in the image.
+# These variables override the settings in the image's /etc/remuda/server.toml.
 x-settings: &settings
   REMUDA_SERVER__CLUSTER: 1=replica-1:7401 2=replica-2:7401 3=replica-3:7401
   REMUDA_SERVER__INSECURE: 'true'

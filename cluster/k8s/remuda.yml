@@ -1,6 +1,6 @@
-# Three replicas. Set `image` to one that you have made from packaging/Containerfile and pushed, then:
+# A cluster of three replicas. Build an image from packaging/Containerfile, push it, and set `image` below. Then run:
 #   kubectl apply -f cluster/k8s/remuda.yml
-# docs/operations/containers.md says how to scale, and what to do about lost volumes.
+# See docs/operations/containers.md for how to scale the cluster and recover from lost volumes.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -9,9 +9,9 @@ metadata:
 data:
   server.toml: |
     data_dir = "/var/lib/remuda/replica"
-    # Who founds the cluster, and where a replica looks for the others. Which of them it is, it sees by its own address.
+    # The initial members, which a replica also uses to find the others. Each replica identifies its entry by its own address.
     cluster = ["1=remuda-0.remuda:7401,7400", "2=remuda-1.remuda:7401,7400", "3=remuda-2.remuda:7401,7400"]
-    # Let only pods reach these ports that may do everything.
+    # There is no encryption or authentication, so only pods that you trust with full access should be able to reach these ports.
     insecure = true
 
     [listen]
@@ -19,7 +19,7 @@ data:
     peer = "0.0.0.0:7401"
     admin = "0.0.0.0:7402"
 ---
-# Gives each pod a name that stays.
+# This headless service gives each pod a stable DNS name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +35,7 @@ spec:
     - {name: peer, port: 7401}
     - {name: admin, port: 7402}
 ---
-# Nodes are drained one by one, each once the replica of the one before has caught up.
+# Makes Kubernetes drain one node at a time, and wait for the evicted replica to catch up before it drains the next.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -53,19 +53,19 @@ metadata:
 spec:
   serviceName: remuda
   replicas: 3
-  # The first replica is ready only once a majority is there.
+  # Start all pods at once, because the first replica becomes ready only when a majority is running.
   podManagementPolicy: Parallel
   selector: {matchLabels: *labels}
   template:
     metadata: {labels: *labels}
     spec:
-      # Two replicas on one machine would be lost together.
+      # Run each replica on its own node, so that a node failure affects only one.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - labelSelector: {matchLabels: *labels}
               topologyKey: kubernetes.io/hostname
-      # Above `shutdown.deadline_ms`: a leader hands over first.
+      # Must exceed `shutdown.deadline_ms`, so that a leader has time to transfer its leadership.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -85,14 +85,14 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: REMUDA_SERVER__ADVERTISE__PEER
               value: $(POD_NAME).remuda:7401
-            # Clients may be in other namespaces.
+            # This name includes the namespace, because clients may run in other namespaces.
             - name: REMUDA_SERVER__ADVERTISE__CLIENT
               value: $(POD_NAME).remuda.$(POD_NAMESPACE).svc:7400
           ports:
             - {name: client, containerPort: 7400}
             - {name: peer, containerPort: 7401}
             - {name: admin, containerPort: 7402}
-          # There is no liveness probe: a replica that stalls ends by itself, and a restart would not bring a leader back.
+          # There is no liveness probe. A stalled replica exits by itself, and restarting one that has no leader would not help.
           readinessProbe:
             httpGet: {path: /readyz, port: admin}
             periodSeconds: 5

@@ -1,11 +1,12 @@
-# A pod with the first replica's volume, for `remuda backup restore` while no replica runs: docs/operations/containers.md.
+# A pod that mounts the first replica's volume, so that you can run `remuda backup restore` while all replicas are stopped. See
+# docs/operations/containers.md.
 apiVersion: v1
 kind: Pod
 metadata:
   name: restore
 spec:
   restartPolicy: Never
-  # `sleep` does not hear that it is to end.
+  # As process 1, `sleep` ignores SIGTERM, so there is no point in waiting for it.
   terminationGracePeriodSeconds: 1
   securityContext: {runAsNonRoot: true, runAsUser: 7400, runAsGroup: 7400, fsGroup: 7400, seccompProfile: {type: RuntimeDefault}}
   containers:

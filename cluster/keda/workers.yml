@@ -1,5 +1,5 @@
-# Workers in pods, whose number follows the queue of pool `ci` by KEDA's Prometheus trigger. See docs/guides/ci.md.
-# Set `image` to one that has Remuda and your jobs' tools, and `serverAddress` to the Prometheus that scrapes the replicas.
+# Runs workers in pods, and scales them with the queue of the pool `ci` through KEDA's Prometheus trigger. See docs/guides/ci.md.
+# Set `image` to one that contains Remuda and your jobs' tools, and `serverAddress` to the Prometheus that scrapes the replicas.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -11,11 +11,11 @@ spec:
     metadata:
       labels: *labels
     spec:
-      # Root in the pod is nobody on the node, and can give each job a user of its own.
+      # With a user namespace, root in the pod has no privileges on the node, but can still give each job its own user.
       hostUsers: false
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Kubernetes chooses the pods that go without asking which have jobs. Above `finish_seconds`.
+      # Must exceed `finish_seconds`, because Kubernetes may pick a pod with a running job when it scales down.
       terminationGracePeriodSeconds: 3700
       containers:
         - name: agent
@@ -57,9 +57,9 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus.monitoring:9090
-        # Workers that are in use, and jobs that wait. Each replica reports all of them.
+        # The number of workers in use plus the number of waiting jobs. Every replica reports the same totals, hence `max`.
         query: sum(max by (state) (remuda_workers{pool="ci",state=~"BUSY|CLEANING"})) + max(remuda_queue_length{pool="ci"})
-        # One pod for each.
+        # Run one pod per worker in use or waiting job.
         threshold: "1"
-        # Without figures the number of pods stays; by default they would count as 0.
+        # Keep the current number of pods if the metrics are missing. By default, KEDA would treat missing metrics as 0.
         ignoreNullValues: "false"
