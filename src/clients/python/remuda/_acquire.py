@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from grpc import StatusCode
 
+from remuda import _fork
 from remuda._cluster import Cluster, Patience
 from remuda._lease import Lease
 from remuda._requests import Ticket
@@ -88,7 +89,7 @@ async def _acquire_once(
         await asyncio.gather(*(lease.renew() for lease in leases))
         is_settled = True
     finally:
-        if not is_settled:
+        if not is_settled and not _fork.is_forked_child():
             with suppress(Error):
                 await _cancel(cluster, ticket, CANCEL_SOON)
     troubles = [lease.trouble for lease in leases if lease.is_over and lease.trouble]

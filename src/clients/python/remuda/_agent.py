@@ -11,7 +11,7 @@ from typing import Final
 
 from grpc import ChannelConnectivity, StatusCode
 
-from remuda import _rpc
+from remuda import _fork, _rpc
 from remuda._cluster import Cluster
 from remuda._connections import AGENT, Way, agent_address
 from remuda._tls import certificate
@@ -159,7 +159,9 @@ class _LocalPort:
         try:
             await asyncio.Event().wait()
         finally:
-            server.close()
+            # A forked child shares the event loop's selector, so it would unregister the parent's socket.
+            if not _fork.is_forked_child():
+                server.close()
             for task in self._connections:
                 task.cancel()
             await asyncio.gather(*self._connections, return_exceptions=True)
@@ -173,7 +175,7 @@ class _LocalPort:
             return
         with suppress(OSError):
             writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        task = asyncio.create_task(self._relay(tunnel, reader, writer))
+        task = asyncio.create_task(self._relay(tunnel, reader, _fork.protect(writer)))
         self._connections.add(task)
         task.add_done_callback(self._connections.discard)
 
@@ -181,5 +183,6 @@ class _LocalPort:
         try:
             await tunnel.join(reader, writer)
         finally:
-            writer.transport.abort()
-            await tunnel.close()
+            if not _fork.is_forked_child():
+                writer.transport.abort()
+                await tunnel.close()

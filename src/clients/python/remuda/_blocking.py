@@ -4,7 +4,7 @@ All clients share one event loop in a thread of its own, where leases are renewe
 """
 
 import os
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import wraps
 from types import TracebackType
@@ -12,7 +12,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from google.protobuf.message import Message
 
-from remuda import aio
+from remuda import _fork, aio
 from remuda._loop import wait
 from remuda._output import to_bytes
 from remuda._pipes import reader, writer
@@ -44,6 +44,14 @@ def _making(
         return face(wait(method(self._inner, *args, **kwargs)))
 
     return call
+
+
+def _clean_up(cleanup: Coroutine[Any, Any, None]) -> None:
+    """Wait for `cleanup`. A forked child skips it, because everything that it would release belongs to the parent."""
+    if _fork.is_forked_child():
+        cleanup.close()
+    else:
+        wait(cleanup)
 
 
 class Process:
@@ -145,6 +153,8 @@ class Process:
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """End the command."""
+        if _fork.is_forked_child():
+            return
         with suppress(Exception):
             if self.stdin:
                 self.stdin.close()
@@ -194,7 +204,7 @@ class Worker:
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Return the worker. Only the loss of the lease is an error, and only if there is no other."""
-        wait(self._inner.__aexit__(kind, raised, trace))
+        _clean_up(self._inner.__aexit__(kind, raised, trace))
 
 
 class Workers(list[Worker]):
@@ -213,7 +223,7 @@ class Workers(list[Worker]):
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Return the workers, as each does at the end of its own block."""
-        wait(self._inner.__aexit__(kind, raised, trace))
+        _clean_up(self._inner.__aexit__(kind, raised, trace))
 
 
 class Events:
@@ -224,7 +234,10 @@ class Events:
         self._inner = inner
 
     next = _blocking(aio.Events.next)
-    close = _blocking(aio.Events.close)
+
+    def close(self) -> None:
+        """Stop watching. This also ends an iteration in another thread."""
+        _clean_up(self._inner.close())
 
     @property
     def token(self) -> str:
@@ -266,7 +279,10 @@ class Client:
     lease_all = _making(Workers, aio.Client.lease_all)
     workers = _blocking(aio.Client.workers)
     wait_return = _blocking(aio.Client.wait_return)
-    close = _blocking(aio.Client.close)
+
+    def close(self) -> None:
+        """Close all connections permanently. Leases that are still held expire, and pending calls fail."""
+        _clean_up(self._inner.close())
 
     def call(self, request: Message, answer: type[A]) -> A:
         """Send any request of the gRPC API that has one answer. See `remuda.aio.Client.call`."""

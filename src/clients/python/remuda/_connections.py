@@ -22,6 +22,7 @@ from typing import Final, Literal
 
 import grpc
 
+from remuda import _fork
 from remuda._endpoints import address
 from remuda._tls import SystemTrust, Trust, certificate
 from remuda.errors import Error, Outcome, error
@@ -74,7 +75,7 @@ class Connection:
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         """Connect at the first call."""
-        self.channel = channel
+        self.channel = _fork.protect(channel)
         self.calls = 0
 
     @contextmanager
@@ -103,13 +104,11 @@ class _Grpc:
     """
 
     variables: Final = {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "ERROR"}
-    has_begun = False
-    was_forked = False
 
     @contextmanager
     def begun(self) -> Iterator[None]:
         """Have it find its variables, and nobody else."""
-        self.has_begun = True
+        _fork.record_grpc_use()
         ours = {name: value for name, value in self.variables.items() if name not in os.environ}
         os.environ.update(ours)
         try:
@@ -118,19 +117,13 @@ class _Grpc:
             for name in ours:
                 os.environ.pop(name, None)
 
-    def forked(self) -> None:
-        """Take note that this is another process."""
-        self.was_forked = self.has_begun
-
 
 _GRPC = _Grpc()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_GRPC.forked)
 
 
 def check_process() -> None:
     """Raise an error where calls would wait for ever."""
-    if _GRPC.was_forked:
+    if _fork.is_forked_child():
         raise RuntimeError("this process was forked from one that used remuda: use the `spawn` start method")
     if not all(isinstance(each, BuiltinFunctionType) for each in (threading.get_ident, select.select)):
         way = "`gevent.monkey.patch_all(thread=False, select=False)`"
@@ -174,7 +167,7 @@ class Channels:
 
     def keep_running(self, task: "asyncio.Task[None]") -> None:
         """Let a task run until the client is closed."""
-        self._tasks.append(task)
+        self._tasks.append(_fork.protect(task))
 
     def get(self, endpoint: str, purpose: Purpose = "others") -> Way:
         """Give the connection to a replica for the next call of this kind."""
@@ -230,6 +223,8 @@ class Channels:
     async def close(self) -> None:
         """End all connections, and the calls on them, for good."""
         self.is_closed = True
+        if _fork.is_forked_child():
+            return
         while self._open:
             for each in self._open.popitem()[1]:
                 await each.channel.close()

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from remuda import _agent, _rpc
+from remuda import _agent, _fork, _rpc
 from remuda._cluster import Cluster, Patience
-from remuda._connections import Way, agent_address
+from remuda._connections import Way, agent_address, check_process
 from remuda._lease import Lease, log
 from remuda._outage import Outage
 from remuda._output import Output, Source
@@ -114,6 +114,7 @@ class Execution:
         doing = asyncio.ensure_future(work)
         trouble = asyncio.create_task(self._lease.troubled.wait())
         try:
+            check_process()
             await asyncio.wait({doing, trouble}, return_when=asyncio.FIRST_COMPLETED)
             if self._lease.trouble and not doing.done():
                 raise self._lease.trouble
@@ -181,6 +182,8 @@ class Execution:
 
     async def signal(self, number: int) -> None:
         """Send a signal during cleanup, and give up soon if the agent is unreachable. The return ends the command too."""
+        if _fork.is_forked_child():
+            return
         request = execution_pb2.SignalExecutionRequest(**self._subject, signal=number)
         with suppress(Error, asyncio.TimeoutError):
             await asyncio.wait_for(self._call(request, execution_pb2.SignalExecutionResponse), SIGNAL)

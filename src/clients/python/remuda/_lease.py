@@ -8,6 +8,7 @@ import asyncio
 import logging
 import weakref
 
+from remuda import _fork
 from remuda._cluster import Cluster, Patience
 from remuda._requests import boot_time
 from remuda.agent.v1.execution_pb2 import LeaseProof
@@ -128,7 +129,7 @@ _RENEWALS: set[asyncio.Task[None]] = set()
 
 
 async def _keep(lease_of: "weakref.ref[Lease]") -> None:
-    while True:
+    while not _fork.is_forked_child():
         lease = lease_of()
         if lease is None or lease.is_over or lease.cluster.channels.is_closed:
             return

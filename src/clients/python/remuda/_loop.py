@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
+from remuda import _fork
 from remuda._connections import check_process
 from remuda._threads import THREADS
 
@@ -74,6 +75,9 @@ class _Loop:
 
     def _begin_anew(self) -> None:
         """Forget what a fork has not taken along: the thread, and whoever held the lock."""
+        if self._loop is not None:
+            # Destroying a task would run its `finally` blocks, which act on the parent's connections.
+            _fork.leak((self._loop, asyncio.all_tasks(self._loop)))
         self._lock, self._loop, self._thread = threading.Lock(), None, None
 
     def _stop(self) -> None:

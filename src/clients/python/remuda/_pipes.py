@@ -5,6 +5,7 @@ import os
 from contextlib import suppress
 from typing import IO, Any
 
+from remuda import _fork
 from remuda._loop import LOOP, wait
 from remuda._output import PIECE, Pipe, write_all
 from remuda._process import Process, Running
@@ -128,5 +129,6 @@ def writer(process: Process) -> IO[Any] | None:
     raw, size = _Writing(process.running), process.bufsize
     file: Any = io.BufferedWriter(raw, size if size > 1 else io.DEFAULT_BUFFER_SIZE) if size else raw
     if process.text:
-        return process.text.write(file, by_lines=size == 1)
-    return file  # type: ignore[no-any-return]
+        file = process.text.write(file, by_lines=size == 1)
+    # A forked child must not flush input that its parent has buffered.
+    return _fork.protect(file)  # type: ignore[no-any-return]

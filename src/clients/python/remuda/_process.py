@@ -8,6 +8,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
+from remuda import _fork
 from remuda._command import Args, Command
 from remuda._execution import Execution
 from remuda._output import AHEAD_OF_OTHER, PIECE, Pipe, Source, Text, to_bytes
@@ -406,6 +407,8 @@ class Process:
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """End the command."""
+        if _fork.is_forked_child():
+            return
         is_interrupted = isinstance(raised, KeyboardInterrupt | SystemExit | asyncio.CancelledError)
         await self.running.end(wait_for_agent=not is_interrupted)
 

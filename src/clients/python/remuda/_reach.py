@@ -12,6 +12,7 @@ import time
 from contextlib import suppress
 from typing import Any
 
+from remuda import _fork
 from remuda._acquire import acquire
 from remuda._cluster import Cluster
 from remuda._connections import agent_address
@@ -68,7 +69,7 @@ async def exchange_silent(
 
 async def return_unused(lease: Lease, outcome: str = "JOB_OUTCOME_SUCCESS") -> None:
     """Return a worker on which nothing was run. Only clusters below feature level 4 record `outcome`."""
-    if lease.is_over:
+    if lease.is_over or _fork.is_forked_child():
         return
     with suppress(Error, asyncio.TimeoutError):
         await asyncio.wait_for(lease.give_back(outcome, None, not_started=True), RETURN)

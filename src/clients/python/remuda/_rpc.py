@@ -8,7 +8,8 @@ import grpc
 from google.protobuf.message import Message
 from grpc import ChannelConnectivity
 
-from remuda._connections import Way, closed
+from remuda import _fork
+from remuda._connections import Way, check_process, closed
 from remuda._tls import ASK, misfit
 from remuda._token import Metadata
 from remuda.agent.v1 import execution_pb2
@@ -32,7 +33,7 @@ async def send(way: Way, request: Message, answer: type[M], seconds: float, meta
         await connect(way, seconds)
         method = way.channel.unary_unary(PATHS[request.DESCRIPTOR.full_name], _encode, answer.FromString)
         try:
-            return await method(request, timeout=seconds, metadata=metadata)
+            return await _fork.protect(method(request, timeout=seconds, metadata=metadata))
         except grpc.aio.AioRpcError as failed:
             raise from_rpc(failed, way.peer) from None
         except asyncio.CancelledError:
@@ -57,7 +58,7 @@ class Stream(Generic[M]):
         with way.connection.used():
             await connect(way, seconds)
             method = way.channel.unary_stream(PATHS[request.DESCRIPTOR.full_name], _encode, answer.FromString)
-            call = method(request, metadata=metadata)
+            call = _fork.protect(method(request, metadata=metadata))
             way.connection.follow(call)
         try:
             await asyncio.wait_for(call.wait_for_connection(), seconds)
@@ -73,6 +74,7 @@ class Stream(Generic[M]):
 
     async def read(self) -> M | None:
         """Give the next message; none at the end."""
+        check_process()
         try:
             message = await self._call.read()
         except grpc.aio.AioRpcError as failed:
@@ -88,6 +90,8 @@ class Stream(Generic[M]):
 
     def __del__(self) -> None:
         """Read no further, where nobody can. gRPC itself goes on: whoever counts calls until their ends keeps them alive."""
+        if _fork.is_forked_child():
+            return
         # This may be another thread than the loop's. One that is closed has ended the call.
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._call.cancel)

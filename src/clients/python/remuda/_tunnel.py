@@ -8,7 +8,7 @@ from typing import Final
 
 import grpc
 
-from remuda import _rpc
+from remuda import _fork, _rpc
 from remuda._cluster import Cluster
 from remuda._connections import Way
 from remuda.agent.v1.execution_pb2 import LeaseProof
@@ -33,7 +33,7 @@ class Tunnel:
             RelayToAgentRequest.SerializeToString,
             RelayToAgentResponse.FromString,
         )
-        self._call = method(metadata=cluster.token.metadata)
+        self._call = _fork.protect(method(metadata=cluster.token.metadata))
 
     @classmethod
     async def open(cls, cluster: Cluster, proof: LeaseProof) -> "Tunnel":

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from grpc import StatusCode
 
-from remuda import _copy
+from remuda import _copy, _fork
 from remuda._command import Args, Command, Local, Word
 from remuda._execution import Execution
 from remuda._lease import Lease, log
@@ -212,6 +212,8 @@ class Worker:
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Return the worker. Only the loss of the lease is an error, and only if there is no other."""
+        if _fork.is_forked_child():
+            return
         # A program that ends well has not failed, nor has a generator whose reader has enough.
         is_well = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)
         self._has_failed = self._has_failed or not is_well
@@ -237,6 +239,8 @@ class Workers(list[Worker]):
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Return the workers, as each does at the end of its own block."""
+        if _fork.is_forked_child():
+            return
         ended = await asyncio.gather(*(each.__aexit__(kind, raised, trace) for each in self), return_exceptions=True)
         for failed in ended:
             if failed is not None:
