@@ -28,6 +28,7 @@ from remuda._tls import SystemTrust, Trust, certificate
 from remuda.errors import Error, Outcome, error
 
 Purpose = Literal["leases", "waits", "watches", "others"]
+Options = Sequence[tuple[str, object]]
 
 # Connections of one kind to one replica; further calls share them.
 CONNECTIONS = 8
@@ -41,6 +42,8 @@ OPTIONS: Final = (
     # A waiting call must move to another replica within the 10 s after which the cluster drops the waiter.
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 3_000),
+    # gRPC applies this timeout to keepalive pings too, and it defaults to a minute.
+    ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.http2.max_pings_without_data", 0),
     # A replica sends up to 4 MiB and one large item more.
     ("grpc.max_receive_message_length", 16 << 20),
@@ -48,6 +51,11 @@ OPTIONS: Final = (
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
+)
+# The options for connections that carry a lot of data: commands, copies and watches. A ping waits behind that data, so on a
+# slow link a short timeout would close the connection again and again.
+BULK_OPTIONS: Final = tuple(
+    (dict(OPTIONS) | {"grpc.keepalive_timeout_ms": 20_000, "grpc.http2.ping_timeout_ms": 20_000}).items()
 )
 # The options that differ for a connection through a replica, which gRPC opens to a loopback port.
 RELAYED_OPTIONS: Final = {
@@ -171,35 +179,38 @@ class Channels:
 
     def get(self, endpoint: str, purpose: Purpose = "others") -> Way:
         """Give the connection to a replica for the next call of this kind."""
-        return self._way(endpoint, purpose, self._trust.roots if self._trust else None)
+        options = BULK_OPTIONS if purpose == "watches" else OPTIONS
+        return self._way(endpoint, purpose, self._trust.roots if self._trust else None, options)
 
     async def agent(self, endpoint: str) -> Way:
         """Give the connection to an agent, as a lease names it."""
         pinned = AGENT.fullmatch(endpoint)
         if not pinned:
-            return self._way(address(endpoint), "waits", None)
+            return self._way(address(endpoint), "waits", None, BULK_OPTIONS)
         if endpoint not in self._agents:
             self._agents[endpoint] = await certificate(pinned[1], pinned[2])
-        return self._way(pinned[1], "waits", self._agents[endpoint], is_agent=True)
+        return self._way(pinned[1], "waits", self._agents[endpoint], (*BULK_OPTIONS, AGENT_NAME), is_agent=True)
 
     def dedicated(self, endpoint: str) -> Way:
         """Return a new connection to a replica, which the caller must close."""
         roots = self.get(endpoint).roots
-        return Way(_open_connection(endpoint, roots, OPTIONS), endpoint, roots)
+        return Way(_open_connection(endpoint, roots, BULK_OPTIONS), endpoint, roots)
 
     def relayed(self, peer: str, local_address: str, roots: bytes) -> Way:
         """Return a new connection to the agent at `peer`, which a replica relays from `local_address`."""
         self._check_usable()
-        options = (*(dict(OPTIONS) | RELAYED_OPTIONS).items(), AGENT_NAME)
+        options = (*(dict(BULK_OPTIONS) | RELAYED_OPTIONS).items(), AGENT_NAME)
         connection = _open_connection(local_address, roots, options)
         self._open[local_address, "waits", roots] = [connection]
         return Way(connection, peer, roots, is_agent=True)
 
-    def _way(self, peer: str, purpose: Purpose, roots: bytes | None, *, is_agent: bool = False) -> Way:
+    def _way(
+        self, peer: str, purpose: Purpose, roots: bytes | None, options: Options, *, is_agent: bool = False
+    ) -> Way:
         self._check_usable()
         connections = self._open.setdefault((peer, purpose, roots), [])
         if len(connections) < CONNECTIONS and all(each.calls >= CALLS for each in connections):
-            connections.append(_open_connection(peer, roots, (*OPTIONS, AGENT_NAME) if is_agent else OPTIONS))
+            connections.append(_open_connection(peer, roots, options))
         return Way(min(connections, key=lambda each: each.calls), peer, roots, is_agent)
 
     def _check_usable(self) -> None:
@@ -234,7 +245,7 @@ class Channels:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _open_connection(peer: str, roots: bytes | None, options: Sequence[tuple[str, object]]) -> Connection:
+def _open_connection(peer: str, roots: bytes | None, options: Options) -> Connection:
     with _GRPC.begun():
         if roots:
             return Connection(grpc.aio.secure_channel(peer, grpc.ssl_channel_credentials(roots), options=options))

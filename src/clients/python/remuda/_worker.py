@@ -64,11 +64,15 @@ class Worker:
     def check(self) -> None:
         """Raise an error unless the worker is certainly held. Call it before changes outside the worker.
 
-        `LeaseLost` and `Interrupted` are final. `Unavailable` says that the lease could not be renewed in time, and may hold.
+        `LeaseLost` and `Interrupted` are final, and a worker that was returned raises `LeaseLost` too. `Unavailable` means that
+        the lease could not be renewed in time, but may still be valid.
         """
         if self._lease.trouble:
             raise self._lease.trouble
-        if self.returned is None and boot_time() > self._lease.held_until:
+        if self._lease.is_over:
+            message = f"the lease of {self.name} is no longer held: the worker was returned or given up"
+            raise LeaseLost("LEASE_ENDED", message, StatusCode.FAILED_PRECONDITION)
+        if boot_time() > self._lease.held_until:
             words = f"the lease of {self.name} could not be renewed in time, and may have ended"
             raise Unavailable(DEADLINE_PASSED, words, StatusCode.DEADLINE_EXCEEDED)
 

@@ -70,19 +70,32 @@ class Cluster:
 
 
 class KillableCluster(Cluster):
-    """A cluster whose processes can be killed. `remuda dev` starts them again."""
+    """A cluster whose processes can be paused or killed. `remuda dev` restarts those that are killed."""
 
-    def kill(self, role, number):
+    def kill(self, role, number, signal_number=signal.SIGKILL):
         children = json.loads((Path(os.environ[FOLDER]) / "dev/dev.json").read_text())["children"]
         found = [child["pid"] for child in children if (child["role"], child["id"]) == (role, str(number))]
         for pid in found:
-            os.kill(pid, signal.SIGKILL)
+            os.kill(pid, signal_number)
         return bool(found)
+
+    @contextmanager
+    def paused(self, role, number):
+        """Stop a process until the end of the block. Its connections stay open."""
+        assert self.kill(role, number, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.kill(role, number, signal.SIGCONT)
+
+    def leader(self):
+        """Return the leader's id, or 0 during an election."""
+        return self.client.call(GetClusterStatusRequest(), GetClusterStatusResponse).leader_id
 
     def kill_leader(self):
         deadline = time.monotonic() + 20
         # An election may be in progress.
-        while not self.kill("replica", self.client.call(GetClusterStatusRequest(), GetClusterStatusResponse).leader_id):
+        while not self.kill("replica", self.leader()):
             assert time.monotonic() < deadline, "there is no leader"
             time.sleep(0.1)
 

@@ -8,10 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 
 import pytest
+from grpc import ChannelConnectivity
 from until import until
 
 import remuda
-from remuda import aio
+from remuda import _connections, aio
+from remuda._loop import wait
 from remuda.v1.pool_pb2 import CreatePoolRequest, CreatePoolResponse
 
 
@@ -207,6 +209,31 @@ def test_a_command_outlives_the_leader_and_its_agent(killable_cluster, tmp_path)
     assert lines == [str(number + 1) for number in range(len(lines))]
     returned = cluster.client.wait_return(worker.give_back())
     assert returned.Result.Name(returned.result) == "RESULT_ACCEPTED"
+
+
+def test_a_waiting_lease_leaves_a_frozen_leader(killable_cluster):
+    cluster = killable_cluster
+    leader = until(cluster.leader)
+    # This opens the connection to the leader that the next lease uses.
+    cluster.client.lease(wait=60).give_back()
+    # With gRPC's default ping timeout of a minute, the wait would end first.
+    with cluster.paused("replica", leader), cluster.client.lease(wait=50) as worker:
+        worker.check()
+
+
+def test_a_command_survives_a_pause_of_its_agent_that_outlasts_the_ping_timeout(killable_cluster, monkeypatch):
+    short_timeout = dict(_connections.BULK_OPTIONS) | {"grpc.http2.ping_timeout_ms": 500}
+    monkeypatch.setattr(_connections, "BULK_OPTIONS", tuple(short_timeout.items()))
+    cluster = killable_cluster
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with cluster.client.lease(wait=60, ttl=300) as worker, worker.start(["cat"], **pipes) as process:
+        process.write("before\n")
+        assert process.readline() == "before\n"
+        connection = wait(worker._inner._lease.cluster.channels.agent(worker._inner._lease.execution_endpoint))
+        with cluster.paused("agent", worker.name.rpartition("-")[2]):
+            until(lambda: connection.channel.get_state() is not ChannelConnectivity.READY)
+        assert process.communicate("after\n") == ("after\n", None)
+        assert process.returncode == 0
 
 
 @pytest.mark.usefixtures("cluster")

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import pytest
 from fake import Replica, grant
@@ -53,6 +54,26 @@ def test_more_acquires_wait_than_one_connection_takes():
         calls = asyncio.run(run())
     assert len(calls) > 3
     assert not any(calls), "each call was counted to its end"
+
+
+def test_connections_with_bulk_data_have_a_longer_ping_timeout(monkeypatch):
+    timeouts = []
+
+    def open_connection(_peer, _roots, options):
+        timeouts.append(dict(options).get("grpc.http2.ping_timeout_ms"))
+        return SimpleNamespace(calls=0)
+
+    async def run():
+        for purpose in ("leases", "waits", "others", "watches"):
+            channels.get("127.0.0.1:1", purpose)
+        await channels.agent("http://127.0.0.1:2")
+        channels.dedicated("127.0.0.1:1")
+        channels.relayed("127.0.0.1:2", "127.0.0.1:3", b"")
+
+    channels = Channels()
+    monkeypatch.setattr(_connections, "_open_connection", open_connection)
+    asyncio.run(run())
+    assert timeouts == [3_000] * 3 + [20_000] * 4
 
 
 @pytest.mark.usefixtures("few")

@@ -56,6 +56,16 @@ def test_a_worker_is_returned_with_what_came_of_its_job():
     assert replica.asked["RenewLeases"][0].renewals[0].secret == returns[0].secret
 
 
+@pytest.mark.parametrize("refusal", [None, Refusal("PERMISSION_DENIED", "ROLE_MISSING")])
+def test_check_fails_after_the_with_block_even_if_the_return_failed(refusal):
+    scripts = {"ReturnWorker": [refusal]} if refusal else {}
+    with Replica(**scripts) as replica, remuda.connect(replica.endpoint) as client:
+        with client.lease("ci") as worker:
+            pass
+        with pytest.raises(remuda.LeaseLost, match="LEASE_ENDED"):
+            worker.check()
+
+
 def test_a_program_that_ends_well_and_a_generator_that_is_left_have_not_failed():
     def workers():
         with client.lease("ci") as worker:
