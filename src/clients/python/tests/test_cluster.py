@@ -12,8 +12,7 @@ from grpc import ChannelConnectivity
 from until import until
 
 import remuda
-from remuda import _connections, aio
-from remuda._loop import wait
+from remuda import _connections, _loop, aio
 from remuda.v1.pool_pb2 import CreatePoolRequest, CreatePoolResponse
 
 
@@ -229,7 +228,8 @@ def test_a_command_survives_a_pause_of_its_agent_that_outlasts_the_ping_timeout(
     with cluster.client.lease(wait=60, ttl=300) as worker, worker.start(["cat"], **pipes) as process:
         process.write("before\n")
         assert process.readline() == "before\n"
-        connection = wait(worker._inner._lease.cluster.channels.agent(worker._inner._lease.execution_endpoint))
+        lease = worker._inner._lease
+        connection = _loop.wait(lease.cluster.channels.agent(lease.execution_endpoint))
         with cluster.paused("agent", worker.name.rpartition("-")[2]):
             until(lambda: connection.channel.get_state() is not ChannelConnectivity.READY)
         assert process.communicate("after\n") == ("after\n", None)
