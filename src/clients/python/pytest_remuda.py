@@ -121,6 +121,13 @@ class Leases:
             if report.when == "teardown" and lease.worker.returned:
                 report.user_properties.append(("remuda_return", lease.worker.returned))
 
+    def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
+        """Fail the jobs that Ctrl-C has cut short. pytest tears down their fixtures later, without raising in them."""
+        # pytest also calls this hook when it stops on purpose, as for `pytest.exit` or `--stepwise`.
+        if excinfo.errisinstance(KeyboardInterrupt) and not excinfo.errisinstance(pytest.Session.Interrupted):
+            for lease in self._open:
+                lease.worker.fail()
+
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
         """Wait for the receipts. All fixtures are torn down before."""

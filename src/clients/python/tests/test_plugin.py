@@ -7,9 +7,11 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
+from fake import Replica
 
 import remuda
 from pytest_remuda import Lease, Leases
+from remuda.v1.lease_pb2 import JOB_OUTCOME_FAILURE, JOB_OUTCOME_SUCCESS, GetReturnResponse, Return
 from remuda.v1.worker_pb2 import ResumeWorkerRequest, ResumeWorkerResponse
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -67,6 +69,28 @@ def test_what_a_process_leased_that_gave_up_is_counted_once(pytester):
     """)
     result = pytester.runpytest_subprocess("-n1")
     result.stdout.fnmatch_lines(["1 leases of 1 workers, 1 returned clean"])
+
+
+@pytest.mark.parametrize(
+    ("option", "outcomes"),
+    [
+        ("--remuda-scope=function", [JOB_OUTCOME_SUCCESS, JOB_OUTCOME_FAILURE]),
+        ("--remuda-scope=session", [JOB_OUTCOME_FAILURE]),
+        ("-n1", [JOB_OUTCOME_SUCCESS, JOB_OUTCOME_FAILURE]),
+    ],
+)
+def test_ctrl_c_fails_the_jobs_that_it_interrupts(pytester, monkeypatch, option, outcomes):
+    pytester.makepyfile("""
+        def test_finished(remuda_worker):
+            pass
+
+        def test_interrupted(remuda_worker):
+            raise KeyboardInterrupt
+    """)
+    with Replica(GetReturn=[GetReturnResponse(ret=Return(result=Return.RESULT_ACCEPTED))]) as replica:
+        monkeypatch.setenv("REMUDA_ENDPOINTS", replica.endpoint)
+        assert pytester.runpytest_subprocess(option).ret == pytest.ExitCode.INTERRUPTED
+    assert [request.outcome for request in replica.asked["ReturnWorker"]] == outcomes
 
 
 def test_a_cluster_that_was_never_reached_is_waited_for_once():
