@@ -6,7 +6,7 @@ restarted, whose new endpoint the cluster knows. Input has offsets as well, so b
 
 import asyncio
 import random
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -141,7 +141,8 @@ class Execution:
     async def start(self, request: execution_pb2.ExecuteRequest) -> execution_pb2.ExecuteResponse:
         """Start a command."""
         request.MergeFrom(execution_pb2.ExecuteRequest(**self._subject))
-        answer = await self._call(request, execution_pb2.ExecuteResponse)
+        self._lease.has_requested_command = True
+        answer = await self._call(request, execution_pb2.ExecuteResponse, on_send=self._lease.record_command_sent)
         self._started.set()
         return answer
 
@@ -285,7 +286,9 @@ class Execution:
         request = execution_pb2.WriteInputRequest(**self._subject, offset=self._given, data=piece, end=end)
         return (await self._call(request, execution_pb2.WriteInputResponse)).accepted
 
-    async def _call(self, request: Message, answer: type[M], *, is_secret: bool = False) -> M:
+    async def _call(
+        self, request: Message, answer: type[M], *, is_secret: bool = False, on_send: Callable[[], None] | None = None
+    ) -> M:
         """Repeat a call until the agent answers. Every call may be repeated."""
         outage, pause = Outage(OUT_OF_REACH), PAUSE_MIN
         while True:
@@ -294,7 +297,7 @@ class Execution:
                 message = f"the agent of {self._lease.worker} has no TLS, so it gets no registry login"
                 raise invalid(message)
             try:
-                response = await _rpc.send(await self._agent(), request, answer, CALL)
+                response = await _rpc.send(await self._agent(), request, answer, CALL, on_send=on_send)
             except Error as failed:
                 if not self._should_retry(outage, failed):
                     refusal = self._refusal(failed)

@@ -52,6 +52,19 @@ class Lease:
         """The boot time before which the lease cannot run out."""
         self.renew_at = boot_time()
         self.is_over = False
+        self.has_requested_command = False
+        """Whether the holder has tried to start a command or a copy."""
+        self.has_sent_command = False
+        """Whether such a request may have reached the agent."""
+
+    @property
+    def never_reached_agent(self) -> bool:
+        """Whether the holder tried to start something, but could never connect to the agent."""
+        return self.has_requested_command and not self.has_sent_command and not self.commands_disabled
+
+    def record_command_sent(self) -> None:
+        """Record that a command may have started on the worker."""
+        self.has_sent_command = True
 
     def keep(self) -> None:
         """Renew the lease in the background for as long as this object is in use."""

@@ -1,6 +1,7 @@
 """One call over one connection: how it is encoded, and what its errors mean."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Generic, TypeVar, cast
 
@@ -27,10 +28,20 @@ PATHS: Final = {
 }
 
 
-async def send(way: Way, request: Message, answer: type[M], seconds: float, metadata: Metadata = ()) -> M:
-    """Send a request once."""
+async def send(  # noqa: PLR0913
+    way: Way,
+    request: Message,
+    answer: type[M],
+    seconds: float,
+    metadata: Metadata = (),
+    *,
+    on_send: Callable[[], None] | None = None,
+) -> M:
+    """Send a request once. `on_send` is called once there is a connection, because from then on the request may arrive."""
     with way.connection.used():
         await connect(way, seconds)
+        if on_send:
+            on_send()
         method = way.channel.unary_unary(PATHS[request.DESCRIPTOR.full_name], _encode, answer.FromString)
         try:
             return await _fork.protect(method(request, timeout=seconds, metadata=metadata))

@@ -201,11 +201,15 @@ class Worker:
         """Return the worker without waiting until it is clean, and give the name of the return.
 
         `broken` sends the worker to Maintenance, `do_not_reuse` retires it after cleaning. By default the outcome is `failure`
-        after `fail` or a command that failed, else `success`.
+        after `fail` or a command that failed, else `success`. If no command could start because the agent was unreachable, the
+        job is by default listed as stopped instead.
         """
         if self.returned is None:
+            not_started = outcome is None and self._lease.never_reached_agent
             outcome = outcome or ("failure" if self._has_failed or self._exit_code else "success")
-            self.returned = await self._lease.give_back(f"JOB_OUTCOME_{outcome.upper()}", self._exit_code)
+            self.returned = await self._lease.give_back(
+                f"JOB_OUTCOME_{outcome.upper()}", self._exit_code, not_started=not_started
+            )
         return self.returned
 
     async def __aenter__(self) -> "Worker":

@@ -136,6 +136,41 @@ def test_a_worker_whose_agent_is_dead_is_exchanged(closed, monkeypatch):
     assert lease_of([closed[0], ""], monkeypatch, pool="ci/w-0") == ("w-0", [], 1)
 
 
+@pytest.mark.parametrize(
+    ("agent", "outcome", "not_started"),
+    [
+        ("unreachable", None, True),
+        ("unreachable", "broken", False),
+        ("unused", None, False),
+        ("lost response", None, False),
+        ("lost after a command", None, False),
+    ],
+)
+def test_a_job_is_returned_as_not_started_only_if_no_command_reached_the_agent(
+    closed, monkeypatch, agent, outcome, not_started
+):
+    monkeypatch.setattr(_execution, "OUT_OF_REACH", 0)
+    exited = [execution_pb2.AttachExecutionResponse(exit=execution_pb2.ExitStatus())]
+    started = [Refusal("UNAVAILABLE") if agent == "lost response" else execution_pb2.ExecuteResponse()]
+    with Replica(Execute=started, AttachExecution=exited) as replica, remuda.connect(replica.endpoint) as client:
+        at_agent(replica)
+        with client.lease("ci/w-1") as worker:
+            if agent == "lost after a command":
+                worker.run(["true"])
+            if agent != "lost response":
+                worker._inner._lease.execution_endpoint = closed[0]
+            if agent != "unused":
+                with pytest.raises(remuda.Unavailable):
+                    worker.run(["true"])
+            # The pytest plugin does this when the error fails a test.
+            worker.fail()
+            if outcome:
+                worker.give_back(outcome)
+    (request,) = replica.asked["ReturnWorker"]
+    assert (request.not_started, request.HasField("exit_code")) == (not_started, agent == "lost after a command")
+    assert request.outcome == lease_pb2.JobOutcome.Value(f"JOB_OUTCOME_{outcome or 'failure'}".upper())
+
+
 def test_a_lease_only_worker_is_not_probed_and_refuses_commands(closed, monkeypatch, tmp_path):
     monkeypatch.setattr(_reach, "ANSWER", 0.0)
 
