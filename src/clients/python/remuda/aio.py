@@ -1,6 +1,7 @@
 """The client for asyncio. `remuda.connect` gives the same to programs without it.
 
-A client is used in one event loop at a time, and a worker in the one in which it was leased.
+A client is used in one event loop at a time, and a worker in the one in which it was leased. That loop also renews the
+lease, so code that blocks it for too long lets the lease expire.
 """
 
 import math
