@@ -13,7 +13,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from grpc_tools import protoc
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-MODULE = '''"""The messages of {name}."""
+MODULE_TEMPLATE = '''"""The messages of {name}."""
 
 from remuda._messages import define
 
@@ -21,7 +21,7 @@ DESCRIPTOR = {descriptor!r}
 define(globals())
 '''
 
-MISSING = """This copy of the package lacks the protocol files, which are in the repository. Install it from there:
+MISSING_PROTOCOL = """This copy of the package lacks the protocol files, which are in the repository. Install it from there:
   pip install REPOSITORY/src/clients/python
 or, for another machine, build a wheel there and copy that:
   pip wheel --no-deps REPOSITORY/src/clients/python"""
@@ -29,24 +29,24 @@ or, for another machine, build a wheel there and copy that:
 
 def make_messages(root: Path) -> None:
     """Write a module and its types beside the sources for each `.proto` file."""
-    protocol = next((folder for folder in (root / "proto", root / "../../../proto") if folder.is_dir()), None)
+    protocol = next((directory for directory in (root / "proto", root / "../../../proto") if directory.is_dir()), None)
     if protocol is None:
-        sys.exit(MISSING)
+        sys.exit(MISSING_PROTOCOL)
     sources = [
         *protocol.glob("remuda/v1/*.proto"),
         *protocol.glob("remuda/agent/v1/*.proto"),
         root / "remuda/status.proto",
     ]
     roots = [f"-I{path}" for path in (protocol, root, files("grpc_tools") / "_proto")]
-    with tempfile.TemporaryDirectory() as folder:
-        described = Path(folder) / "described"
-        outputs = [f"--pyi_out={root}", f"--descriptor_set_out={described}"]
+    with tempfile.TemporaryDirectory() as directory:
+        descriptor_set = Path(directory) / "described"
+        outputs = [f"--pyi_out={root}", f"--descriptor_set_out={descriptor_set}"]
         if protoc.main(["protoc", *roots, *outputs, *map(str, sources)]) != 0:
             raise RuntimeError("protoc failed")
-        found = FileDescriptorSet.FromString(described.read_bytes())
+        found = FileDescriptorSet.FromString(descriptor_set.read_bytes())
     for file in found.file:
         module = root / file.name.replace(".proto", "_pb2.py")
-        module.write_text(MODULE.format(name=file.name, descriptor=file.SerializeToString(deterministic=True)))
+        module.write_text(MODULE_TEMPLATE.format(name=file.name, descriptor=file.SerializeToString(deterministic=True)))
 
 
 class MessagesHook(BuildHookInterface):  # type: ignore[type-arg]

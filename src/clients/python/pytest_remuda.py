@@ -57,8 +57,8 @@ class Leases:
         self._client: Client | None = None
         self._open: list[Lease] = []
         self._all: list[Lease] = []
-        self._trouble = ""
-        self._unreached = ""
+        self._cluster_error = ""
+        self._connection_error = ""
         # The test that runs, and the fixtures that are being set up, the innermost last.
         self._owners = [""]
 
@@ -84,13 +84,15 @@ class Leases:
     def _lease(self, pool: str, options: dict[str, Any]) -> Worker:
         from remuda import Unavailable  # noqa: PLC0415
 
-        if self._unreached and not self._all:
-            pytest.fail(f"no worker: an earlier attempt to reach the cluster failed: {self._unreached}", pytrace=False)
+        if self._connection_error and not self._all:
+            pytest.fail(
+                f"no worker: an earlier attempt to reach the cluster failed: {self._connection_error}", pytrace=False
+            )
         try:
             return self._connect().lease(pool, **options)
-        except Unavailable as failed:
+        except Unavailable as exc:
             # Each further test would wait for as long.
-            self._unreached = str(failed)
+            self._connection_error = str(exc)
             raise
 
     @pytest.hookimpl(hookwrapper=True)
@@ -134,28 +136,28 @@ class Leases:
         until = time.monotonic() + CLEAN
         for lease in self._all:
             name = lease.worker.returned or ""
-            verdict = self._verdict(name, until - time.monotonic()) if name else "not returned"
+            verdict = self._cleaning_result(name, until - time.monotonic()) if name else "not returned"
             self.rows.append((lease.worker.name, name, verdict, lease.tests))
         if hasattr(self._config, "workeroutput"):
             self._config.workeroutput["remuda"] = self.rows
 
-    def _verdict(self, name: str, seconds: float) -> str:
+    def _cleaning_result(self, name: str, seconds: float) -> str:
         from remuda import Error, Unavailable  # noqa: PLC0415
         from remuda.v1.lease_pb2 import Return  # noqa: PLC0415
 
-        if self._trouble:
-            return self._trouble
+        if self._cluster_error:
+            return self._cluster_error
         try:
-            ended = self._connect().wait_return(name, max(seconds, 0))
-        except Error as failed:
-            verdict = f"unknown: {failed}"
-            if isinstance(failed, Unavailable):
+            result = self._connect().wait_return(name, max(seconds, 0))
+        except Error as exc:
+            verdict = f"unknown: {exc}"
+            if isinstance(exc, Unavailable):
                 # A cluster that is away is not asked again for each of many leases.
-                self._trouble = verdict
+                self._cluster_error = verdict
             return verdict
-        if not ended.result:
+        if not result.result:
             return "still being cleaned"
-        return " ".join((Return.Result.Name(ended.result).removeprefix("RESULT_").lower(), ended.reason)).strip()
+        return " ".join((Return.Result.Name(result.result).removeprefix("RESULT_").lower(), result.reason)).strip()
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: Any) -> None:  # noqa: ANN401
@@ -166,9 +168,9 @@ class Leases:
         if not self.rows:
             return
         terminalreporter.section("Remuda workers")
-        well = [row for row in self.rows if row[2] in ("accepted", "retired")]
+        clean = [row for row in self.rows if row[2] in ("accepted", "retired")]
         workers = len({row[0] for row in self.rows})
-        terminalreporter.line(f"{len(self.rows)} leases of {workers} workers, {len(well)} returned clean")
+        terminalreporter.line(f"{len(self.rows)} leases of {workers} workers, {len(clean)} returned clean")
         for worker, name, verdict, tests in self.rows:
             if terminalreporter.verbosity > 0 or verdict not in ("accepted", "retired"):
                 terminalreporter.line(f"{worker}  {verdict}  {name.rpartition('/')[2]}  {' '.join(tests)}")

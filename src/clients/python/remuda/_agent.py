@@ -13,9 +13,9 @@ from grpc import ChannelConnectivity, StatusCode
 
 from remuda import _fork, _rpc
 from remuda._cluster import Cluster
-from remuda._connections import AGENT, Way, agent_address
-from remuda._tls import certificate
-from remuda._token import is_private
+from remuda._connections import PINNED_AGENT_ENDPOINT, Link, agent_address
+from remuda._tls import fetch_certificate
+from remuda._token import is_loopback
 from remuda._tunnel import MAX_CHUNK_BYTES, Tunnel
 from remuda.agent.v1.execution_pb2 import LeaseProof
 from remuda.errors import TLS_FAILED, UNREACHABLE, Error, Unavailable
@@ -26,11 +26,11 @@ RELAY_DELAY: Final = 0.2
 CONNECT_TIMEOUT: Final = 3.0
 
 
-async def connect(cluster: Cluster, proof: LeaseProof, endpoint: str) -> Way:
+async def connect(cluster: Cluster, proof: LeaseProof, endpoint: str) -> Link:
     """Return a connection to the agent at `endpoint`. If a replica has to relay it, `proof` authorizes that."""
     channels = cluster.channels
-    pinned = AGENT.fullmatch(endpoint)
-    if not pinned or is_private(pinned[1]):
+    pinned = PINNED_AGENT_ENDPOINT.fullmatch(endpoint)
+    if not pinned or is_loopback(pinned[1]):
         return await channels.agent(endpoint)
     route = channels.routes.get(endpoint)
     if not isinstance(route, _Route):
@@ -38,18 +38,18 @@ async def connect(cluster: Cluster, proof: LeaseProof, endpoint: str) -> Way:
     return await route.connect(cluster, proof)
 
 
-def describe_failure(failed: Error, worker: str, endpoint: str) -> None:
+def describe_failure(exc: Error, worker: str, endpoint: str) -> None:
     """Add the agent's address to an error from the network, and explain why no replica relayed the connection."""
-    if failed.from_cluster or not endpoint or isinstance(failed, _NoRoute):
+    if exc.from_cluster or not endpoint or isinstance(exc, _NoRoute):
         return
     address = agent_address(endpoint)
     note = ""
-    if is_private(address):
+    if is_loopback(address):
         note = "; a loopback address works only on the agent's own host"
-    elif not AGENT.fullmatch(endpoint):
+    elif not PINNED_AGENT_ENDPOINT.fullmatch(endpoint):
         note = "; replicas relay connections only to agents that use TLS"
-    cause = failed.message.removeprefix(f"{address}: ")
-    failed.message = f"the agent of {worker} at {address} does not answer: {cause}{note}"
+    cause = exc.message.removeprefix(f"{address}: ")
+    exc.message = f"the agent of {worker} at {address} does not answer: {cause}{note}"
 
 
 class _NoRoute(Unavailable):
@@ -63,51 +63,51 @@ class _Route:
         self._endpoint = endpoint
         self._digest = digest
         self._lock = asyncio.Lock()
-        self._current: Way | None = None
-        self._relayed: Way | None = None
+        self._current: Link | None = None
+        self._relayed: Link | None = None
         self._port: _LocalPort | None = None
 
-    async def connect(self, cluster: Cluster, proof: LeaseProof) -> Way:
+    async def connect(self, cluster: Cluster, proof: LeaseProof) -> Link:
         """Return the connection that is in use, or else whichever kind is established first."""
         async with self._lock:
             if self._current is None or self._current.channel.get_state() is not ChannelConnectivity.READY:
                 self._current = await self._race(cluster, proof)
             return self._current
 
-    async def _race(self, cluster: Cluster, proof: LeaseProof) -> Way:
+    async def _race(self, cluster: Cluster, proof: LeaseProof) -> Link:
         attempts = [asyncio.create_task(self._connect_directly(cluster))]
         try:
             needed_relay = self._current is not None and self._current is self._relayed
             await asyncio.wait(attempts, timeout=0 if needed_relay else RELAY_DELAY)
-            if attempts[0].done() and isinstance(way := attempts[0].result(), Way):
-                return way
+            if attempts[0].done() and isinstance(link := attempts[0].result(), Link):
+                return link
             attempts.append(asyncio.create_task(self._connect_through_replica(cluster, proof)))
             for finished in asyncio.as_completed(attempts):
-                if isinstance(way := await finished, Way):
-                    return way
-            direct, relayed = (failed for task in attempts if isinstance(failed := task.result(), Error))
+                if isinstance(link := await finished, Link):
+                    return link
+            direct, relayed = (exc for task in attempts if isinstance(exc := task.result(), Error))
             raise self._combine_errors(proof, direct, relayed)
         finally:
             for task in attempts:
                 task.cancel()
             await asyncio.wait(attempts)
 
-    async def _connect_directly(self, cluster: Cluster) -> Way | Error:
+    async def _connect_directly(self, cluster: Cluster) -> Link | Error:
         try:
-            way = await cluster.channels.agent(self._endpoint)
-            await _rpc.connect(way, CONNECT_TIMEOUT)
-        except Error as failed:
-            return failed.with_traceback(None)
-        return way
+            link = await cluster.channels.agent(self._endpoint)
+            await _rpc.connect(link, CONNECT_TIMEOUT)
+        except Error as exc:
+            return exc.with_traceback(None)
+        return link
 
-    async def _connect_through_replica(self, cluster: Cluster, proof: LeaseProof) -> Way | Error:
+    async def _connect_through_replica(self, cluster: Cluster, proof: LeaseProof) -> Link | Error:
         try:
             if self._port is None:
                 self._port = _LocalPort()
                 cluster.channels.keep_running(asyncio.create_task(self._port.serve()))
             if self._relayed is None:
                 await self._port.offer(await Tunnel.open(cluster, proof))
-                roots = await certificate(self._port.address, self._digest)
+                roots = await fetch_certificate(self._port.address, self._digest)
                 self._relayed = cluster.channels.relayed(agent_address(self._endpoint), self._port.address, roots)
             channel = self._relayed.channel
             if channel.get_state() is not ChannelConnectivity.READY:
@@ -115,8 +115,8 @@ class _Route:
                 await asyncio.wait_for(channel.channel_ready(), CONNECT_TIMEOUT)
         except asyncio.TimeoutError:
             return Unavailable(UNREACHABLE, "the TLS handshake timed out", StatusCode.UNAVAILABLE)
-        except Error as failed:
-            return failed.with_traceback(None)
+        except Error as exc:
+            return exc.with_traceback(None)
         return self._relayed
 
     def _combine_errors(self, proof: LeaseProof, direct: Error, relayed: Error) -> Error:

@@ -9,10 +9,18 @@ import random
 from remuda.errors import Error
 
 # Seconds. A leader whose host has vanished is replaced within about a second, and longer pauses would only add to that.
-PAUSE_FIRST = 0.005
-PAUSE_MAX = 0.5
+INITIAL_DELAY = 0.005
+MAX_DELAY = 0.5
 # The reasons that replicas give while the leader changes.
-ELECTION = ("LOG_BEHIND", "NOT_ACCEPTED", "NO_LEADER", "NO_QUORUM", "OUTCOME_UNKNOWN", "SHUTTING_DOWN", "UNATTENDED")
+ELECTION_REASONS = (
+    "LOG_BEHIND",
+    "NOT_ACCEPTED",
+    "NO_LEADER",
+    "NO_QUORUM",
+    "OUTCOME_UNKNOWN",
+    "SHUTTING_DOWN",
+    "UNATTENDED",
+)
 
 
 class Backoff:
@@ -20,7 +28,7 @@ class Backoff:
 
     def __init__(self) -> None:
         """Start with the shortest pause."""
-        self._bound = PAUSE_FIRST
+        self._bound = INITIAL_DELAY
 
     def pause(self, error: Error | None = None) -> float:
         """Return the seconds to wait after a round in which a replica responded with `error`.
@@ -30,6 +38,6 @@ class Backoff:
         """
         limit = self._bound
         if error is not None and error.retry_after is not None:
-            limit = min(error.retry_after, self._bound if error.reason in ELECTION else PAUSE_MAX)
-        self._bound = min(self._bound * 1.5, PAUSE_MAX)
+            limit = min(error.retry_after, self._bound if error.reason in ELECTION_REASONS else MAX_DELAY)
+        self._bound = min(self._bound * 1.5, MAX_DELAY)
         return limit * random.uniform(0.5, 1)

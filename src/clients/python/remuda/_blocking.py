@@ -36,12 +36,12 @@ def _blocking(method: Callable[Concatenate[Any, P], Awaitable[T]]) -> Callable[C
     return call
 
 
-def _making(
-    face: Callable[[T], W], method: Callable[Concatenate[Any, P], Awaitable[T]]
+def _blocking_wrapped(
+    wrapper: Callable[[T], W], method: Callable[Concatenate[Any, P], Awaitable[T]]
 ) -> Callable[Concatenate[Any, P], W]:
     @wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> W:  # noqa: ANN401
-        return face(wait(method(self._inner, *args, **kwargs)))
+        return wrapper(wait(method(self._inner, *args, **kwargs)))
 
     return call
 
@@ -65,7 +65,7 @@ class Process:
         """Made by `start` of a worker."""
         self._inner = inner
         self.args = inner.args
-        self._said: tuple[Any, Any] | None = None
+        self._output: tuple[Any, Any] | None = None
         self.stdin = writer(inner)
         self.stdout, self.stderr = reader(inner, inner.running.out), reader(inner, inner.running.err)
 
@@ -105,13 +105,13 @@ class Process:
         if self.stdin and not self.stdin.closed:
             with suppress(BrokenPipeError):
                 self.stdin.flush()
-        wait(self._inner.running.complete(to_bytes(input, self._inner.text), timeout))
-        if self._said is None:
-            self._said = self.stdout and self.stdout.read(), self.stderr and self.stderr.read()
+        wait(self._inner.running.finish_input_and_wait(to_bytes(input, self._inner.text), timeout))
+        if self._output is None:
+            self._output = self.stdout and self.stdout.read(), self.stderr and self.stderr.read()
         for file in (self.stdin, self.stdout, self.stderr):
             if file:
                 file.close()
-        return self._said
+        return self._output
 
     def write(self, data: str | bytes) -> None:
         """Write to the command's standard input, if it was started with `stdin=subprocess.PIPE`."""
@@ -175,7 +175,7 @@ class Worker:
         self.labels, self.annotations = inner.labels, inner.annotations
 
     run = _blocking(aio.Worker.run)
-    start = _making(Process, aio.Worker.start)
+    start = _blocking_wrapped(Process, aio.Worker.start)
     upload = _blocking(aio.Worker.upload)
     download = _blocking(aio.Worker.download)
     give_back = _blocking(aio.Worker.give_back)
@@ -275,8 +275,8 @@ class Client:
             endpoints, cluster=cluster, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder
         )
 
-    lease = _making(Worker, aio.Client.lease)
-    lease_all = _making(Workers, aio.Client.lease_all)
+    lease = _blocking_wrapped(Worker, aio.Client.lease)
+    lease_all = _blocking_wrapped(Workers, aio.Client.lease_all)
     workers = _blocking(aio.Client.workers)
     wait_return = _blocking(aio.Client.wait_return)
 

@@ -16,12 +16,12 @@ from google.protobuf.message import Message
 from grpc import ChannelConnectivity, StatusCode
 
 from remuda._backoff import Backoff
-from remuda._connections import Channels, Purpose, Way
+from remuda._connections import Channels, Link, Purpose
 from remuda._endpoints import Endpoints, has_https
-from remuda._requests import WINDOW, LogClock, Requests, Ticket, boot_time
+from remuda._requests import REQUEST_WINDOW, LogClock, Requests, Ticket, boot_time
 from remuda._rpc import send
 from remuda._tls import SystemTrust, Trust
-from remuda._token import Metadata, Token, is_private
+from remuda._token import Metadata, Token, is_loopback
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Outcome, Unavailable
 from remuda.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
@@ -34,7 +34,7 @@ CHECK_TIMEOUT = 2.5
 NEW_LEADER_TIMEOUT = 0.1
 # Refusals that a replica gives before it looks for the first answer, or because that is forgotten: they do not say what came
 # of earlier attempts.
-BLIND = (
+INCONCLUSIVE_REASONS = (
     "REQUEST_TOO_OLD",
     "DISK_LOW",
     "UNKNOWN_METHOD",
@@ -47,7 +47,7 @@ BLIND = (
     "WINDOW_TOO_LONG",
 )
 # What other replicas may have: room, or a later release.
-LACKING = ("DISK_LOW", "UNKNOWN_METHOD")
+REPLICA_SPECIFIC_REASONS = ("DISK_LOW", "UNKNOWN_METHOD")
 LEASE_CALLS = (CancelAcquireRequest, GetTimeRequest, RenewLeasesRequest, ReturnWorkerRequest)
 
 
@@ -59,26 +59,26 @@ class WrongCluster(Unavailable):
 
 
 @dataclass(frozen=True)
-class Patience:
+class CallOptions:
     """How many seconds a call is tried in all, and how many at one replica."""
 
     total: float = 10.0
     attempt: float = 2.5
-    first: str | None = None
+    first_endpoint: str | None = None
 
     @classmethod
-    def waiting(cls, wait: float) -> "Patience":
+    def for_wait(cls, wait: float) -> "CallOptions":
         """For a call that is answered only after up to `wait`: also for the way there and back, and one election."""
         return cls(wait + 5.0, wait + 5.0)
 
 
 @dataclass(frozen=True)
-class Answered(Generic[A]):
+class CallResponse(Generic[A]):
     """An answer, the replica that gave it, and when the request was sent."""
 
-    answer: A
+    response: A
     endpoint: str
-    sent: float
+    sent_at: float
 
 
 class Cluster:
@@ -103,54 +103,58 @@ class Cluster:
         self.requests = Requests()
         self.clock = LogClock()
 
-    async def ask(self, request: Message, answer: type[A], patience: Patience = Patience()) -> Answered[A]:
+    async def call(
+        self, request: Message, response_type: type[A], options: CallOptions = CallOptions()
+    ) -> CallResponse[A]:
         """Send a request that can be repeated as it is."""
-        return await _Attempts(self, request, answer, patience, None).run()
+        return await _RetriedCall(self, request, response_type, options, None).run()
 
-    async def write(self, request: Message, answer: type[A], patience: Patience = Patience()) -> A:
+    async def write(self, request: Message, response_type: type[A], options: CallOptions = CallOptions()) -> A:
         """Send a request that changes something, under an id of its own."""
-        until = time.monotonic() + patience.total
-        is_new, is_unknown = True, False
+        deadline = time.monotonic() + options.total
+        is_first_id, is_unknown = True, False
         # The epoch of a lease lets its return have its effect only once, under whatever request id.
         is_fenced = isinstance(request, ReturnWorkerRequest) and request.epoch > 0
         while True:
-            patience = replace(patience, total=until - time.monotonic())
+            options = replace(options, total=deadline - time.monotonic())
             try:
-                with await self.ticket(patience) as ticket:
-                    return await self.write_under(ticket, request, answer, patience)
-            except Error as failed:
+                with await self.ticket(options) as ticket:
+                    return await self.write_with_ticket(ticket, request, response_type, options)
+            except Error as exc:
                 # A cluster that was restored meanwhile forgets all requests of before.
-                is_forgotten = is_fenced and failed.reason == "REQUEST_TOO_OLD"
-                if is_new and (failed.was_too_old or is_forgotten):
-                    is_new, is_unknown = False, failed.outcome == "unknown"
+                is_forgotten = is_fenced and exc.reason == "REQUEST_TOO_OLD"
+                if is_first_id and (exc.was_too_old or is_forgotten):
+                    is_first_id, is_unknown = False, exc.outcome == "unknown"
                     continue
                 if is_unknown:
                     # Perhaps only because the first one had its effect.
-                    failed.outcome = "unknown"
+                    exc.outcome = "unknown"
                 raise
 
-    async def write_under(self, ticket: Ticket, request: Message, answer: type[A], patience: Patience) -> A:
+    async def write_with_ticket(
+        self, ticket: Ticket, request: Message, response_type: type[A], options: CallOptions
+    ) -> A:
         """Write under an id that the caller keeps."""
-        return (await _Attempts(self, request, answer, patience, ticket).run()).answer
+        return (await _RetriedCall(self, request, response_type, options, ticket).run()).response
 
-    async def check(self, way: Way, seconds: float) -> None:
+    async def check(self, link: Link, timeout: float) -> None:
         """Raise an error unless the endpoint belongs to the client's cluster. If unknown, ask it without the token."""
         identity = self.endpoints.identity
-        if way.channel.get_state() is not ChannelConnectivity.READY:
-            identity.distrust(way.peer)
-        if identity.is_verified(way.peer):
+        if link.channel.get_state() is not ChannelConnectivity.READY:
+            identity.distrust(link.peer)
+        if identity.is_verified(link.peer):
             return
         try:
-            header = (await send(way, WhoAmIRequest(), WhoAmIResponse, min(seconds, CHECK_TIMEOUT))).header
-        except Error as failed:
-            if failed.reason == "CLIENT_CLOSED" or (failed.is_passing and not failed.from_cluster):
+            header = (await send(link, WhoAmIRequest(), WhoAmIResponse, min(timeout, CHECK_TIMEOUT))).header
+        except Error as exc:
+            if exc.reason == "CLIENT_CLOSED" or (exc.is_passing and not exc.from_cluster):
                 # The caller's own request was not sent.
-                failed.outcome = "absent"
+                exc.outcome = "absent"
                 raise
             # The first release does not know the call, but its error has the cluster id too.
-            header = _header_of(failed)
+            header = _header_of(exc)
         # A replica that is cut off from its cluster responds as well.
-        self.observe(way.peer, header, is_serving=False)
+        self.observe(link.peer, header, is_serving=False)
 
     def observe(self, endpoint: str, header: ResponseHeader, *, is_serving: bool, outcome: Outcome = "absent") -> None:
         """Record a message that an endpoint has just sent. Raise WrongCluster with `outcome` if another cluster sent it."""
@@ -163,137 +167,140 @@ class Cluster:
         if identity.cluster != previous:
             self.endpoints.forget_learned()
         if header.cluster_id:
-            self.endpoints.hint(header.leader_endpoint, header.leader_term)
+            self.endpoints.record_leader(header.leader_endpoint, header.leader_term)
 
-    def hear(self, header: ResponseHeader) -> None:
+    def record_header(self, header: ResponseHeader) -> None:
         """Record the leader and the log time in a message, unless it is from another cluster."""
         if header.cluster_id in ("", self.endpoints.identity.cluster):
-            self.clock.hear(header.log_time_ms)
+            self.clock.record(header.log_time_ms)
             if header.cluster_id:
-                self.endpoints.hint(header.leader_endpoint, header.leader_term)
+                self.endpoints.record_leader(header.leader_endpoint, header.leader_term)
 
-    async def ticket(self, patience: Patience = Patience(), *, waits: bool = False) -> Ticket:
+    async def ticket(self, options: CallOptions = CallOptions(), *, waits: bool = False) -> Ticket:
         """Make an id for a request that is tried for so long."""
         now_ms = self.clock.now_ms()
         if now_ms is None:
-            now_ms = (await self.ask(GetTimeRequest(), GetTimeResponse, patience)).answer.header.log_time_ms
-        return self.requests.open(now_ms, max(WINDOW, patience.total), waits=waits)
+            now_ms = (await self.call(GetTimeRequest(), GetTimeResponse, options)).response.header.log_time_ms
+        return self.requests.open(now_ms, max(REQUEST_WINDOW, options.total), waits=waits)
 
 
-class _Attempts(Generic[A]):
+class _RetriedCall(Generic[A]):
     """One call and what came of its attempts so far."""
 
     def __init__(
-        self, cluster: Cluster, request: Message, answer: type[A], patience: Patience, ticket: Ticket | None
+        self, cluster: Cluster, request: Message, response_type: type[A], options: CallOptions, ticket: Ticket | None
     ) -> None:
         self._cluster = cluster
         self._request: Any = type(request)()
         self._request.CopyFrom(request)
-        self._answer = answer
-        self._patience = patience
+        self._response_type = response_type
+        self._options = options
         self._ticket = ticket
         self._purpose = _purpose(request)
         self._has_effect = ticket is not None or isinstance(request, RenewLeasesRequest)
-        self._count = 0
+        self._attempts = 0
         self._metadata: Metadata = ()
         self._tried: set[str] = set()
-        self._misfits: set[str] = set()
+        self._tls_failures: set[str] = set()
         # The last errors in this round of a replica that lacks something, and of one that cannot serve the call yet.
-        self._lacking: Error | None = None
-        self._busy: Error | None = None
+        self._replica_specific_error: Error | None = None
+        self._busy_error: Error | None = None
         self._backoff = Backoff()
-        self._unknown = False
-        self._last: Error | None = None
+        self._is_outcome_unknown = False
+        self._last_error: Error | None = None
 
-    async def run(self) -> Answered[A]:
-        until = time.monotonic() + self._patience.total
-        while (left := until - time.monotonic()) > 0:
-            endpoint = self._choose()
+    async def run(self) -> CallResponse[A]:
+        deadline = time.monotonic() + self._options.total
+        while (remaining := deadline - time.monotonic()) > 0:
+            endpoint = self._choose_endpoint()
             if endpoint is None:
                 # A wrong CA does not become right. If every replica that responded lacks something, the call does not wait for
                 # endpoints that are down, because they may stay down.
-                if self._misfits == self._tried or (self._lacking and not self._busy):
+                if self._tls_failures == self._tried or (self._replica_specific_error and not self._busy_error):
                     break
-                await asyncio.sleep(min(left, self._end_round()))
+                await asyncio.sleep(min(remaining, self._end_round()))
                 continue
-            sent = boot_time()
+            sent_at = boot_time()
             try:
-                answer = await self._send(endpoint, min(left, self._patience.attempt))
-            except Error as failed:
+                response = await self._send(endpoint, min(remaining, self._options.attempt))
+            except Error as exc:
                 # With another token it is another call, and this one had no effect.
-                if failed.code is not StatusCode.UNAUTHENTICATED or not self._cluster.token.replaced(self._metadata):
-                    self._judge(endpoint, failed)
+                if exc.code is not StatusCode.UNAUTHENTICATED or not self._cluster.token.refresh(self._metadata):
+                    self._record_failure(endpoint, exc)
             else:
-                self._cluster.endpoints.succeeded(endpoint)
-                return Answered(answer, endpoint, sent)
-        if self._lacking:
-            self._last = self._busy or self._lacking
-        if self._last is None:
+                self._cluster.endpoints.mark_succeeded(endpoint)
+                return CallResponse(response, endpoint, sent_at)
+        if self._replica_specific_error:
+            self._last_error = self._busy_error or self._replica_specific_error
+        if self._last_error is None:
             raise Unavailable(DEADLINE_PASSED, "no time was left to send the call", StatusCode.DEADLINE_EXCEEDED)
-        self._last.outcome = "unknown" if self._unknown else "absent"
-        raise self._last
+        self._last_error.outcome = "unknown" if self._is_outcome_unknown else "absent"
+        raise self._last_error
 
-    def _choose(self) -> str | None:
-        first = self._patience.first
+    def _choose_endpoint(self) -> str | None:
+        first = self._options.first_endpoint
         return first if first is not None and first not in self._tried else self._cluster.endpoints.choose(self._tried)
 
-    async def _send(self, endpoint: str, seconds: float) -> A:
-        way = self._cluster.channels.get(endpoint, self._purpose)
-        began = time.monotonic()
+    async def _send(self, endpoint: str, timeout: float) -> A:
+        link = self._cluster.channels.get(endpoint, self._purpose)
+        started = time.monotonic()
         # Going to the leader only saves a hop, so do not wait long for an address that may be private to the cluster.
-        is_new = not (self._cluster.endpoints.identity.is_accepted(endpoint) or is_private(endpoint))
-        await self._cluster.check(way, min(seconds, NEW_LEADER_TIMEOUT) if is_new and self._last is None else seconds)
-        seconds = max(seconds - (time.monotonic() - began), 0.0)
-        self._count += 1
+        is_new = not (self._cluster.endpoints.identity.is_accepted(endpoint) or is_loopback(endpoint))
+        await self._cluster.check(
+            link, min(timeout, NEW_LEADER_TIMEOUT) if is_new and self._last_error is None else timeout
+        )
+        timeout = max(timeout - (time.monotonic() - started), 0.0)
+        self._attempts += 1
         if self._ticket is not None:
-            self._request.request.CopyFrom(self._ticket.options(self._count))
+            self._request.request.CopyFrom(self._ticket.options(self._attempts))
         self._metadata = self._cluster.token.metadata
         try:
-            answer = await send(way, self._request, self._answer, seconds, metadata=self._metadata)
-        except Error as failed:
-            if failed.facts.get("cluster_id"):
-                header = _header_of(failed)
-                self._cluster.observe(endpoint, header, is_serving=not failed.is_passing, outcome=failed.outcome)
+            response = await send(link, self._request, self._response_type, timeout, metadata=self._metadata)
+        except Error as exc:
+            if exc.facts.get("cluster_id"):
+                header = _header_of(exc)
+                self._cluster.observe(endpoint, header, is_serving=not exc.is_passing, outcome=exc.outcome)
             raise
-        header = cast("Any", answer).header
+        header = cast("Any", response).header
         if header.cluster_id:
             self._cluster.observe(endpoint, header, is_serving=True, outcome="unknown")
-        if isinstance(answer, GetTimeResponse) and not header.log_time_ms:
+        if isinstance(response, GetTimeResponse) and not header.log_time_ms:
             raise Unavailable("NO_LEADER", f"{endpoint} does not know log time", StatusCode.UNAVAILABLE)
-        self._cluster.clock.hear(header.log_time_ms)
-        return answer
+        self._cluster.clock.record(header.log_time_ms)
+        return response
 
-    def _judge(self, endpoint: str, failed: Error) -> None:
+    def _record_failure(self, endpoint: str, exc: Error) -> None:
         """Raise what no other attempt can mend."""
-        if failed.reason == "REQUEST_TOO_OLD":
+        if exc.reason == "REQUEST_TOO_OLD":
             self._cluster.clock.forget()
         self._tried.add(endpoint)
-        was_unknown, self._unknown = self._unknown, self._has_effect and (self._unknown or failed.outcome == "unknown")
-        if failed.reason in LACKING:
-            self._lacking = failed
-        elif not failed.is_passing:
-            if not failed.from_cluster or (failed.reason in BLIND and was_unknown):
-                failed.outcome = "unknown" if self._unknown else "absent"
-            raise failed
-        elif failed.from_cluster:
-            self._busy = failed
+        was_unknown = self._is_outcome_unknown
+        self._is_outcome_unknown = self._has_effect and (was_unknown or exc.outcome == "unknown")
+        if exc.reason in REPLICA_SPECIFIC_REASONS:
+            self._replica_specific_error = exc
+        elif not exc.is_passing:
+            if not exc.from_cluster or (exc.reason in INCONCLUSIVE_REASONS and was_unknown):
+                exc.outcome = "unknown" if self._is_outcome_unknown else "absent"
+            raise exc
+        elif exc.from_cluster:
+            self._busy_error = exc
         # A replica of an earlier release is still a good choice for other calls.
-        if failed.reason != "UNKNOWN_METHOD":
-            self._cluster.endpoints.failed(endpoint)
-        if failed.reason == TLS_FAILED:
-            self._misfits.add(endpoint)
+        if exc.reason != "UNKNOWN_METHOD":
+            self._cluster.endpoints.mark_failed(endpoint)
+        if exc.reason == TLS_FAILED:
+            self._tls_failures.add(endpoint)
         # Errors of the client's own cluster say more.
-        if self._last is None or not isinstance(failed, WrongCluster):
-            self._last = failed
+        if self._last_error is None or not isinstance(exc, WrongCluster):
+            self._last_error = exc
 
     def _end_round(self) -> float:
         """Forget which endpoints were tried, and return the seconds to wait before the next round."""
-        pause = self._backoff.pause(self._busy)
-        if self._lacking:
-            self._last = self._busy
-        self._lacking = self._busy = None
+        pause = self._backoff.pause(self._busy_error)
+        if self._replica_specific_error:
+            self._last_error = self._busy_error
+        self._replica_specific_error = self._busy_error = None
         self._tried.clear()
-        self._misfits.clear()
+        self._tls_failures.clear()
         return pause
 
 

@@ -11,14 +11,14 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypedDict, cast
 
-from remuda._output import Taker
+from remuda._output import OutputWriter
 from remuda.agent.v1.execution_pb2 import ExecuteRequest, ExitStatus
 
-Word = str | bytes | os.PathLike[Any]
-Args = Word | Sequence[Word]
+Argument = str | bytes | os.PathLike[Any]
+Args = Argument | Sequence[Argument]
 
 # Starts what follows the program `$3` in the folder `$1`, with the umask `$2` if there is one. Every shell has this built in.
-ELSEWHERE = """
+LAUNCH_SCRIPT = """
 cannot() { printf %s "$0$1" >&2; exit 127; }
 [ -n "$1" ] && CDPATH= cd -P "$1" 2> /dev/null || {
   if [ -d "$1" ]; then cannot 'EACCES folder: not permitted'; fi
@@ -54,22 +54,22 @@ NOT_FOUND_STATUS = 127
 
 # Why arguments of `subprocess.Popen` are refused unless they ask for nothing.
 NO_FILES = "open files of this process do not exist on the worker: use `stdin`, or `upload`"
-NO_WINDOWS = "it is only supported on Windows"
-OWN_USER = "commands run as the worker's user and groups"
-REFUSED: dict[str, tuple[tuple[object, ...], str]] = {
+WINDOWS_ONLY = "it is only supported on Windows"
+FIXED_USER = "commands run as the worker's user and groups"
+UNSUPPORTED_OPTIONS: dict[str, tuple[tuple[object, ...], str]] = {
     "preexec_fn": ((None,), "no function of this process can run on the worker: use a script with `shell=True`"),
     "pass_fds": ((None, (), []), NO_FILES),
-    "user": ((None,), OWN_USER),
-    "group": ((None,), OWN_USER),
-    "extra_groups": ((None,), OWN_USER),
-    "startupinfo": ((None,), NO_WINDOWS),
-    "creationflags": ((None, 0), NO_WINDOWS),
+    "user": ((None,), FIXED_USER),
+    "group": ((None,), FIXED_USER),
+    "extra_groups": ((None,), FIXED_USER),
+    "startupinfo": ((None,), WINDOWS_ONLY),
+    "creationflags": ((None, 0), WINDOWS_ONLY),
     "restore_signals": ((None, True), "commands always start with default signal handlers"),
     "process_group": ((None, 0), "each command has a process group of its own"),
 }
 
 
-class Local(TypedDict, total=False):
+class LocalOptions(TypedDict, total=False):
     """Arguments of `subprocess.Popen` that have nothing to change on a worker."""
 
     preexec_fn: None
@@ -89,10 +89,10 @@ class Local(TypedDict, total=False):
 
 
 # What a copy of `os.environ` says about this machine, and the worker knows better.
-OF_THIS_MACHINE = re.compile(r"PATH|HOME|PWD|OLDPWD|SHLVL|_|USER|LOGNAME|SHELL|XDG_.*_(HOME|DIR)")
-VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+HOST_SPECIFIC_VARIABLES = re.compile(r"PATH|HOME|PWD|OLDPWD|SHLVL|_|USER|LOGNAME|SHELL|XDG_.*_(HOME|DIR)")
+SHELL_VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # The name of a program, and not a script.
-NAME = re.compile(r"[\w./+-]+")
+PROGRAM_NAME = re.compile(r"[\w./+-]+")
 
 
 class Command:
@@ -103,95 +103,97 @@ class Command:
         args: Args,
         *,
         shell: bool,
-        executable: Word | None,
-        cwd: Word | None,
+        executable: Argument | None,
+        cwd: Argument | None,
         env: Mapping[Any, Any] | None,
         umask: int,
-        local: Local,
+        local: LocalOptions,
     ) -> None:
         """Refuse what cannot be meant on a worker."""
-        _check_local(cast("Mapping[str, object]", local))
-        words = _words(args, shell=shell, executable=executable)
+        _check_local_options(cast("Mapping[str, object]", local))
+        argv = _argv(args, shell=shell, executable=executable)
         self.args = args
-        self._program = words[0]
-        variables = _variables(env or {})
-        self._folder = None if cwd is None else _text(cwd)
-        self._complaint: _Complaint | None = None
-        if self._folder is not None or umask >= 0:
-            self._complaint = _Complaint()
-            folder = "." if self._folder is None else self._folder
+        self._program = argv[0]
+        variables = _environment(env or {})
+        self._directory = None if cwd is None else _to_str(cwd)
+        self._launch_error: _LaunchErrorFilter | None = None
+        if self._directory is not None or umask >= 0:
+            self._launch_error = _LaunchErrorFilter()
+            directory = "." if self._directory is None else self._directory
             # `-` alone would be the folder before.
-            folder = f"./{folder}" if folder.startswith("-") else folder
+            directory = f"./{directory}" if directory.startswith("-") else directory
             mask = f"{umask:o}" if umask >= 0 else ""
-            if odd := [f"{name}={value}" for name, value in variables.items() if not VARIABLE.fullmatch(name)]:
+            if non_shell_variables := [
+                f"{name}={value}" for name, value in variables.items() if not SHELL_VARIABLE_NAME.fullmatch(name)
+            ]:
                 # Some shells pass on only what can be a variable of theirs.
-                words = ["env", *odd, *words]
-            mark = self._complaint.mark.decode()
-            words = ["/bin/sh", "-c", ELSEWHERE, mark, folder, mask, self._program, *words]
-        self._started = words[0]
-        self.request = ExecuteRequest(command=words, env=variables)
+                argv = ["env", *non_shell_variables, *argv]
+            marker = self._launch_error.marker.decode()
+            argv = ["/bin/sh", "-c", LAUNCH_SCRIPT, marker, directory, mask, self._program, *argv]
+        self._executable = argv[0]
+        self.request = ExecuteRequest(command=argv, env=variables)
 
-    def hear(self, sink: Taker) -> Taker:
+    def wrap_stderr(self, sink: OutputWriter) -> OutputWriter:
         """Give what takes standard error in place of `sink`."""
-        if self._complaint is None:
+        if self._launch_error is None:
             return sink
-        self._complaint.sink = sink
-        return self._complaint
+        self._launch_error.sink = sink
+        return self._launch_error
 
     async def end(self) -> None:
         """Pass on all output: the command has ended."""
-        if self._complaint and not self._complaint.is_made:
-            await self._complaint.pass_on()
+        if self._launch_error and not self._launch_error.has_error:
+            await self._launch_error.flush()
 
-    def status(self, ended: ExitStatus) -> int:
+    def status(self, exit_status: ExitStatus) -> int:
         """Give the status as `subprocess` has it, or raise what that raises where a program cannot be started."""
-        if self._complaint and self._complaint.is_made:
-            said = self._complaint.said.decode(errors="replace").partition(" ")[2]
-            if said.startswith(":"):
+        if self._launch_error and self._launch_error.has_error:
+            report = self._launch_error.buffered.decode(errors="replace").partition(" ")[2]
+            if report.startswith(":"):
                 # The checks passed but `exec` failed, so this is the shell's own message.
-                if ended.code == NOT_FOUND_STATUS:
-                    words = f"{self._program} needs a dynamic loader or interpreter that does not exist on the worker"
-                    raise FileNotFoundError(errno.ENOENT, words, self._program)
-                raise PermissionError(errno.EACCES, f"not executable on the worker{said.rstrip()}", self._program)
-            number, subject, words = said.split(" ", 2)
+                if exit_status.code == NOT_FOUND_STATUS:
+                    message = f"{self._program} needs a dynamic loader or interpreter that does not exist on the worker"
+                    raise FileNotFoundError(errno.ENOENT, message, self._program)
+                raise PermissionError(errno.EACCES, f"not executable on the worker{report.rstrip()}", self._program)
+            errno_name, subject, message = report.split(" ", 2)
             if subject == "interpreter:":
-                raise FileNotFoundError(errno.ENOENT, _missing_interpreter(self._program, words), self._program)
-            file = self._folder if subject == "folder:" else self._program
-            raise OSError(getattr(errno, number), f"{words} on the worker", file)
-        if ended.failure.startswith(f"NOT_FOUND: {self._started} needs "):
-            raise FileNotFoundError(errno.ENOENT, ended.failure.removeprefix("NOT_FOUND: "), self._started)
-        if ended.failure.startswith("NOT_FOUND"):
-            raise FileNotFoundError(errno.ENOENT, "no such program on the worker", self._started)
-        if ended.failure.startswith("NOT_EXECUTABLE"):
-            raise PermissionError(errno.EACCES, "not executable on the worker", self._started)
-        if ended.failure:
-            raise OSError(ended.failure)
-        return -ended.signal or ended.code
+                raise FileNotFoundError(errno.ENOENT, _missing_interpreter(self._program, message), self._program)
+            file = self._directory if subject == "folder:" else self._program
+            raise OSError(getattr(errno, errno_name), f"{message} on the worker", file)
+        if exit_status.failure.startswith(f"NOT_FOUND: {self._executable} needs "):
+            raise FileNotFoundError(errno.ENOENT, exit_status.failure.removeprefix("NOT_FOUND: "), self._executable)
+        if exit_status.failure.startswith("NOT_FOUND"):
+            raise FileNotFoundError(errno.ENOENT, "no such program on the worker", self._executable)
+        if exit_status.failure.startswith("NOT_EXECUTABLE"):
+            raise PermissionError(errno.EACCES, "not executable on the worker", self._executable)
+        if exit_status.failure:
+            raise OSError(exit_status.failure)
+        return -exit_status.signal or exit_status.code
 
 
-class _Complaint:
+class _LaunchErrorFilter:
     """Passes output on, except for the complaint of a shell that cannot start the command."""
 
     def __init__(self) -> None:
-        self.mark = f"remuda:{uuid.uuid4().hex} ".encode()
-        self.said = b""
-        self.sink: Taker | None = None
-        self._is_over = False
+        self.marker = f"remuda:{uuid.uuid4().hex} ".encode()
+        self.buffered = b""
+        self.sink: OutputWriter | None = None
+        self._is_passing_through = False
 
     @property
-    def is_made(self) -> bool:
-        return self.said.startswith(self.mark)
+    def has_error(self) -> bool:
+        return self.buffered.startswith(self.marker)
 
     async def write(self, data: bytes) -> None:
-        self.said += data
-        if self._is_over or not (self.is_made or self.mark.startswith(self.said)):
-            await self.pass_on()
+        self.buffered += data
+        if self._is_passing_through or not (self.has_error or self.marker.startswith(self.buffered)):
+            await self.flush()
 
-    async def pass_on(self) -> None:
-        self._is_over = True
-        said, self.said = self.said, b""
-        if said and self.sink:
-            await self.sink.write(said)
+    async def flush(self) -> None:
+        self._is_passing_through = True
+        buffered, self.buffered = self.buffered, b""
+        if buffered and self.sink:
+            await self.sink.write(buffered)
 
 
 def _missing_interpreter(program: str, interpreter: str) -> str:
@@ -201,52 +203,52 @@ def _missing_interpreter(program: str, interpreter: str) -> str:
     return f"{program} needs the interpreter {shown}, which does not exist on the worker{advice}"
 
 
-def _check_local(given: Mapping[str, object]) -> None:
-    for name, value in given.items():
-        if name not in Local.__annotations__:
+def _check_local_options(options: Mapping[str, object]) -> None:
+    for name, value in options.items():
+        if name not in LocalOptions.__annotations__:
             raise TypeError(f"unexpected keyword argument {name!r}")
         if name == "bufsize" and not isinstance(value, int | None):
             raise TypeError("bufsize must be an integer")
-        permitted, why = REFUSED.get(name, ((value,), ""))
+        permitted, explanation = UNSUPPORTED_OPTIONS.get(name, ((value,), ""))
         if value not in permitted:
-            raise ValueError(f"{name} cannot be {value!r} for a command on a worker: {why}")
+            raise ValueError(f"{name} cannot be {value!r} for a command on a worker: {explanation}")
 
 
-def _words(args: Args, *, shell: bool, executable: Word | None) -> list[str]:
+def _argv(args: Args, *, shell: bool, executable: Argument | None) -> list[str]:
     """Give the program and its arguments."""
-    words = [_text(args)] if isinstance(args, str | bytes | os.PathLike) else [_text(each) for each in args]
-    if not words:
+    argv = [_to_str(args)] if isinstance(args, str | bytes | os.PathLike) else [_to_str(each) for each in args]
+    if not argv:
         raise ValueError("the command is empty")
     # `sh -c` takes the further items of a list for arguments of its own. Nobody means that who names a program.
-    if shell and (len(words) == 1 or not NAME.fullmatch(words[0])):
-        return [_text(executable or "/bin/sh"), "-c", *words]
+    if shell and (len(argv) == 1 or not PROGRAM_NAME.fullmatch(argv[0])):
+        return [_to_str(executable or "/bin/sh"), "-c", *argv]
     if executable is not None and not shell:
         # The program sees this as its own name, too: an agent starts what it calls.
-        words[0] = _text(executable)
-    return words
+        argv[0] = _to_str(executable)
+    return argv
 
 
-def _variables(env: Mapping[Any, Any]) -> dict[str, str]:
+def _environment(env: Mapping[Any, Any]) -> dict[str, str]:
     """Give the variables for a command: with `subprocess` one copies `os.environ` to add to them."""
-    variables = {_text(name): _text(value) for name, value in env.items()}
+    variables = {_to_str(name): _to_str(value) for name, value in env.items()}
     if any(not name or "=" in name for name in variables):
         raise ValueError("illegal environment variable name")
     if os.environ.keys() <= variables.keys():
         return {
             name: value
             for name, value in variables.items()
-            if not OF_THIS_MACHINE.fullmatch(name) or value != os.environ.get(name)
+            if not HOST_SPECIFIC_VARIABLES.fullmatch(name) or value != os.environ.get(name)
         }
     return variables
 
 
-def _text(word: Word) -> str:
+def _to_str(argument: Argument) -> str:
     """Give a word as the protocol has it."""
-    text = os.fsdecode(word)
+    text = os.fsdecode(argument)
     if "\0" in text:
         raise ValueError("embedded null byte")
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise ValueError(f"{word!r} is not valid UTF-8, as arguments and environment variables must be") from None
+        raise ValueError(f"{argument!r} is not valid UTF-8, as arguments and environment variables must be") from None
     return text

@@ -24,16 +24,16 @@ import grpc
 
 from remuda import _fork
 from remuda._endpoints import address
-from remuda._tls import SystemTrust, Trust, certificate
+from remuda._tls import SystemTrust, Trust, fetch_certificate
 from remuda.errors import Error, Outcome, error
 
 Purpose = Literal["leases", "waits", "watches", "others"]
 Options = Sequence[tuple[str, object]]
 
 # Connections of one kind to one replica; further calls share them.
-CONNECTIONS = 8
+MAX_CONNECTIONS = 8
 # Calls on a connection before another is opened: a little less than a replica takes.
-CALLS = 1_000
+CALLS_PER_CONNECTION = 1_000
 OPTIONS: Final = (
     # A connection on a local network takes milliseconds; one that takes a second goes to a dead host.
     ("grpc.min_reconnect_backoff_ms", 1_000),
@@ -68,13 +68,13 @@ RELAYED_OPTIONS: Final = {
 }
 
 # An endpoint of an agent that shows the certificate with this SHA-256, whose name only gRPC wants to know.
-AGENT: Final = re.compile(r"https://([^/?#]+)#sha256:([0-9a-f]{64})")
-AGENT_NAME: Final = ("grpc.ssl_target_name_override", "agent.remuda.internal")
+PINNED_AGENT_ENDPOINT: Final = re.compile(r"https://([^/?#]+)#sha256:([0-9a-f]{64})")
+AGENT_NAME_OPTION: Final = ("grpc.ssl_target_name_override", "agent.remuda.internal")
 
 
 def agent_address(endpoint: str) -> str:
     """Give where an agent listens, as `host:port`."""
-    pinned = AGENT.fullmatch(endpoint)
+    pinned = PINNED_AGENT_ENDPOINT.fullmatch(endpoint)
     return pinned[1] if pinned else address(endpoint)
 
 
@@ -87,7 +87,7 @@ class Connection:
         self.calls = 0
 
     @contextmanager
-    def used(self) -> Iterator[None]:
+    def count_call(self) -> Iterator[None]:
         """Count a call for as long as the block lasts."""
         self.calls += 1
         try:
@@ -95,16 +95,16 @@ class Connection:
         finally:
             self.calls -= 1
 
-    def follow(self, call: grpc.aio.Call) -> None:
+    def count_until_done(self, call: grpc.aio.Call) -> None:
         """Count a call until it ends, also where nobody waits for that."""
         self.calls += 1
-        call.add_done_callback(self._end)
+        call.add_done_callback(self._on_call_done)
 
-    def _end(self, _: object) -> None:
+    def _on_call_done(self, _: object) -> None:
         self.calls -= 1
 
 
-class _Grpc:
+class _GrpcEnvironment:
     """What gRPC is told when it begins, unless the program has said something else.
 
     Its calls at each fork abort some of the new processes, such as those of `subprocess` with a `preexec_fn`. Without them it
@@ -114,19 +114,19 @@ class _Grpc:
     variables: Final = {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "ERROR"}
 
     @contextmanager
-    def begun(self) -> Iterator[None]:
+    def applied(self) -> Iterator[None]:
         """Have it find its variables, and nobody else."""
         _fork.record_grpc_use()
-        ours = {name: value for name, value in self.variables.items() if name not in os.environ}
-        os.environ.update(ours)
+        added = {name: value for name, value in self.variables.items() if name not in os.environ}
+        os.environ.update(added)
         try:
             yield
         finally:
-            for name in ours:
+            for name in added:
                 os.environ.pop(name, None)
 
 
-_GRPC = _Grpc()
+_GRPC_ENVIRONMENT = _GrpcEnvironment()
 
 
 def check_process() -> None:
@@ -134,12 +134,12 @@ def check_process() -> None:
     if _fork.is_forked_child():
         raise RuntimeError("this process was forked from one that used remuda: use the `spawn` start method")
     if not all(isinstance(each, BuiltinFunctionType) for each in (threading.get_ident, select.select)):
-        way = "`gevent.monkey.patch_all(thread=False, select=False)`"
-        raise RuntimeError(f"gRPC needs Python's own threads and `select`, which gevent has replaced: call {way}")
+        remedy = "`gevent.monkey.patch_all(thread=False, select=False)`"
+        raise RuntimeError(f"gRPC needs Python's own threads and `select`, which gevent has replaced: call {remedy}")
 
 
 @dataclass(frozen=True)
-class Way:
+class Link:
     """A connection, to whom it leads, and the certificates that are trusted there; without any it is plain text."""
 
     connection: Connection
@@ -160,7 +160,7 @@ class Channels:
         """None yet."""
         self.is_closed = False
         self._trust = trust
-        self._agents: dict[str, bytes] = {}
+        self._agent_certificates: dict[str, bytes] = {}
         # A connection goes on with the certificates that were trusted at its beginning.
         self._open: dict[tuple[str, Purpose, bytes | None], list[Connection]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -177,49 +177,51 @@ class Channels:
         """Let a task run until the client is closed."""
         self._tasks.append(_fork.protect(task))
 
-    def get(self, endpoint: str, purpose: Purpose = "others") -> Way:
+    def get(self, endpoint: str, purpose: Purpose = "others") -> Link:
         """Give the connection to a replica for the next call of this kind."""
         options = BULK_OPTIONS if purpose == "watches" else OPTIONS
-        return self._way(endpoint, purpose, self._trust.roots if self._trust else None, options)
+        return self._pooled_link(endpoint, purpose, self._trust.roots if self._trust else None, options)
 
-    async def agent(self, endpoint: str) -> Way:
+    async def agent(self, endpoint: str) -> Link:
         """Give the connection to an agent, as a lease names it."""
-        pinned = AGENT.fullmatch(endpoint)
+        pinned = PINNED_AGENT_ENDPOINT.fullmatch(endpoint)
         if not pinned:
-            return self._way(address(endpoint), "waits", None, BULK_OPTIONS)
-        if endpoint not in self._agents:
-            self._agents[endpoint] = await certificate(pinned[1], pinned[2])
-        return self._way(pinned[1], "waits", self._agents[endpoint], (*BULK_OPTIONS, AGENT_NAME), is_agent=True)
+            return self._pooled_link(address(endpoint), "waits", None, BULK_OPTIONS)
+        if endpoint not in self._agent_certificates:
+            self._agent_certificates[endpoint] = await fetch_certificate(pinned[1], pinned[2])
+        return self._pooled_link(
+            pinned[1], "waits", self._agent_certificates[endpoint], (*BULK_OPTIONS, AGENT_NAME_OPTION), is_agent=True
+        )
 
-    def dedicated(self, endpoint: str) -> Way:
+    def dedicated(self, endpoint: str) -> Link:
         """Return a new connection to a replica, which the caller must close."""
         roots = self.get(endpoint).roots
-        return Way(_open_connection(endpoint, roots, BULK_OPTIONS), endpoint, roots)
+        return Link(_open_connection(endpoint, roots, BULK_OPTIONS), endpoint, roots)
 
-    def relayed(self, peer: str, local_address: str, roots: bytes) -> Way:
+    def relayed(self, peer: str, local_address: str, roots: bytes) -> Link:
         """Return a new connection to the agent at `peer`, which a replica relays from `local_address`."""
         self._check_usable()
-        options = (*(dict(BULK_OPTIONS) | RELAYED_OPTIONS).items(), AGENT_NAME)
+        options = (*(dict(BULK_OPTIONS) | RELAYED_OPTIONS).items(), AGENT_NAME_OPTION)
         connection = _open_connection(local_address, roots, options)
         self._open[local_address, "waits", roots] = [connection]
-        return Way(connection, peer, roots, is_agent=True)
+        return Link(connection, peer, roots, is_agent=True)
 
-    def _way(
+    def _pooled_link(
         self, peer: str, purpose: Purpose, roots: bytes | None, options: Options, *, is_agent: bool = False
-    ) -> Way:
+    ) -> Link:
         self._check_usable()
         connections = self._open.setdefault((peer, purpose, roots), [])
-        if len(connections) < CONNECTIONS and all(each.calls >= CALLS for each in connections):
+        if len(connections) < MAX_CONNECTIONS and all(each.calls >= CALLS_PER_CONNECTION for each in connections):
             connections.append(_open_connection(peer, roots, options))
-        return Way(min(connections, key=lambda each: each.calls), peer, roots, is_agent)
+        return Link(min(connections, key=lambda each: each.calls), peer, roots, is_agent)
 
     def _check_usable(self) -> None:
         check_process()
         if self.is_closed:
-            raise closed("absent")
-        self._follow_loop()
+            raise closed_error("absent")
+        self._adopt_running_loop()
 
-    def _follow_loop(self) -> None:
+    def _adopt_running_loop(self) -> None:
         """Begin anew in another event loop, as each test has one: connections end with theirs."""
         loop = asyncio.get_running_loop()
         if self._loop is loop:
@@ -246,12 +248,12 @@ class Channels:
 
 
 def _open_connection(peer: str, roots: bytes | None, options: Options) -> Connection:
-    with _GRPC.begun():
+    with _GRPC_ENVIRONMENT.applied():
         if roots:
             return Connection(grpc.aio.secure_channel(peer, grpc.ssl_channel_credentials(roots), options=options))
         return Connection(grpc.aio.insecure_channel(peer, options=options))
 
 
-def closed(outcome: Outcome) -> Error:
+def closed_error(outcome: Outcome) -> Error:
     """Make the error of a call that the end of its client has ended."""
     return error("CLIENT_CLOSED", "the client was closed", grpc.StatusCode.FAILED_PRECONDITION, outcome)

@@ -13,35 +13,35 @@ from typing import Any
 from remuda import _script
 from remuda._execution import Execution
 from remuda._files import Receiver, Report, Sender
-from remuda._output import Sink, Taker
-from remuda._process import check_whole
+from remuda._output import OutputWriter, Sink
+from remuda._process import check_output_complete
 from remuda._signals import SIGTERM
-from remuda._threads import aside
+from remuda._threads import run_in_thread
 from remuda.agent.v1.execution_pb2 import ExecuteRequest, ExitStatus, FileCopy, ReceivedFiles, SentFiles
 
-Execute = Callable[[Taker, Taker], Execution]
+ExecutionFactory = Callable[[OutputWriter, OutputWriter], Execution]
 """Makes a command of the lease, with these for its output and its errors."""
 
 # A program that no machine has, for agents that know only commands.
-NONE = ["/proc/remuda/none"]
+PLACEHOLDER_COMMAND = ["/proc/remuda/none"]
 # Pieces between the thread and the connection.
-PIECES = 3
+QUEUE_SIZE = 3
 # Seconds for a thread to remove what it has, once the copy has failed.
-REMOVAL = 10.0
+CLEANUP_TIMEOUT = 10.0
 
 
-class Pieces:
+class ChunkQueue:
     """The bytes of a copy between the thread that has the files and the task that has the connection."""
 
     def __init__(self) -> None:
         """Belong to the running loop."""
         self._loop = asyncio.get_running_loop()
-        self._queue: asyncio.Queue[bytes] = asyncio.Queue(PIECES)
-        self._is_over = False
+        self._queue: asyncio.Queue[bytes] = asyncio.Queue(QUEUE_SIZE)
+        self._is_closed = False
 
     async def write(self, data: bytes) -> None:
         """Take bytes for the thread, when there is room for them. Nothing is the end."""
-        if not self._is_over:
+        if not self._is_closed:
             await self._queue.put(data)
 
     async def read(self) -> bytes:
@@ -50,120 +50,124 @@ class Pieces:
 
     def put(self, data: bytes) -> None:
         """Do the same in the thread."""
-        if self._is_over:
+        if self._is_closed:
             raise BrokenPipeError
         asyncio.run_coroutine_threadsafe(self._queue.put(data), self._loop).result()
 
     def get(self) -> bytes:
         """Do the same in the thread."""
-        return b"" if self._is_over else asyncio.run_coroutine_threadsafe(self._queue.get(), self._loop).result()
+        return b"" if self._is_closed else asyncio.run_coroutine_threadsafe(self._queue.get(), self._loop).result()
 
     def close(self) -> None:
         """End the thread's waiting."""
-        self._is_over = True
+        self._is_closed = True
         while not self._queue.empty():
             self._queue.get_nowait()
         self._queue.put_nowait(b"")
 
 
-async def upload(execute: Execute, source: str, target: str) -> None:
+async def upload(execute: ExecutionFactory, source: str, target: str) -> None:
     """Copy to the worker."""
-    said = Sink(subprocess.PIPE, sys.stderr)
-    execution = execute(Sink(subprocess.DEVNULL, sys.stdout), said)
+    stderr = Sink(subprocess.PIPE, sys.stderr)
+    execution = execute(Sink(subprocess.DEVNULL, sys.stdout), stderr)
     files = ReceivedFiles(path=os.fsencode(target or "."))
-    request = ExecuteRequest(command=NONE, input=True, copy=FileCopy(receive=files))
+    request = ExecuteRequest(command=PLACEHOLDER_COMMAND, input=True, copy=FileCopy(receive=files))
     if not (await execution.while_held(execution.start(request))).copies:
-        said = Sink(subprocess.PIPE, sys.stderr)
-        execution = execute(Sink(subprocess.DEVNULL, sys.stdout), said)
-        await execution.while_held(_script.upload(execution, said, source, target))
+        stderr = Sink(subprocess.PIPE, sys.stderr)
+        execution = execute(Sink(subprocess.DEVNULL, sys.stdout), stderr)
+        await execution.while_held(_script.upload(execution, stderr, source, target))
         return
-    await execution.while_held(_upload(execution, said, source))
+    await execution.while_held(_upload(execution, stderr, source))
 
 
-async def _upload(execution: Execution, said: Sink, source: str) -> None:
-    pieces, report = Pieces(), Report()
+async def _upload(execution: Execution, stderr: Sink, source: str) -> None:
+    chunks, report = ChunkQueue(), Report()
 
     def read() -> None:
         try:
-            Sender(pieces.put, report).send(source)
+            Sender(chunks.put, report).send(source)
         finally:
-            pieces.put(b"")
+            chunks.put(b"")
 
-    async def give() -> None:
-        while piece := await pieces.read():
-            await execution.write(piece)
+    async def send() -> None:
+        while chunk := await chunks.read():
+            await execution.write(chunk)
         await reading
         await execution.write(b"", end=True)
 
-    reading = asyncio.ensure_future(aside(read))
-    receiving, sending = asyncio.create_task(execution.read()), asyncio.create_task(give())
+    reading = asyncio.ensure_future(run_in_thread(read))
+    receiving, sending = asyncio.create_task(execution.read()), asyncio.create_task(send())
     try:
         # A command that ends before its input has failed.
-        await _first(receiving, sending)
+        await _wait_for_first(receiving, sending)
         if sending.done():
             sending.result()
-        _check(await receiving, said, report)
+        _check(await receiving, stderr, report)
     finally:
         sending.cancel()
-        pieces.close()
+        chunks.close()
         if not receiving.done():
             receiving.cancel()
             # It removes what it has.
             await execution.signal(SIGTERM)
-        await _end(receiving, sending, reading)
+        await _wait_for_cleanup(receiving, sending, reading)
 
 
-async def download(execute: Execute, source: str, target: str) -> None:
+async def download(execute: ExecutionFactory, source: str, target: str) -> None:
     """Copy from the worker."""
-    pieces, said = Pieces(), Sink(subprocess.PIPE, sys.stderr)
-    execution = execute(pieces, said)
-    request = ExecuteRequest(command=NONE, copy=FileCopy(send=SentFiles(paths=[os.fsencode(source or ".")])))
+    chunks, stderr = ChunkQueue(), Sink(subprocess.PIPE, sys.stderr)
+    execution = execute(chunks, stderr)
+    request = ExecuteRequest(
+        command=PLACEHOLDER_COMMAND, copy=FileCopy(send=SentFiles(paths=[os.fsencode(source or ".")]))
+    )
     if not (await execution.while_held(execution.start(request))).copies:
-        arrival, said = _script.Arrival(target, source), Sink(subprocess.PIPE, sys.stderr)
-        execution = execute(arrival, said)
-        await execution.while_held(_script.download(execution, said, arrival, source))
+        incoming, stderr = _script.IncomingCopy(target, source), Sink(subprocess.PIPE, sys.stderr)
+        execution = execute(incoming, stderr)
+        await execution.while_held(_script.download(execution, stderr, incoming, source))
         return
-    await execution.while_held(_download(execution, said, pieces, target))
+    await execution.while_held(_download(execution, stderr, chunks, target))
 
 
-async def _download(execution: Execution, said: Sink, pieces: Pieces, target: str) -> None:
+async def _download(execution: Execution, stderr: Sink, chunks: ChunkQueue, target: str) -> None:
     report = Report()
-    writing = asyncio.ensure_future(aside(Receiver(target, pieces.get, report).receive))
+    writing = asyncio.ensure_future(run_in_thread(Receiver(target, chunks.get, report).receive))
     reading = asyncio.create_task(execution.read())
     try:
         # A thread that ends first has failed, or has the whole copy.
-        await _first(reading, writing)
+        await _wait_for_first(reading, writing)
         if writing.done():
             writing.result()
-        ended = await reading
-        check_whole(execution, 0)
-        await pieces.write(b"")
+        exit_status = await reading
+        check_output_complete(execution, 0)
+        await chunks.write(b"")
         try:
             await writing
-        except EOFError as failed:
+        except EOFError as exc:
             # The worker has said why.
-            _check(ended, said, report)
-            raise OSError(str(failed)) from None
-        _check(ended, said, report)
+            _check(exit_status, stderr, report)
+            raise OSError(str(exc)) from None
+        _check(exit_status, stderr, report)
     finally:
-        pieces.close()
+        chunks.close()
         if not reading.done():
             reading.cancel()
             await execution.signal(SIGTERM)
-        await _end(reading, writing)
+        await _wait_for_cleanup(reading, writing)
 
 
-async def _first(*work: asyncio.Future[Any]) -> None:
+async def _wait_for_first(*work: asyncio.Future[Any]) -> None:
     await asyncio.wait(work, return_when=asyncio.FIRST_COMPLETED)
 
 
-async def _end(*work: asyncio.Future[Any]) -> None:
-    await asyncio.wait(work, timeout=REMOVAL)
+async def _wait_for_cleanup(*work: asyncio.Future[Any]) -> None:
+    await asyncio.wait(work, timeout=CLEANUP_TIMEOUT)
 
 
-def _check(ended: ExitStatus, said: Sink, report: Report) -> None:
+def _check(exit_status: ExitStatus, stderr: Sink, report: Report) -> None:
     """Raise an error if any file was not copied."""
-    if ended.failure or ended.signal or ended.code:
-        words = str(said.result(text=True)).strip().replace("\n", "; ")
-        report.fail_as(f"on the worker: {ended.failure or words or f'ended with status {ended.code}'}")
+    if exit_status.failure or exit_status.signal or exit_status.code:
+        message = str(stderr.result(text=True)).strip().replace("\n", "; ")
+        report.add_failure(
+            f"on the worker: {exit_status.failure or message or f'ended with status {exit_status.code}'}"
+        )
     report.check()

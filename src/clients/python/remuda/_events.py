@@ -18,11 +18,11 @@ from remuda.v1.event_pb2 import Event, WatchEventsRequest, WatchEventsResponse
 from remuda.v1.pool_pb2 import ListPoolsRequest, ListPoolsResponse
 
 # Seconds. Bookmarks come this often, so that a token is never older; a stream without them is dead.
-PROGRESS = 2
-SILENT = 8.0
+PROGRESS_INTERVAL = 2
+IDLE_TIMEOUT = 8.0
 # The answer to the opening call, and when a watch without a replica is given up.
-OPEN = 5.0
-GIVE_UP = 60.0
+OPEN_TIMEOUT = 5.0
+OUTAGE_TIMEOUT = 60.0
 
 
 class Events:
@@ -34,7 +34,7 @@ class Events:
         """Pass it as `since` to go on after the last event that was given out, also in another process."""
         self._cluster = cluster
         self._request = request
-        self._request.progress_interval.seconds = PROGRESS
+        self._request.progress_interval.seconds = PROGRESS_INTERVAL
         self._stream: Stream[WatchEventsResponse] | None = None
         self._endpoint = ""
         self._metadata = cluster.token.metadata
@@ -43,11 +43,11 @@ class Events:
         self._is_new_stream = True
         self._opening: asyncio.Task[Stream[WatchEventsResponse]] | None = None
         # When the first replica failed since one has served the watch. Whoever reads slowly has not waited for one.
-        self._failing: float | None = None
-        self._gathered: list[Event] = []
+        self._failing_since: float | None = None
+        self._partial_batch: list[Event] = []
         self._ready: deque[Event] = deque()
         self._next_token = self.token
-        self._is_over = False
+        self._is_finished = False
 
     def __aiter__(self) -> "Events":
         """Iterate over the events."""
@@ -66,17 +66,17 @@ class Events:
         After an error that no replica served the watch, the next call tries again.
         """
         while not self._ready:
-            if self._is_over:
+            if self._is_finished:
                 return None
             try:
                 await self._read()
-            except Error as failed:
-                if not self._is_over:
-                    self._leave(failed)
+            except Error as exc:
+                if not self._is_finished:
+                    self._handle_error(exc)
             except asyncio.CancelledError:
                 # gRPC ends a stream whose reader is cancelled. The next call goes on after the last message.
-                self._drop()
-                if not self._is_over:
+                self._close_stream()
+                if not self._is_finished:
                     raise
         event = self._ready.popleft()
         if not self._ready:
@@ -85,28 +85,28 @@ class Events:
 
     async def close(self) -> None:
         """Watch no further. This ends an iteration that goes on elsewhere."""
-        self._is_over = True
+        self._is_finished = True
         if self._opening:
             self._opening.cancel()
-        self._drop()
+        self._close_stream()
 
     async def _read(self) -> None:
         if self._stream is None:
             # A task of its own, so that `close` can end it.
             self._opening = asyncio.create_task(self._open())
             self._stream = await self._opening
-            if self._is_over:
-                self._drop()
+            if self._is_finished:
+                self._close_stream()
                 return
         try:
-            message = await asyncio.wait_for(self._stream.read(), SILENT)
+            message = await asyncio.wait_for(self._stream.read(), IDLE_TIMEOUT)
         except asyncio.TimeoutError:
-            words = f"{self._endpoint} sent nothing for {SILENT:g} s"
-            raise Unavailable(DEADLINE_PASSED, words, StatusCode.DEADLINE_EXCEEDED) from None
+            problem = f"{self._endpoint} sent nothing for {IDLE_TIMEOUT:g} s"
+            raise Unavailable(DEADLINE_PASSED, problem, StatusCode.DEADLINE_EXCEEDED) from None
         if message is not None:
-            self._take(message)
+            self._handle_message(message)
         elif self._request.no_follow:
-            self._is_over = True
+            self._is_finished = True
         else:
             raise Unavailable(UNREACHABLE, f"{self._endpoint} ended the stream", StatusCode.UNAVAILABLE)
 
@@ -114,8 +114,8 @@ class Events:
         request = self._request
         if not (request.resume_token or request.start_revision or request.no_follow):
             # A stream that breaks before its first message would otherwise begin later than the caller asked for.
-            now = await self._cluster.ask(ListPoolsRequest(page_size=1), ListPoolsResponse)
-            request.start_revision = now.answer.header.revision + 1
+            now = await self._cluster.call(ListPoolsRequest(page_size=1), ListPoolsResponse)
+            request.start_revision = now.response.header.revision + 1
         endpoint = self._cluster.endpoints.choose(self._tried)
         if endpoint is None:
             await asyncio.sleep(self._backoff.pause())
@@ -123,58 +123,58 @@ class Events:
             return await self._open()
         self._endpoint = endpoint
         self._tried.add(endpoint)
-        way = self._cluster.channels.get(endpoint, "watches")
-        await self._cluster.check(way, OPEN)
+        link = self._cluster.channels.get(endpoint, "watches")
+        await self._cluster.check(link, OPEN_TIMEOUT)
         self._metadata = self._cluster.token.metadata
         self._is_new_stream = True
-        return await Stream.open(way, request, WatchEventsResponse, OPEN, metadata=self._metadata)
+        return await Stream.open(link, request, WatchEventsResponse, OPEN_TIMEOUT, metadata=self._metadata)
 
-    def _take(self, message: WatchEventsResponse) -> None:
+    def _handle_message(self, message: WatchEventsResponse) -> None:
         # Later messages may have been buffered for a long time, so they say nothing about the endpoint now.
         if self._is_new_stream:
             self._is_new_stream = False
             self._cluster.observe(self._endpoint, message.header, is_serving=True)
-        self._failing = None
+        self._failing_since = None
         self._tried.clear()
         self._backoff = Backoff()
-        self._cluster.hear(message.header)
-        self._gathered.extend(message.events)
+        self._cluster.record_header(message.header)
+        self._partial_batch.extend(message.events)
         if message.more:
             return
         request = self._request
-        self._ready.extend(event for event in self._gathered if event.revision > request.min_revision)
-        self._gathered.clear()
+        self._ready.extend(event for event in self._partial_batch if event.revision > request.min_revision)
+        self._partial_batch.clear()
         request.min_revision = max(request.min_revision, message.header.revision)
         request.start_revision = 0
         request.resume_token = self._next_token = message.resume_token
         if not self._ready:
             self.token = self._next_token
 
-    def _leave(self, failed: Error) -> None:
+    def _handle_error(self, exc: Error) -> None:
         """Go on elsewhere after an error, unless it would be the same everywhere."""
-        self._drop()
-        is_readmitted = failed.code is StatusCode.UNAUTHENTICATED and self._cluster.token.replaced(self._metadata)
-        if is_readmitted or failed.reason == "SLOW_CONSUMER":
+        self._close_stream()
+        has_new_token = exc.code is StatusCode.UNAUTHENTICATED and self._cluster.token.refresh(self._metadata)
+        if has_new_token or exc.reason == "SLOW_CONSUMER":
             return
-        self._cluster.endpoints.failed(self._endpoint)
-        failed.outcome = "absent"
-        if not failed.is_passing:
-            self._is_over = True
-            raise failed
+        self._cluster.endpoints.mark_failed(self._endpoint)
+        exc.outcome = "absent"
+        if not exc.is_passing:
+            self._is_finished = True
+            raise exc
         # At the first contact, where no replica is left that could fit.
-        misfits = (
-            failed.reason == TLS_FAILED
+        is_tls_mismatch = (
+            exc.reason == TLS_FAILED
             and not self._request.resume_token
             and (not self._tried or self._tried.issuperset(self._cluster.endpoints.all))
         )
         now = time.monotonic()
-        self._failing = self._failing or now
-        if misfits or now - self._failing > GIVE_UP:
-            self._failing = None
-            raise failed
+        self._failing_since = self._failing_since or now
+        if is_tls_mismatch or now - self._failing_since > OUTAGE_TIMEOUT:
+            self._failing_since = None
+            raise exc
 
-    def _drop(self) -> None:
+    def _close_stream(self) -> None:
         if self._stream:
             self._stream.close()
         self._stream = None
-        self._gathered.clear()
+        self._partial_batch.clear()

@@ -21,16 +21,16 @@ from remuda._lease import log
 from remuda.agent.v1 import copy_pb2
 
 # Bytes that are written at once, which one call takes to a worker; of content in one part; and of a part that is read.
-PIECE = 512 << 10
-DATA = 250 << 10
-PART = (1 << 20) + (64 << 10)
+WRITE_SIZE = 512 << 10
+MAX_DATA_BYTES = 250 << 10
+MAX_PART_BYTES = (1 << 20) + (64 << 10)
 # The largest page of memory: the size that files in `/sys` claim.
-PAGE = 64 << 10
+MAX_PAGE_SIZE = 64 << 10
 # Of a number's bytes all but the last one have this bit.
-MORE = 0x80
+VARINT_CONTINUATION = 0x80
 # Links that are followed one after another, as by the kernel.
-LINKS = 40
-SECOND = 10**9
+MAX_SYMLINK_DEPTH = 40
+NANOSECONDS_PER_SECOND = 10**9
 
 
 class Report:
@@ -40,13 +40,13 @@ class Report:
         """Nothing has failed yet."""
         self._failures: list[str] = []
 
-    def fail(self, path: Path, why: OSError | str) -> None:
+    def add_file_failure(self, path: Path, cause: OSError | str) -> None:
         """One file is missing."""
-        self._failures.append(f"{path}: {_words(why)}")
+        self._failures.append(f"{path}: {_describe(cause)}")
 
-    def fail_as(self, words: str) -> None:
+    def add_failure(self, message: str) -> None:
         """Several are, or the whole copy."""
-        self._failures.append(words)
+        self._failures.append(message)
 
     def check(self) -> None:
         """Raise an error if any file is missing."""
@@ -54,7 +54,7 @@ class Report:
             raise OSError("; ".join(self._failures))
 
 
-def name_of(path: str) -> str:
+def destination_name(path: str) -> str:
     """Say what a copy is called in a folder that it comes into; nothing where only the content is meant."""
     name = path.rstrip("/").rpartition("/")[2]
     return "" if name in (".", "..") else name
@@ -68,49 +68,49 @@ class Sender:
         self._write = write
         self._report = report
         self._buffer = bytearray()
-        self._sent: dict[tuple[int, int], bytes] = {}
+        self._hard_links: dict[tuple[int, int], bytes] = {}
 
     def send(self, source: str) -> None:
         """Send a file or folder, and the end of the copy."""
         path = Path(source)
-        name = name_of(source.replace(os.sep, "/"))
+        name = destination_name(source.replace(os.sep, "/"))
         try:
-            found = path.stat()
-            if stat.S_ISDIR(found.st_mode):
-                self._folder(path, name, found, b"")
-            elif stat.S_ISREG(found.st_mode):
-                self._file(path, name)
+            info = path.stat()
+            if stat.S_ISDIR(info.st_mode):
+                self._send_directory(path, name, info, b"")
+            elif stat.S_ISREG(info.st_mode):
+                self._send_file(path, name)
             else:
-                self._stream(path, name)
+                self._send_stream(path, name)
         except FileNotFoundError:
-            self._report.fail_as(f"no file or folder {source}")
-        except OSError as failed:
-            self._report.fail(path, failed)
+            self._report.add_failure(f"no file or folder {source}")
+        except OSError as exc:
+            self._report.add_file_failure(path, exc)
         self._add(copy_pb2.CopyPart(done=copy_pb2.CopyDone()))
         self._flush()
 
     def _add(self, part: copy_pb2.CopyPart) -> None:
         data = part.SerializeToString()
         length = len(data)
-        while length >= MORE:
-            self._buffer.append(length % MORE | MORE)
+        while length >= VARINT_CONTINUATION:
+            self._buffer.append(length % VARINT_CONTINUATION | VARINT_CONTINUATION)
             length >>= 7
         self._buffer.append(length)
         self._buffer += data
-        if len(self._buffer) + DATA > PIECE:
+        if len(self._buffer) + MAX_DATA_BYTES > WRITE_SIZE:
             self._flush()
 
     def _flush(self) -> None:
         self._write(bytes(self._buffer))
         self._buffer.clear()
 
-    def _begin(self, name: str, kind: copy_pb2.FileKind, found: os.stat_result, target: bytes = b"") -> None:
-        seconds, nanos = divmod(found.st_mtime_ns, SECOND)
+    def _begin(self, name: str, kind: copy_pb2.FileKind, info: os.stat_result, target: bytes = b"") -> None:
+        seconds, nanos = divmod(info.st_mtime_ns, NANOSECONDS_PER_SECOND)
         file = copy_pb2.CopiedFile(
             name=os.fsencode(name),
             kind=kind,
             # With another owner the other bits would mean something else.
-            mode=found.st_mode & 0o1777,
+            mode=info.st_mode & 0o1777,
             modified=Timestamp(seconds=seconds, nanos=nanos),
             target=target,
         )
@@ -119,121 +119,121 @@ class Sender:
     def _end(self, size: int = 0, *, cut: bool = False) -> None:
         self._add(copy_pb2.CopyPart(end=copy_pb2.CopiedEnd(size=size, cut=cut)))
 
-    def _folder(self, path: Path, name: str, found: os.stat_result, way: bytes) -> None:
+    def _send_directory(self, path: Path, name: str, info: os.stat_result, relative_path: bytes) -> None:
         with os.scandir(path) as entries:
-            self._begin(name, copy_pb2.FILE_KIND_FOLDER, found)
+            self._begin(name, copy_pb2.FILE_KIND_FOLDER, info)
             for entry in entries:
-                if _is_part(entry.name):
+                if _is_staging_name(entry.name):
                     continue
-                inner = way + b"/" * bool(way) + os.fsencode(entry.name)
+                entry_path = relative_path + b"/" * bool(relative_path) + os.fsencode(entry.name)
                 try:
-                    self._entry(Path(entry.path), entry.name, entry.stat(follow_symlinks=False), inner)
+                    self._send_entry(Path(entry.path), entry.name, entry.stat(follow_symlinks=False), entry_path)
                 except FileNotFoundError:
                     log.warning("%s was removed during the copy", entry.path)
-                except OSError as failed:
-                    self._report.fail(Path(entry.path), failed)
+                except OSError as exc:
+                    self._report.add_file_failure(Path(entry.path), exc)
         self._end()
 
-    def _entry(self, path: Path, name: str, found: os.stat_result, way: bytes) -> None:
-        kind = stat.S_IFMT(found.st_mode)
+    def _send_entry(self, path: Path, name: str, info: os.stat_result, relative_path: bytes) -> None:
+        kind = stat.S_IFMT(info.st_mode)
         if kind == stat.S_IFDIR:
-            self._folder(path, name, found, way)
+            self._send_directory(path, name, info, relative_path)
         elif kind == stat.S_IFLNK:
             target = os.fsencode(path.readlink())
-            self._begin(name, copy_pb2.FILE_KIND_LINK, found, target)
+            self._begin(name, copy_pb2.FILE_KIND_LINK, info, target)
             self._end()
         elif kind == stat.S_IFIFO:
-            self._begin(name, copy_pb2.FILE_KIND_PIPE, found)
+            self._begin(name, copy_pb2.FILE_KIND_PIPE, info)
             self._end()
         elif kind != stat.S_IFREG:
             log.warning("%s was skipped because it is a socket or a device", path)
-        elif found.st_nlink > 1 and (first := self._sent.get((found.st_dev, found.st_ino))):
-            self._begin(name, copy_pb2.FILE_KIND_SAME, found, first)
+        elif info.st_nlink > 1 and (first := self._hard_links.get((info.st_dev, info.st_ino))):
+            self._begin(name, copy_pb2.FILE_KIND_SAME, info, first)
             self._end()
         else:
-            self._file(path, name)
-            if found.st_nlink > 1:
-                self._sent[found.st_dev, found.st_ino] = way
+            self._send_file(path, name)
+            if info.st_nlink > 1:
+                self._hard_links[info.st_dev, info.st_ino] = relative_path
 
-    def _file(self, path: Path, name: str) -> None:
+    def _send_file(self, path: Path, name: str) -> None:
         with path.open("rb", buffering=0) as file:
-            found = os.fstat(file.fileno())
-            self._begin(name, copy_pb2.FILE_KIND_FILE, found)
-            if _is_generated(file.fileno(), found):
-                self._all_of(path, file)
+            info = os.fstat(file.fileno())
+            self._begin(name, copy_pb2.FILE_KIND_FILE, info)
+            if _is_generated(file.fileno(), info):
+                self._send_until_eof(path, file)
                 return
             try:
                 # One that grows is sent as long as it was.
-                size = self._content(file, found)
-            except OSError as failed:
-                self._report.fail(path, failed)
+                size = self._send_content(file, info)
+            except OSError as exc:
+                self._report.add_file_failure(path, exc)
                 self._end(cut=True)
                 return
             now = os.fstat(file.fileno())
-            if (size, now.st_size, now.st_mtime_ns) != (found.st_size, found.st_size, found.st_mtime_ns):
+            if (size, now.st_size, now.st_mtime_ns) != (info.st_size, info.st_size, info.st_mtime_ns):
                 log.warning("%s changed while it was copied", path)
             self._end(size)
 
-    def _content(self, file: BinaryIO, found: os.stat_result) -> int:
-        for begin, end in _pieces(file.fileno(), found):
-            at = begin
-            while at < end:
-                file.seek(at)
-                data = file.read(min(end - at, DATA))
+    def _send_content(self, file: BinaryIO, info: os.stat_result) -> int:
+        for begin, end in _data_ranges(file.fileno(), info):
+            offset = begin
+            while offset < end:
+                file.seek(offset)
+                data = file.read(min(end - offset, MAX_DATA_BYTES))
                 if not data:
-                    return at
-                self._data(at, data)
-                at += len(data)
-        return found.st_size
+                    return offset
+                self._send_data(offset, data)
+                offset += len(data)
+        return info.st_size
 
-    def _data(self, offset: int, data: bytes) -> None:
+    def _send_data(self, offset: int, data: bytes) -> None:
         self._add(copy_pb2.CopyPart(data=copy_pb2.CopiedData(offset=offset, data=data)))
 
-    def _stream(self, path: Path, name: str) -> None:
+    def _send_stream(self, path: Path, name: str) -> None:
         """Send what comes from a pipe."""
         with path.open("rb", buffering=0) as file:
             begin = copy_pb2.CopiedFile(name=os.fsencode(name), kind=copy_pb2.FILE_KIND_FILE, mode=0o644)
             self._add(copy_pb2.CopyPart(begin=begin))
-            self._all_of(path, file)
+            self._send_until_eof(path, file)
 
-    def _all_of(self, path: Path, file: BinaryIO) -> None:
+    def _send_until_eof(self, path: Path, file: BinaryIO) -> None:
         """Send the content of a file that has no size, and its end."""
         offset = 0
         try:
-            while data := file.read(DATA):
-                self._data(offset, data)
+            while data := file.read(MAX_DATA_BYTES):
+                self._send_data(offset, data)
                 offset += len(data)
-        except OSError as failed:
-            self._report.fail(path, failed)
+        except OSError as exc:
+            self._report.add_file_failure(path, exc)
             self._end(cut=True)
             return
         self._end(offset)
 
 
-def _is_generated(file: int, found: os.stat_result) -> bool:
+def _is_generated(file: int, info: os.stat_result) -> bool:
     """Whether the kernel makes a file's content as it is read, as in `/proc` and `/sys`, so that its size says nothing."""
     if not hasattr(os, "fstatvfs"):
         return False
-    return found.st_blocks == 0 and found.st_size <= PAGE and os.fstatvfs(file).f_blocks == 0
+    return info.st_blocks == 0 and info.st_size <= MAX_PAGE_SIZE and os.fstatvfs(file).f_blocks == 0
 
 
-def _pieces(file: int, found: os.stat_result) -> Iterator[tuple[int, int]]:
+def _data_ranges(file: int, info: os.stat_result) -> Iterator[tuple[int, int]]:
     """Say where a file has content, and where holes."""
-    size, at = found.st_size, 0
-    if not hasattr(os, "SEEK_DATA") or found.st_blocks * 512 >= size:
+    size, offset = info.st_size, 0
+    if not hasattr(os, "SEEK_DATA") or info.st_blocks * 512 >= size:
         yield 0, size
         return
-    while at < size:
+    while offset < size:
         try:
-            begin = os.lseek(file, at, os.SEEK_DATA)
+            begin = os.lseek(file, offset, os.SEEK_DATA)
             end = min(os.lseek(file, begin, os.SEEK_HOLE), size)
-        except OSError as failed:
-            if failed.errno != errno.ENXIO:
+        except OSError as exc:
+            if exc.errno != errno.ENXIO:
                 # The file system does not know.
-                yield at, size
+                yield offset, size
             return
         yield begin, end
-        at = end
+        offset = end
 
 
 class Receiver:
@@ -241,55 +241,59 @@ class Receiver:
 
     def __init__(self, target: str, read: Callable[[], bytes], report: Report) -> None:
         """Read with this function, which gives nothing at the end."""
-        self._to = Path(target)
-        self._is_folder = target.endswith(("/", os.sep))
+        self._target = Path(target)
+        self._has_trailing_slash = target.endswith(("/", os.sep))
         self._read = read
         self._report = report
         self._buffer = bytearray()
         # What has arrived: its place in the folder, and its name.
-        self._arrived: list[tuple[Path, str]] = []
+        self._top_level_entries: list[tuple[Path, str]] = []
         # What could not be made, of which nothing more is taken.
-        self._missing: set[Path] = set()
+        self._skipped: set[Path] = set()
 
     def receive(self) -> None:
         """Take the copy. An error means that nothing was changed."""
-        if self._to.exists() and not self._to.is_dir() and (not self._to.is_file() or _follow(self._to) is None):
-            with self._to.open("wb", buffering=0) as stream:
-                self._into(stream)
+        if (
+            self._target.exists()
+            and not self._target.is_dir()
+            and (not self._target.is_file() or _follow_symlinks(self._target) is None)
+        ):
+            with self._target.open("wb", buffering=0) as stream:
+                self._write_to_stream(stream)
             return
-        beside = self._to if self._to.is_dir() else (_follow(self._to) or self._to).parent
-        part = self._make_part(beside)
+        parent = self._target if self._target.is_dir() else (_follow_symlinks(self._target) or self._target).parent
+        staging = self._make_staging_directory(parent)
         try:
-            self._take(part)
-            self._place()
+            self._unpack(staging)
+            self._move_into_place()
         finally:
-            _remove(part)
+            _remove_staging_directory(staging)
 
-    def _make_part(self, beside: Path) -> Path:
+    def _make_staging_directory(self, parent: Path) -> Path:
         name = f".remuda-{uuid.uuid4().hex}"
         try:
-            (beside / name).mkdir(0o700)
-        except OSError as failed:
-            if not self._to.exists() or failed.errno not in (errno.EACCES, errno.EPERM, errno.EROFS):
+            (parent / name).mkdir(0o700)
+        except OSError as exc:
+            if not self._target.exists() or exc.errno not in (errno.EACCES, errno.EPERM, errno.EROFS):
                 raise
             # What is there may be written to where nothing can be made beside it.
-            beside = Path(tempfile.gettempdir())
-            (beside / name).mkdir(0o700)
-        return beside / name
+            parent = Path(tempfile.gettempdir())
+            (parent / name).mkdir(0o700)
+        return parent / name
 
     def _parts(self) -> Iterator[copy_pb2.CopyPart]:
         """Give the parts up to the last one."""
         while True:
             length = shift = 0
             while True:
-                byte = self._bytes(1)[0]
-                length |= byte % MORE << shift
+                byte = self._read_exactly(1)[0]
+                length |= byte % VARINT_CONTINUATION << shift
                 shift += 7
-                if byte < MORE or length > PART:
+                if byte < VARINT_CONTINUATION or length > MAX_PART_BYTES:
                     break
-            if length > PART:
+            if length > MAX_PART_BYTES:
                 raise OSError("invalid copy stream: a message is too long")
-            part = copy_pb2.CopyPart.FromString(self._bytes(length))
+            part = copy_pb2.CopyPart.FromString(self._read_exactly(length))
             if part.HasField("done"):
                 # Who sends is to see its own end before that of the copy.
                 while self._read():
@@ -297,53 +301,53 @@ class Receiver:
                 return
             yield part
 
-    def _bytes(self, length: int) -> bytes:
+    def _read_exactly(self, length: int) -> bytes:
         while len(self._buffer) < length:
-            piece = self._read()
-            if not piece:
+            chunk = self._read()
+            if not chunk:
                 raise EOFError("the copy was cut short, so nothing was changed")
-            self._buffer += piece
+            self._buffer += chunk
         taken = bytes(self._buffer[:length])
         del self._buffer[:length]
         return taken
 
-    def _into(self, stream: BinaryIO) -> None:
+    def _write_to_stream(self, stream: BinaryIO) -> None:
         """Write one file into what cannot be replaced, such as a pipe, as it comes."""
         written = 0
         for part in self._parts():
             if part.HasField("begin") and part.begin.kind != copy_pb2.FILE_KIND_FILE:
-                raise OSError(f"{self._to}: cannot write a directory to a stream")
-            until = part.data.offset if part.HasField("data") else part.end.size
-            while written < until:
-                written += _write(stream, bytes(min(until - written, DATA)))
+                raise OSError(f"{self._target}: cannot write a directory to a stream")
+            offset = part.data.offset if part.HasField("data") else part.end.size
+            while written < offset:
+                written += _write(stream, bytes(min(offset - written, MAX_DATA_BYTES)))
             written += _write(stream, part.data.data)
 
-    def _take(self, part: Path) -> None:
-        way, opened = part, list[tuple[copy_pb2.CopiedFile, BinaryIO | None]]()
+    def _unpack(self, staging: Path) -> None:
+        current, opened = staging, list[tuple[copy_pb2.CopiedFile, BinaryIO | None]]()
         try:
-            for each in self._parts():
-                if each.HasField("begin"):
-                    way = self._enter(way, os.fsdecode(each.begin.name), opened[-1][0] if opened else None)
-                    opened.append((each.begin, self._make(way, each.begin)))
-                elif each.HasField("data") and (file := opened[-1][1]):
-                    file.seek(each.data.offset)
-                    _write(file, each.data.data)
-                elif each.HasField("end"):
-                    begun, file = opened.pop()
+            for part in self._parts():
+                if part.HasField("begin"):
+                    current = self._enter(current, os.fsdecode(part.begin.name), opened[-1][0] if opened else None)
+                    opened.append((part.begin, self._create(current, part.begin)))
+                elif part.HasField("data") and (file := opened[-1][1]):
+                    file.seek(part.data.offset)
+                    _write(file, part.data.data)
+                elif part.HasField("end"):
+                    entry, file = opened.pop()
                     if file:
-                        file.truncate(each.end.size)
+                        file.truncate(part.end.size)
                         file.close()
-                    if way not in self._missing and os.path.lexists(way):
-                        _finish(way, begun)
-                    if each.end.cut:
-                        way.unlink(missing_ok=True)
-                    way = way.parent
+                    if current not in self._skipped and os.path.lexists(current):
+                        _apply_metadata(current, entry)
+                    if part.end.cut:
+                        current.unlink(missing_ok=True)
+                    current = current.parent
         finally:
             for _, file in opened:
                 if file:
                     file.close()
 
-    def _enter(self, way: Path, name: str, parent: copy_pb2.CopiedFile | None) -> Path:
+    def _enter(self, current: Path, name: str, parent: copy_pb2.CopiedFile | None) -> Path:
         """Go on to a file. A name is one name, so that nothing is made outside the folder."""
         if parent is not None and parent.kind != copy_pb2.FILE_KIND_FOLDER:
             raise OSError("invalid copy stream: the parent of an entry is not a directory")
@@ -351,14 +355,14 @@ class Receiver:
         if not (_is_plain_name(name) or (is_first and not name)):
             raise OSError("invalid copy stream: invalid file name")
         if is_first:
-            way /= str(len(self._arrived))
-            self._arrived.append((way, name))
-            return way
-        return way / name
+            current /= str(len(self._top_level_entries))
+            self._top_level_entries.append((current, name))
+            return current
+        return current / name
 
-    def _make(self, path: Path, file: copy_pb2.CopiedFile) -> BinaryIO | None:
-        if path.parent in self._missing:
-            self._missing.add(path)
+    def _create(self, path: Path, file: copy_pb2.CopiedFile) -> BinaryIO | None:
+        if path.parent in self._skipped:
+            self._skipped.add(path)
             return None
         try:
             if file.kind == copy_pb2.FILE_KIND_FILE:
@@ -366,16 +370,16 @@ class Receiver:
             if file.kind == copy_pb2.FILE_KIND_FOLDER:
                 path.mkdir(0o700)
                 return None
-        except OSError as failed:
-            if failed.errno != errno.ENAMETOOLONG:
+        except OSError as exc:
+            if exc.errno != errno.ENAMETOOLONG:
                 raise
-            self._report.fail(path.relative_to(self._arrived[-1][0].parent), failed)
-            self._missing.add(path)
+            self._report.add_file_failure(path.relative_to(self._top_level_entries[-1][0].parent), exc)
+            self._skipped.add(path)
             return None
-        self._make_special(path, file)
+        self._create_special(path, file)
         return None
 
-    def _make_special(self, path: Path, file: copy_pb2.CopiedFile) -> None:
+    def _create_special(self, path: Path, file: copy_pb2.CopiedFile) -> None:
         """Make a link or a pipe, which not all file systems have."""
         try:
             if file.kind == copy_pb2.FILE_KIND_LINK:
@@ -383,143 +387,144 @@ class Receiver:
             elif file.kind == copy_pb2.FILE_KIND_PIPE:
                 _make_fifo(path)
             elif file.kind == copy_pb2.FILE_KIND_SAME:
-                first = self._earlier(os.fsdecode(file.target))
+                first = self._resolve_hard_link(os.fsdecode(file.target))
                 try:
                     path.hardlink_to(first)
                 except OSError:
                     shutil.copy2(first, path)
             else:
-                self._report.fail(
-                    path.relative_to(self._arrived[-1][0].parent), "has a file type that this release does not support"
+                self._report.add_file_failure(
+                    path.relative_to(self._top_level_entries[-1][0].parent),
+                    "has a file type that this release does not support",
                 )
-                self._missing.add(path)
-        except OSError as failed:
-            self._report.fail(path.relative_to(self._arrived[-1][0].parent), failed)
-            self._missing.add(path)
+                self._skipped.add(path)
+        except OSError as exc:
+            self._report.add_file_failure(path.relative_to(self._top_level_entries[-1][0].parent), exc)
+            self._skipped.add(path)
 
-    def _earlier(self, target: str) -> Path:
+    def _resolve_hard_link(self, target: str) -> Path:
         """Find a file of this copy that came before."""
-        found = self._arrived[-1][0]
+        info = self._top_level_entries[-1][0]
         for name in target.split("/"):
-            if not _is_plain_name(name) or not stat.S_ISDIR(found.lstat().st_mode):
+            if not _is_plain_name(name) or not stat.S_ISDIR(info.lstat().st_mode):
                 raise OSError("invalid copy stream: a hard link does not point to a file in the copy")
-            found /= name
-        if not stat.S_ISREG(found.lstat().st_mode):
+            info /= name
+        if not stat.S_ISREG(info.lstat().st_mode):
             raise OSError("invalid copy stream: a hard link does not point to a file in the copy")
-        return found
+        return info
 
-    def _place(self) -> None:
-        is_there = self._to.is_dir()
-        if len(self._arrived) > 1 and not is_there and not self._is_folder:
-            raise OSError(f"{self._to} is not a directory, so several files cannot be copied to it")
-        bounds = self._to.resolve()
-        for path, name in self._arrived:
+    def _move_into_place(self) -> None:
+        target_is_directory = self._target.is_dir()
+        if len(self._top_level_entries) > 1 and not target_is_directory and not self._has_trailing_slash:
+            raise OSError(f"{self._target} is not a directory, so several files cannot be copied to it")
+        root = self._target.resolve()
+        for path, name in self._top_level_entries:
             if not os.path.lexists(path):
                 # It was cut, and reported.
                 continue
-            to = self._to
-            if is_there:
+            target = self._target
+            if target_is_directory:
                 # Without a name, the entry must not replace a symlink through which the destination was named.
-                to = to / name if name else bounds
-            elif self._is_folder and (len(self._arrived) > 1 or not path.is_dir()):
+                target = target / name if name else root
+            elif self._has_trailing_slash and (len(self._top_level_entries) > 1 or not path.is_dir()):
                 # One that is asked for by a slash.
-                to.mkdir(exist_ok=True)
-                to /= name
-            elif target := _follow(to):
-                to = target
-            _Placer(bounds, self._report).put(path, to, is_named=is_there and not name)
+                target.mkdir(exist_ok=True)
+                target /= name
+            elif resolved := _follow_symlinks(target):
+                target = resolved
+            _Installer(root, self._report).put(path, target, keep_metadata=target_is_directory and not name)
 
 
-class _Placer:
+class _Installer:
     """Puts files in their place. No link leads it out of `bounds`: an earlier copy may have brought it."""
 
-    def __init__(self, bounds: Path, report: Report) -> None:
-        self._bounds = bounds
+    def __init__(self, root: Path, report: Report) -> None:
+        self._root = root
         self._report = report
 
-    def put(self, new: Path, to: Path, *, is_named: bool = False) -> None:
+    def put(self, new: Path, target: Path, *, keep_metadata: bool = False) -> None:
         """Put a file or folder in its place. `is_named`: the folder there keeps its own times and rights."""
         try:
-            self._put(new, to, is_named=is_named)
-        except OSError as failed:
-            self._report.fail(to, failed)
+            self._put(new, target, keep_metadata=keep_metadata)
+        except OSError as exc:
+            self._report.add_file_failure(target, exc)
 
-    def _put(self, new: Path, to: Path, *, is_named: bool) -> None:
-        found = new.lstat()
-        kind = stat.S_IFMT(found.st_mode)
+    def _put(self, new: Path, target: Path, *, keep_metadata: bool) -> None:
+        info = new.lstat()
+        kind = stat.S_IFMT(info.st_mode)
         try:
-            old = to.lstat()
+            old = target.lstat()
         except FileNotFoundError:
-            _replace(new, to, found, self)
+            _replace(new, target, info, self)
             return
-        there = stat.S_IFMT(old.st_mode)
-        if there == stat.S_IFLNK != kind:
+        old_kind = stat.S_IFMT(old.st_mode)
+        if old_kind == stat.S_IFLNK != kind:
             # Resolving only the parent is not enough, because the parent of `dest/..` is `dest`.
-            real = to.resolve() if _follow(to) else None
-            if real is None or not real.is_relative_to(self._bounds):
-                raise OSError(f"is a link to {to.readlink()}; copy to that path directly to write there")
-            self._put(new, real, is_named=is_named)
-        elif kind == there == stat.S_IFDIR:
-            self.merge(new, to, None if is_named else found)
+            real = target.resolve() if _follow_symlinks(target) else None
+            if real is None or not real.is_relative_to(self._root):
+                raise OSError(f"is a link to {target.readlink()}; copy to that path directly to write there")
+            self._put(new, real, keep_metadata=keep_metadata)
+        elif kind == old_kind == stat.S_IFDIR:
+            self.merge(new, target, None if keep_metadata else info)
         elif kind == stat.S_IFDIR:
             raise OSError("cannot replace a file with a directory")
-        elif there == stat.S_IFDIR:
+        elif old_kind == stat.S_IFDIR:
             raise OSError("cannot replace a directory with a file")
-        elif there in (stat.S_IFREG, stat.S_IFLNK) or kind == there == stat.S_IFIFO:
-            _replace(new, to, found, self)
+        elif old_kind in (stat.S_IFREG, stat.S_IFLNK) or kind == old_kind == stat.S_IFIFO:
+            _replace(new, target, info, self)
         else:
             raise OSError("cannot replace a special file")
 
-    def merge(self, new: Path, to: Path, like: os.stat_result | None) -> None:
+    def merge(self, new: Path, target: Path, metadata: os.stat_result | None) -> None:
         """Move what is in a folder into another one."""
         new.chmod(0o700)
-        if like:
+        if metadata:
             # An earlier copy may have made the directory read-only. It gets its final mode below.
             with suppress(OSError):
-                to.chmod(stat.S_IMODE(to.stat().st_mode) | 0o700)
+                target.chmod(stat.S_IMODE(target.stat().st_mode) | 0o700)
         for each in list(new.iterdir()):
-            self.put(each, to / each.name)
-        if like:
-            _make_like(to, like)
+            self.put(each, target / each.name)
+        if metadata:
+            _copy_metadata(target, metadata)
 
 
-def _replace(new: Path, to: Path, found: os.stat_result, placer: _Placer) -> None:
+def _replace(new: Path, target: Path, info: os.stat_result, installer: _Installer) -> None:
     """Give a file its place, in which there is nothing, or what may go."""
-    is_folder = stat.S_ISDIR(found.st_mode)
-    if is_folder:
+    is_directory = stat.S_ISDIR(info.st_mode)
+    if is_directory:
         # Only then can it be moved.
-        new.chmod(found.st_mode & 0o1777 | 0o700)
+        new.chmod(info.st_mode & 0o1777 | 0o700)
     try:
-        new.replace(to)
-        if is_folder:
-            to.chmod(found.st_mode & 0o1777)
+        new.replace(target)
+        if is_directory:
+            target.chmod(info.st_mode & 0o1777)
     except OSError:
         # In another file system, in a folder that is closed, or itself the place of a mount.
-        if is_folder:
-            to.mkdir()
-            placer.merge(new, to, found)
-        elif stat.S_ISREG(found.st_mode):
-            _write_over(new, to, found)
+        if is_directory:
+            target.mkdir()
+            installer.merge(new, target, info)
+        elif stat.S_ISREG(info.st_mode):
+            _overwrite(new, target, info)
         else:
-            shutil.copy2(new, to, follow_symlinks=False)
+            shutil.copy2(new, target, follow_symlinks=False)
 
 
-def _write_over(new: Path, to: Path, found: os.stat_result) -> None:
+def _overwrite(new: Path, target: Path, info: os.stat_result) -> None:
     """Write a file's content into the one that is there, or into a new one."""
-    is_new = not to.exists()
+    is_new = not target.exists()
     try:
-        with new.open("rb") as source, to.open("wb") as target:
-            for begin, end in _pieces(source.fileno(), found):
+        with new.open("rb") as source, target.open("wb") as destination:
+            for begin, end in _data_ranges(source.fileno(), info):
                 source.seek(begin)
-                target.seek(begin)
-                while piece := source.read(min(DATA, end - source.tell())):
-                    target.write(piece)
-            target.truncate(found.st_size)
+                destination.seek(begin)
+                while chunk := source.read(min(MAX_DATA_BYTES, end - source.tell())):
+                    destination.write(chunk)
+            destination.truncate(info.st_size)
     except OSError:
         if is_new:
-            to.unlink(missing_ok=True)
+            target.unlink(missing_ok=True)
         raise
-    _make_like(to, found)
+    _copy_metadata(target, info)
 
 
 def _make_fifo(path: Path) -> None:
@@ -533,13 +538,13 @@ def _is_plain_name(name: str) -> bool:
     return name not in ("", ".", "..") and "\0" not in name and PurePath(name).name == name
 
 
-def _finish(path: Path, file: copy_pb2.CopiedFile) -> None:
+def _apply_metadata(path: Path, file: copy_pb2.CopiedFile) -> None:
     """Give a file its times and rights, as far as the file system has such."""
     if file.kind == copy_pb2.FILE_KIND_SAME:
         return
     with suppress(OSError, NotImplementedError):
         if file.HasField("modified"):
-            time = file.modified.seconds * SECOND + file.modified.nanos
+            time = file.modified.seconds * NANOSECONDS_PER_SECOND + file.modified.nanos
             # Windows can only set the times of a link's target, and refuses `follow_symlinks=False` even for other files.
             os.utime(path, ns=(time, time), follow_symlinks=file.kind != copy_pb2.FILE_KIND_LINK)
     with suppress(OSError):
@@ -547,44 +552,44 @@ def _finish(path: Path, file: copy_pb2.CopiedFile) -> None:
             path.chmod(file.mode & 0o1777)
 
 
-def _make_like(path: Path, found: os.stat_result) -> None:
+def _copy_metadata(path: Path, info: os.stat_result) -> None:
     with suppress(OSError):
-        os.utime(path, ns=(found.st_mtime_ns, found.st_mtime_ns))
-        path.chmod(found.st_mode & 0o1777)
+        os.utime(path, ns=(info.st_mtime_ns, info.st_mtime_ns))
+        path.chmod(info.st_mode & 0o1777)
 
 
-def _follow(path: Path) -> Path | None:
+def _follow_symlinks(path: Path) -> Path | None:
     """Say where a path leads; None where it is an open file, as behind `/dev/stdout`."""
-    for _ in range(LINKS):
+    for _ in range(MAX_SYMLINK_DEPTH):
         if not path.is_symlink():
             return path
-        folder = path.parent.resolve()
-        if folder.is_relative_to("/proc") or folder.is_relative_to("/dev/fd"):
+        directory = path.parent.resolve()
+        if directory.is_relative_to("/proc") or directory.is_relative_to("/dev/fd"):
             return None
-        path = folder / path.readlink()
+        path = directory / path.readlink()
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
 
 
 def _write(file: BinaryIO, data: bytes) -> int:
     """Write all. Without a buffer a file may take a part."""
-    left = memoryview(data)
-    while left:
-        left = left[file.write(left) :]
+    remaining = memoryview(data)
+    while remaining:
+        remaining = remaining[file.write(remaining) :]
     return len(data)
 
 
-def _is_part(name: str) -> bool:
+def _is_staging_name(name: str) -> bool:
     """Whether this is the folder of another copy that is on its way."""
-    drawn = name.removeprefix(".remuda-")
-    return drawn != name and len(drawn) == 32 and all(letter in "0123456789abcdef" for letter in drawn)  # noqa: PLR2004
+    suffix = name.removeprefix(".remuda-")
+    return suffix != name and len(suffix) == 32 and all(character in "0123456789abcdef" for character in suffix)  # noqa: PLR2004
 
 
-def _remove(part: Path) -> None:
+def _remove_staging_directory(staging: Path) -> None:
     """Remove what has not come to its place, also from folders that are closed."""
-    for folder, _, _ in os.walk(part):
-        Path(folder).chmod(0o700)
-    shutil.rmtree(part, ignore_errors=True)
+    for directory, _, _ in os.walk(staging):
+        Path(directory).chmod(0o700)
+    shutil.rmtree(staging, ignore_errors=True)
 
 
-def _words(failed: OSError | str) -> str:
-    return failed if isinstance(failed, str) else failed.strerror or str(failed)
+def _describe(exc: OSError | str) -> str:
+    return exc if isinstance(exc, str) else exc.strerror or str(exc)

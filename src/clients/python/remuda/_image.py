@@ -73,8 +73,8 @@ def stored_login(image: str) -> tuple[str, str]:
         try:
             if login := _login_in(json.loads(file.read_bytes()), registry):
                 return login
-        except (OSError, ValueError, KeyError, TypeError, AttributeError) as failed:
-            message = f"cannot read the login for {registry} from {file}: {failed}"
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as exc:
+            message = f"cannot read the login for {registry} from {file}: {exc}"
             raise invalid(message) from None
     message = f"there is no stored login for {registry}: run `docker login {registry}`"
     raise invalid(message)
@@ -139,8 +139,8 @@ async def prepare_root(lease: Lease, wanted: PrepareRootRequest) -> None:
     while True:
         try:
             response = await execution.while_held(execution.prepare_root(request))
-        except Error as failed:
-            if failed.code is not StatusCode.UNIMPLEMENTED:
+        except Error as exc:
+            if exc.code is not StatusCode.UNIMPLEMENTED:
                 raise
             message = f"the agent of {lease.worker} runs an earlier release, which cannot choose an image or network"
             raise Error("AGENT_TOO_OLD", message, StatusCode.UNIMPLEMENTED) from None

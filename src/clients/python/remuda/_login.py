@@ -27,8 +27,8 @@ class _SavedTrust(Trust):
         self._roots = pem.encode("ascii")
         try:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
-        except ssl.SSLError as failed:
-            raise ValueError(failed) from None
+        except ssl.SSLError as exc:
+            raise ValueError(exc) from None
 
     @property
     def roots(self) -> bytes:
@@ -86,8 +86,8 @@ def _load(name: str) -> Login:
         saved = ", ".join(sorted(file.stem for file in directory.glob("*.json"))) or "none"
         problem = f"there is no saved login named {name} (saved logins: {saved})"
         raise invalid(f"{problem}: run `remuda login {name}` with an invite") from None
-    except OSError as failed:
-        raise invalid(f"cannot read {path}: {failed.strerror}") from None
+    except OSError as exc:
+        raise invalid(f"cannot read {path}: {exc.strerror}") from None
     except (ValueError, Error):
         pass
     raise invalid(f"{path} is damaged: run `remuda login {name}` again with an invite")

@@ -32,16 +32,16 @@ class Outage:
         is_silent = lease is not None and (lease.agent_silent or not lease.execution_endpoint)
         self._is_agent_fine = not is_silent and time.monotonic() - self._began >= FAILURE_DETECTION_DELAY
 
-    def should_retry(self, failed: Error, *, has_responded: bool) -> bool:
+    def should_retry(self, exc: Error, *, has_responded: bool) -> bool:
         """Record a failure, and return whether another attempt is worthwhile."""
         elapsed = time.monotonic() - self._began
-        if not failed.is_passing or elapsed > self._timeout:
+        if not exc.is_passing or elapsed > self._timeout:
             return False
-        if has_responded or failed.from_cluster or failed.outcome != "absent":
+        if has_responded or exc.from_cluster or exc.outcome != "absent":
             return True
         if self._is_agent_fine:
             return False
         if not self._has_warned and elapsed >= WARNING_DELAY:
             self._has_warned = True
-            log.warning("%s; still trying", failed.message)
+            log.warning("%s; still trying", exc.message)
         return True

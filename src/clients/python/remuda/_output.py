@@ -13,24 +13,24 @@ from dataclasses import dataclass
 from subprocess import DEVNULL, PIPE, STDOUT, SubprocessError
 from typing import IO, Any, Protocol
 
-from remuda._threads import aside
+from remuda._threads import run_in_thread
 from remuda.agent.v1.execution_pb2 import OutputChunk
 
-Target = int | IO[Any] | None
+Redirect = int | IO[Any] | None
 """`subprocess.PIPE`, `subprocess.DEVNULL`, a file, its descriptor, or None for this process's own output."""
 
 # Bytes that wait in a pipe before the command is held up; and where its reader waits for the other pipe.
-AHEAD = 1 << 20
-AHEAD_OF_OTHER = 64 << 20
+PIPE_LIMIT = 1 << 20
+UNREAD_PIPE_LIMIT = 64 << 20
 # Bytes of a file that are read at once.
-PIECE = 256 << 10
+CHUNK_SIZE = 256 << 10
 # Seconds before a file that had no room is tried again, and milliseconds between two looks whether it is read in vain.
-FULL = 0.01
-LOOK = 200
+WRITE_RETRY_DELAY = 0.01
+INPUT_POLL_INTERVAL_MS = 200
 
 
 @dataclass(frozen=True)
-class Text:
+class TextCodec:
     """How bytes become text and back. Ends of lines are read as with `subprocess`: each becomes a newline."""
 
     encoding: str | None = None
@@ -53,10 +53,10 @@ class Text:
         """Read a file as text."""
         return io.TextIOWrapper(file, self._encoding, self._errors)
 
-    def write(self, file: IO[bytes], *, by_lines: bool) -> io.TextIOWrapper:
+    def write(self, file: IO[bytes], *, line_buffering: bool) -> io.TextIOWrapper:
         """Write text to a file, which may keep some back."""
         errors = self.errors or "strict"
-        return io.TextIOWrapper(file, self._encoding, errors, write_through=True, line_buffering=by_lines)
+        return io.TextIOWrapper(file, self._encoding, errors, write_through=True, line_buffering=line_buffering)
 
     def encode(self, text: str) -> bytes:
         """Give what is written for a text."""
@@ -67,21 +67,21 @@ class Text:
         return io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(self._errors), translate=True)
 
 
-def text_of(
+def text_codec(
     *, text: bool | None, universal_newlines: bool | None, encoding: str | None, errors: str | None
-) -> Text | None:
+) -> TextCodec | None:
     """Say from the arguments of `subprocess` how output becomes text, if it does."""
     if None not in (text, universal_newlines) and bool(text) != bool(universal_newlines):
         raise SubprocessError("text and universal_newlines have the same meaning, and contradict each other")
-    return Text(encoding, errors) if text or universal_newlines or encoding or errors else None
+    return TextCodec(encoding, errors) if text or universal_newlines or encoding or errors else None
 
 
-def to_bytes(data: str | bytes | None, text: Text | None) -> bytes:
+def to_bytes(data: str | bytes | None, text: TextCodec | None) -> bytes:
     """Encode what a command is to read."""
-    return (text or Text()).encode(data) if isinstance(data, str) else data or b""
+    return (text or TextCodec()).encode(data) if isinstance(data, str) else data or b""
 
 
-class Taker(Protocol):
+class OutputWriter(Protocol):
     """What takes output."""
 
     async def write(self, data: bytes) -> None:
@@ -107,17 +107,17 @@ def _descriptor(file: int | IO[Any]) -> _Descriptor | None:
     if hasattr(file, "fileno") and not hasattr(file, "write"):
         # A socket, say.
         return _Descriptor(file.fileno())
-    under: Any = file.buffer if isinstance(file, io.TextIOWrapper) else file
-    if isinstance(under, io.BufferedReader | io.BufferedWriter | io.BufferedRandom):
-        under = under.raw
-    return _Descriptor(under.fileno()) if isinstance(under, io.FileIO) else None
+    raw: Any = file.buffer if isinstance(file, io.TextIOWrapper) else file
+    if isinstance(raw, io.BufferedReader | io.BufferedWriter | io.BufferedRandom):
+        raw = raw.raw
+    return _Descriptor(raw.fileno()) if isinstance(raw, io.FileIO) else None
 
 
-def _opened(file: Any) -> Any:  # noqa: ANN401
+def _unwrap_async_file(file: Any) -> Any:  # noqa: ANN401
     """Give the file itself where an asynchronous one, of `aiofiles` or `anyio`, stands for it."""
-    behind = getattr(file, "wrapped", getattr(file, "_file", None))
-    is_stand_in = any(_is_async(file, name) for name in ("read", "write")) and isinstance(behind, io.IOBase)
-    return behind if is_stand_in else file
+    wrapped = getattr(file, "wrapped", getattr(file, "_file", None))
+    is_wrapper = any(_is_async(file, name) for name in ("read", "write")) and isinstance(wrapped, io.IOBase)
+    return wrapped if is_wrapper else file
 
 
 def _is_async(file: Any, method: str) -> bool:  # noqa: ANN401
@@ -130,21 +130,21 @@ class Sink:
     A file may be closed here while the command goes on, as with `subprocess`.
     """
 
-    def __init__(self, target: Target, own: IO[Any] | None, text: Text | None = None) -> None:
+    def __init__(self, target: Redirect, default: IO[Any] | None, text: TextCodec | None = None) -> None:
         """Take `own`, where `print` writes, if there is no target."""
         if target == STDOUT:
             raise ValueError("subprocess.STDOUT can only be used for stderr")
-        self.kept = bytearray() if target == PIPE else None
-        self._text = text or Text()
+        self.captured = bytearray() if target == PIPE else None
+        self._text = text or TextCodec()
         self._file: IO[Any] | None = None
         self._descriptor: _Descriptor | None = None
         if target is None:
             # It may be closed, or lead nowhere, which matters only to who writes.
-            self._file = own
+            self._file = default
             with suppress(OSError, ValueError):
-                self._descriptor = _descriptor(own) if own else None
+                self._descriptor = _descriptor(default) if default else None
         elif target not in (PIPE, DEVNULL):
-            target = _opened(target)
+            target = _unwrap_async_file(target)
             self._file = None if isinstance(target, int) else target
             self._descriptor = _descriptor(target)
             if not self._descriptor and (not hasattr(self._file, "write") or _is_async(self._file, "write")):
@@ -156,13 +156,13 @@ class Sink:
 
     async def write(self, data: bytes) -> None:
         """Write without holding up others: a reader may be slow, and leases must be renewed meanwhile."""
-        if self.kept is not None:
-            self.kept += data
+        if self.captured is not None:
+            self.captured += data
         elif isinstance(self._file, asyncio.StreamWriter):
             self._file.write(data)
             await self._file.drain()
         elif self._descriptor or self._file is not None:
-            await aside(self._write, data)
+            await run_in_thread(self._write, data)
 
     def _write(self, data: bytes) -> None:
         # What was written here before comes first. A file that was closed since has done so.
@@ -203,57 +203,57 @@ class Sink:
 
     def result(self, *, text: bool) -> str | bytes | None:
         """Give what was kept, if anything was to be."""
-        if self.kept is None:
+        if self.captured is None:
             return None
-        return self._text.decoder().decode(bytes(self.kept), final=True) if text else bytes(self.kept)
+        return self._text.decoder().decode(bytes(self.captured), final=True) if text else bytes(self.captured)
 
 
 def write_all(descriptor: int, data: bytes) -> None:
     """Write to a descriptor until it has taken all."""
-    left = memoryview(data)
-    while left:
+    remaining = memoryview(data)
+    while remaining:
         try:
-            left = left[os.write(descriptor, left) :]
+            remaining = remaining[os.write(descriptor, remaining) :]
         except BlockingIOError:
             # It does not block, and has no room.
-            time.sleep(FULL)
+            time.sleep(WRITE_RETRY_DELAY)
 
 
 class Source:
     """A file as the input of a command."""
 
-    def __init__(self, file: int | IO[Any], text: Text) -> None:
+    def __init__(self, file: int | IO[Any], text: TextCodec) -> None:
         """Read nothing yet. Of a file with a descriptor the command gets what that gives, as with `subprocess`."""
-        self._file: Any = _opened(file)
+        self._file: Any = _unwrap_async_file(file)
         self._descriptor = _descriptor(self._file)
         if not self._descriptor and not hasattr(file, "read"):
             raise TypeError(f"input can come from a file, its descriptor, or PIPE or DEVNULL, not from {file!r}")
         self._text = text
-        self._is_over = False
+        self._is_closed = False
 
     def close(self) -> None:
         """Read no further: what comes later is for others."""
-        self._is_over = True
+        self._is_closed = True
 
     async def read(self) -> bytes:
         """Read what there is next; nothing at the end."""
-        data = await (self._file.read(PIECE) if _is_async(self._file, "read") else aside(self._read))
+        data = await (self._file.read(CHUNK_SIZE) if _is_async(self._file, "read") else run_in_thread(self._read))
         return to_bytes(data, self._text)
 
     def _read(self) -> str | bytes:
         if not self._descriptor:
             read: Any = getattr(self._file, "read1", self._file.read)
-            return read(PIECE)  # type: ignore[no-any-return]
+            return read(CHUNK_SIZE)  # type: ignore[no-any-return]
         number = self._descriptor.number
         if not hasattr(select, "poll"):
             # Windows cannot wait for a pipe without reading it, so one more piece may be consumed after the command ends.
-            return os.read(number, PIECE)
-        waiting = select.poll()
-        waiting.register(number, select.POLLIN)
-        while not self._is_over:
+            return os.read(number, CHUNK_SIZE)
+        poller = select.poll()
+        poller.register(number, select.POLLIN)
+        while not self._is_closed:
             # What came when nobody wanted it any more is for others.
-            if waiting.poll(LOOK) and not self._is_over:
-                return os.read(number, PIECE)
+            if poller.poll(INPUT_POLL_INTERVAL_MS) and not self._is_closed:
+                return os.read(number, CHUNK_SIZE)
         return b""
 
 
@@ -261,11 +261,11 @@ class Pipe:
     """Keeps output until it is read. Only a reader that is slow holds the command up, not one who waits for something else."""
 
     def __init__(self) -> None:
-        self.is_left = False
+        self.is_abandoned = False
         """Whether nobody wants to read on."""
         self._data = bytearray()
-        self._room = AHEAD
-        self._is_over = False
+        self._limit = PIPE_LIMIT
+        self._is_closed = False
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
 
@@ -274,37 +274,37 @@ class Pipe:
         """What waits to be read."""
         return bytes(self._data)
 
-    async def _change(self) -> None:
+    async def _wait_for_change(self) -> None:
         self._changed.clear()
         await self._changed.wait()
 
     async def write(self, data: bytes) -> None:
         """Take bytes, when there is room for them."""
-        while len(self._data) >= self._room and not self._is_over:
-            await self._change()
-        if not self._is_over:
+        while len(self._data) >= self._limit and not self._is_closed:
+            await self._wait_for_change()
+        if not self._is_closed:
             self._data += data
             self._changed.set()
 
-    def widen(self, room: int = sys.maxsize) -> None:
+    def raise_limit(self, limit: int = sys.maxsize) -> None:
         """Make room until the next time that somebody reads, also from another thread."""
-        self._room = max(self._room, room)
+        self._limit = max(self._limit, limit)
         with suppress(RuntimeError):
             # Without a loop nobody writes.
             self._loop.call_soon_threadsafe(self._changed.set)
 
     def close(self) -> None:
         """Take nothing more: the command has ended, or its output is not wanted."""
-        self._is_over = True
+        self._is_closed = True
         self._changed.set()
 
-    async def read(self, size: int = PIECE) -> bytes:
+    async def read(self, size: int = CHUNK_SIZE) -> bytes:
         """Give what there is, once there is something; nothing at the end."""
-        while not self._data and not self._is_over:
-            await self._change()
+        while not self._data and not self._is_closed:
+            await self._wait_for_change()
         data = bytes(self._data[:size])
         del self._data[:size]
-        self._room = AHEAD
+        self._limit = PIPE_LIMIT
         self._changed.set()
         return data
 
@@ -312,19 +312,19 @@ class Pipe:
 class Output:
     """Standard output or standard error of a command, as it arrives."""
 
-    def __init__(self, sink: Taker) -> None:
-        self.seen = 0
+    def __init__(self, sink: OutputWriter) -> None:
+        self.offset = 0
         """The offset up to which it has arrived."""
         self.lost = 0
         """Bytes that the agent could not keep."""
         self._sink = sink
 
-    async def take(self, chunk: OutputChunk) -> None:
+    async def write_chunk(self, chunk: OutputChunk) -> None:
         """Take what is new in a chunk."""
         end = chunk.offset + len(chunk.data)
-        if end <= self.seen:
+        if end <= self.offset:
             return
-        self.lost += max(chunk.offset - self.seen, 0)
-        data = chunk.data[max(self.seen - chunk.offset, 0) :]
-        self.seen = end
+        self.lost += max(chunk.offset - self.offset, 0)
+        data = chunk.data[max(self.offset - chunk.offset, 0) :]
+        self.offset = end
         await self._sink.write(data)

@@ -7,20 +7,20 @@ from typing import IO, Any
 
 from remuda import _fork
 from remuda._loop import LOOP, wait
-from remuda._output import PIECE, Pipe, write_all
-from remuda._process import Process, Running
-from remuda._threads import THREADS
+from remuda._output import CHUNK_SIZE, Pipe, write_all
+from remuda._process import Process, RunningCommand
+from remuda._threads import EXECUTOR
 
 # pytest then shows the caller's line, not those of this module.
 __tracebackhide__ = True
 
 
-class _Reading(io.RawIOBase):
+class _RawReader(io.RawIOBase):
     """What a command writes."""
 
-    def __init__(self, running: Running, pipe: Pipe) -> None:
+    def __init__(self, running: RunningCommand, pipe: Pipe) -> None:
         self._running, self._pipe = running, pipe
-        self._end: int | None = None
+        self._descriptor: int | None = None
 
     def readable(self) -> bool:
         return True
@@ -29,24 +29,26 @@ class _Reading(io.RawIOBase):
         """Make a pipe of the system with the same output, for `select` and for commands of this machine."""
         if self.closed:
             raise ValueError("I/O operation on closed file")
-        if self._end is None:
-            self._end, end = os.pipe()
-            THREADS.submit(self._pass_on, end)
-        return self._end
+        if self._descriptor is None:
+            self._descriptor, end = os.pipe()
+            EXECUTOR.submit(self._forward, end)
+        return self._descriptor
 
-    def _pass_on(self, end: int) -> None:
+    def _forward(self, end: int) -> None:
         try:
             # What has become of the command is told by `wait`.
             with suppress(Exception):
-                while data := wait(self._running.take(self._pipe, PIECE)):
+                while data := wait(self._running.read_output(self._pipe, CHUNK_SIZE)):
                     write_all(end, data)
         finally:
             os.close(end)
-            LOOP.begin(self._running.leave(self._pipe))
+            LOOP.submit(self._running.abandon_output(self._pipe))
 
     def readinto(self, buffer: Any) -> int:  # noqa: ANN401
         data = (
-            wait(self._running.take(self._pipe, len(buffer))) if self._end is None else os.read(self._end, len(buffer))
+            wait(self._running.read_output(self._pipe, len(buffer)))
+            if self._descriptor is None
+            else os.read(self._descriptor, len(buffer))
         )
         buffer[: len(data)] = data
         return len(data)
@@ -55,18 +57,18 @@ class _Reading(io.RawIOBase):
         if self.closed:
             return
         super().close()
-        if self._end is None:
-            LOOP.begin(self._running.leave(self._pipe))
+        if self._descriptor is None:
+            LOOP.submit(self._running.abandon_output(self._pipe))
         else:
-            os.close(self._end)
+            os.close(self._descriptor)
 
 
-class _Writing(io.RawIOBase):
+class _RawWriter(io.RawIOBase):
     """What a command reads."""
 
-    def __init__(self, running: Running) -> None:
+    def __init__(self, running: RunningCommand) -> None:
         self._running = running
-        self._end: int | None = None
+        self._descriptor: int | None = None
 
     def writable(self) -> bool:
         return True
@@ -75,50 +77,50 @@ class _Writing(io.RawIOBase):
         """Make a pipe of the system that leads to the command, for commands of this machine."""
         if self.closed:
             raise ValueError("I/O operation on closed file")
-        if self._end is None:
-            end, self._end = os.pipe()
-            THREADS.submit(self._pass_on, end)
-        return self._end
+        if self._descriptor is None:
+            end, self._descriptor = os.pipe()
+            EXECUTOR.submit(self._forward, end)
+        return self._descriptor
 
-    def _pass_on(self, end: int) -> None:
+    def _forward(self, end: int) -> None:
         try:
             # A command that reads no more closes the pipe.
             with suppress(Exception):
-                while data := os.read(end, PIECE):
-                    wait(self._running.give(data, end=False))
+                while data := os.read(end, CHUNK_SIZE):
+                    wait(self._running.write_input(data, end=False))
         finally:
             os.close(end)
-            LOOP.begin(self._running.give(b"", end=True))
+            LOOP.submit(self._running.write_input(b"", end=True))
 
     def write(self, data: Any) -> int:  # noqa: ANN401
-        if self._end is not None:
-            return os.write(self._end, data)
-        giving = self._running.give(bytes(data), end=False)
-        if LOOP.is_here or LOOP.is_over:
+        if self._descriptor is not None:
+            return os.write(self._descriptor, data)
+        writing = self._running.write_input(bytes(data), end=False)
+        if LOOP.is_current_thread or LOOP.has_stopped:
             # Python tidies up a file that was not flushed, in whichever thread, and at its end.
-            LOOP.begin(giving)
+            LOOP.submit(writing)
         else:
-            wait(giving)
+            wait(writing)
         return len(data)
 
     def close(self) -> None:
         if self.closed:
             return
         super().close()
-        if self._end is None:
-            LOOP.begin(self._running.give(b"", end=True))
+        if self._descriptor is None:
+            LOOP.submit(self._running.write_input(b"", end=True))
         else:
-            os.close(self._end)
+            os.close(self._descriptor)
 
 
 def reader(process: Process, pipe: Pipe | None) -> IO[Any] | None:
     """Make the file that reads a pipe, if there is one."""
     if pipe is None:
         return None
-    raw = _Reading(process.running, pipe)
+    raw = _RawReader(process.running, pipe)
     if process.bufsize == 0 and not process.text:
         return raw  # type: ignore[return-value]
-    file = io.BufferedReader(raw, PIECE)
+    file = io.BufferedReader(raw, CHUNK_SIZE)
     return process.text.read(file) if process.text else file
 
 
@@ -126,9 +128,9 @@ def writer(process: Process) -> IO[Any] | None:
     """Make the file that writes to the command, if it reads. `bufsize` means what it does for `subprocess.Popen`."""
     if not process.running.has_input:
         return None
-    raw, size = _Writing(process.running), process.bufsize
+    raw, size = _RawWriter(process.running), process.bufsize
     file: Any = io.BufferedWriter(raw, size if size > 1 else io.DEFAULT_BUFFER_SIZE) if size else raw
     if process.text:
-        file = process.text.write(file, by_lines=size == 1)
+        file = process.text.write(file, line_buffering=size == 1)
     # A forked child must not flush input that its parent has buffered.
     return _fork.protect(file)  # type: ignore[no-any-return]

@@ -11,7 +11,7 @@ from typing import Any
 from remuda import _fork
 from remuda._command import Args, Command
 from remuda._execution import Execution
-from remuda._output import AHEAD_OF_OTHER, PIECE, Pipe, Source, Text, to_bytes
+from remuda._output import CHUNK_SIZE, UNREAD_PIPE_LIMIT, Pipe, Source, TextCodec, to_bytes
 from remuda._signals import SIGKILL, SIGPIPE, SIGTERM, worker_number
 from remuda.agent.v1.execution_pb2 import ExitStatus
 from remuda.errors import Error
@@ -20,76 +20,78 @@ from remuda.errors import Error
 __tracebackhide__ = True
 
 # Seconds for a command to end when its block does, before it is killed.
-AT_END = 5.0
+EXIT_GRACE_PERIOD = 5.0
 
 # asyncio itself keeps no task alive.
-_BEGUN: set[asyncio.Task[Any]] = set()
+_BACKGROUND_TASKS: set[asyncio.Task[Any]] = set()
 
 
-def _begin(doing: "asyncio.Task[Any]") -> "asyncio.Task[Any]":
+def _run_in_background(background: "asyncio.Task[Any]") -> "asyncio.Task[Any]":
     """Keep a task until it has ended. Whoever waits for it is told of its error; that nobody does is no fault."""
 
-    def has_ended(task: "asyncio.Task[Any]") -> None:
-        _BEGUN.discard(task)
+    def on_done(task: "asyncio.Task[Any]") -> None:
+        _BACKGROUND_TASKS.discard(task)
         if not task.cancelled():
             task.exception()
 
-    _BEGUN.add(doing)
-    doing.add_done_callback(has_ended)
-    return doing
+    _BACKGROUND_TASKS.add(background)
+    background.add_done_callback(on_done)
+    return background
 
 
 class Reader:
     """Standard output or standard error of a command. Read it as an `asyncio.StreamReader`, or iterate over its lines."""
 
-    def __init__(self, running: "Running", pipe: Pipe, text: Text | None) -> None:
+    def __init__(self, running: "RunningCommand", pipe: Pipe, text: TextCodec | None) -> None:
         """Made by `start` of a worker."""
         self._running, self._pipe = running, pipe
         self._decoder = text.decoder() if text else None
-        self._none: Any = "" if text else b""
-        self._end_of_line: Any = "\n" if text else b"\n"
+        self._empty: Any = "" if text else b""
+        self._newline: Any = "\n" if text else b"\n"
         # Pieces of a line without its end, and the last piece with the place in it from which on it was not read.
-        self._begun: list[Any] = []
-        self._piece, self._at = self._none, 0
+        self._earlier_chunks: list[Any] = []
+        self._chunk, self._position = self._empty, 0
 
-    async def _next(self) -> bool:
+    async def _read_chunk(self) -> bool:
         """Read the next piece. Says whether there was one."""
-        self._begun.append(self._piece[self._at :])
-        self._piece, self._at = self._none, 0
-        while not self._piece:
-            data = await self._running.take(self._pipe, PIECE)
-            self._piece = self._decoder.decode(data, final=not data) if self._decoder else data
+        self._earlier_chunks.append(self._chunk[self._position :])
+        self._chunk, self._position = self._empty, 0
+        while not self._chunk:
+            data = await self._running.read_output(self._pipe, CHUNK_SIZE)
+            self._chunk = self._decoder.decode(data, final=not data) if self._decoder else data
             if not data:
                 break
-        return bool(self._piece)
+        return bool(self._chunk)
 
-    def _held(self, end: int) -> Any:  # noqa: ANN401
+    def _take_buffered(self, end: int) -> Any:  # noqa: ANN401
         """Give what was read, up to a place in the last piece."""
-        held = self._none.join((*self._begun, self._piece[self._at : end]))
-        self._begun.clear()
-        self._at = end
-        return held
+        buffered = self._empty.join((*self._earlier_chunks, self._chunk[self._position : end]))
+        self._earlier_chunks.clear()
+        self._position = end
+        return buffered
 
     async def readline(self) -> Any:  # noqa: ANN401
         """Read the next line, however long it is; an empty one at the end."""
-        while not (end := self._piece.find(self._end_of_line, self._at) + 1):
-            if not await self._next():
+        while not (end := self._chunk.find(self._newline, self._position) + 1):
+            if not await self._read_chunk():
                 break
-        return self._held(end or len(self._piece))
+        return self._take_buffered(end or len(self._chunk))
 
     async def read(self, size: int = -1) -> Any:  # noqa: ANN401
         """Read what there is, at most `size`; by default all until the end."""
-        while (size < 0 or not (self._at < len(self._piece) or any(self._begun))) and await self._next():
+        while (
+            size < 0 or not (self._position < len(self._chunk) or any(self._earlier_chunks))
+        ) and await self._read_chunk():
             pass
-        held = self._held(len(self._piece))
-        if 0 <= size < len(held):
-            self._piece, self._at = held, size
-            return held[:size]
-        return held
+        buffered = self._take_buffered(len(self._chunk))
+        if 0 <= size < len(buffered):
+            self._chunk, self._position = buffered, size
+            return buffered[:size]
+        return buffered
 
     async def close(self) -> None:
         """Read no further. A command that writes on is ended by SIGPIPE, as in a pipeline."""
-        await self._running.leave(self._pipe)
+        await self._running.abandon_output(self._pipe)
 
     def __aiter__(self) -> "Reader":
         """Iterate over the lines."""
@@ -105,18 +107,18 @@ class Reader:
 class Writer:
     """Standard input of a command. Write to it as to an `asyncio.StreamWriter`."""
 
-    def __init__(self, running: "Running", text: Text | None) -> None:
+    def __init__(self, running: "RunningCommand", text: TextCodec | None) -> None:
         """Made by `start` of a worker."""
         self._running, self._text = running, text
-        self._giving: asyncio.Task[None] | None = None
+        self._input_task: asyncio.Task[None] | None = None
         self._is_closing = False
 
-    def _give(self, data: bytes, *, end: bool) -> None:
-        self._giving = _begin(asyncio.create_task(self._running.give(data, end=end)))
+    def _start_write(self, data: bytes, *, end: bool) -> None:
+        self._input_task = _run_in_background(asyncio.create_task(self._running.write_input(data, end=end)))
 
     def write(self, data: str | bytes) -> None:
         """Begin to write."""
-        self._give(to_bytes(data, self._text), end=False)
+        self._start_write(to_bytes(data, self._text), end=False)
 
     def writelines(self, lines: Iterable[str | bytes]) -> None:
         """Begin to write several pieces."""
@@ -125,14 +127,14 @@ class Writer:
 
     async def drain(self) -> None:
         """Wait until all is written, and raise an error if the command reads no more."""
-        if self._giving:
-            await asyncio.shield(self._giving)
+        if self._input_task:
+            await asyncio.shield(self._input_task)
 
     def close(self) -> None:
         """End the input after what was written."""
         if not self._is_closing:
             self._is_closing = True
-            self._give(b"", end=True)
+            self._start_write(b"", end=True)
 
     write_eof = close
 
@@ -146,7 +148,7 @@ class Writer:
             await self.drain()
 
 
-class Running:
+class RunningCommand:
     """A running command, as the processes of `remuda` and `remuda.aio` share it."""
 
     def __init__(  # noqa: PLR0913
@@ -156,7 +158,7 @@ class Running:
         out: Pipe | None,
         err: Pipe | None,
         *,
-        given: Source | None = None,
+        stdin: Source | None = None,
         has_input: bool = False,
     ) -> None:
         """Follow a command that was started."""
@@ -167,16 +169,16 @@ class Running:
         self._is_input_closed = False
         self._written = 0
         # What two write at once would have the same place in the input, and one of it would be lost.
-        self._writing = asyncio.Lock()
-        self._giving: asyncio.Task[None] | None = None
+        self._write_lock = asyncio.Lock()
+        self._input_task: asyncio.Task[None] | None = None
         self.loop = asyncio.get_running_loop()
-        self._reading: asyncio.Task[ExitStatus] = _begin(asyncio.create_task(self._read(given)))
+        self._reading: asyncio.Task[ExitStatus] = _run_in_background(asyncio.create_task(self._read(stdin)))
 
-    async def _read(self, given: Source | None) -> ExitStatus:
+    async def _read(self, stdin: Source | None) -> ExitStatus:
         try:
-            ended = await self._execution.follow(given)
+            exit_status = await self._execution.follow(stdin)
             await self._command.end()
-            return ended
+            return exit_status
         finally:
             for pipe in self._pipes:
                 pipe.close()
@@ -186,21 +188,21 @@ class Running:
         return [pipe for pipe in (self.out, self.err) if pipe]
 
     @property
-    def is_over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether the command has ended, or cannot be followed any more."""
         return self._reading.done()
 
     def status(self) -> int:
         """Give the exit status of a command that has ended, or raise why there is none."""
         code = self._command.status(self._reading.result())
-        check_whole(self._execution, code)
+        check_output_complete(self._execution, code)
         return code
 
     @property
     def returncode(self) -> int | None:
         """The exit status, if there is one yet."""
-        if not self.is_over:
-            self._widen()
+        if not self.is_done:
+            self._buffer_all_output()
             return None
         with suppress(Exception, asyncio.CancelledError):
             return self._command.status(self._reading.result())
@@ -208,46 +210,46 @@ class Running:
 
     def poll(self) -> int | None:
         """Give the exit status if the command has ended. Raises an error where it never will."""
-        if self.is_over:
+        if self.is_done:
             return self.status()
         self._execution.check_held()
-        self._widen()
+        self._buffer_all_output()
         return None
 
-    def _widen(self) -> None:
+    def _buffer_all_output(self) -> None:
         """Take all output: who asks for the end is not reading."""
         for pipe in self._pipes:
-            pipe.widen()
+            pipe.raise_limit()
 
     async def wait(self, timeout: float | None) -> int:
         """Wait for the end."""
-        self._widen()
+        self._buffer_all_output()
         await self._execution.while_held(asyncio.wait({self._reading}, timeout=timeout))
-        if not self.is_over:
+        if not self.is_done:
             unread = (pipe.unread if pipe else None for pipe in (self.out, self.err))
             raise subprocess.TimeoutExpired(self._command.args, timeout or 0, *unread)
         return self.status()
 
-    async def complete(self, data: bytes, timeout: float | None) -> None:
+    async def finish_input_and_wait(self, data: bytes, timeout: float | None) -> None:
         """Write the last input, and wait for the end. All output can be read then without waiting."""
         if data and not self.has_input:
             raise ValueError("the command was not started with stdin=subprocess.PIPE")
-        if data and self._giving:
+        if data and self._input_task:
             raise ValueError("input was already provided")
-        if self.has_input and not self._giving:
-            self._giving = _begin(asyncio.create_task(self._give_last(data)))
+        if self.has_input and not self._input_task:
+            self._input_task = _run_in_background(asyncio.create_task(self._write_last_input(data)))
         await self.wait(timeout)
 
-    async def _give_last(self, data: bytes) -> None:
+    async def _write_last_input(self, data: bytes) -> None:
         # A command that does not read all its input may end well.
         with suppress(BrokenPipeError):
-            await self.give(data, end=True)
+            await self.write_input(data, end=True)
 
-    async def give(self, data: bytes, *, end: bool) -> None:
+    async def write_input(self, data: bytes, *, end: bool) -> None:
         """Write input, and close it with `end`."""
         if not self.has_input:
             raise ValueError("the command was not started with stdin=subprocess.PIPE")
-        async with self._writing:
+        async with self._write_lock:
             if data and self._is_input_closed:
                 # The agent would take nothing more, and be asked for ever.
                 raise BrokenPipeError(errno.EPIPE, "the command's input was closed")
@@ -267,25 +269,25 @@ class Running:
     def _has_read(self, size: int) -> bool:
         """Say whether a command that has ended read so much: it may end by what it reads, before the agent answers."""
         with suppress(Exception, asyncio.CancelledError):
-            ended = self._reading.result()
-            return ended.HasField("stdin_bytes") and ended.stdin_bytes >= size
+            exit_status = self._reading.result()
+            return exit_status.HasField("stdin_bytes") and exit_status.stdin_bytes >= size
         return False
 
-    async def take(self, pipe: Pipe, size: int) -> bytes:
+    async def read_output(self, pipe: Pipe, size: int) -> bytes:
         """Read output; nothing at its end. Output that is not whole has an error there."""
         for other in self._pipes:
             if other is not pipe:
-                other.widen(AHEAD_OF_OTHER)
+                other.raise_limit(UNREAD_PIPE_LIMIT)
         data = await self._execution.while_held(pipe.read(size))
-        if not data and not pipe.is_left:
+        if not data and not pipe.is_abandoned:
             await asyncio.wait({self._reading})
             if not self._reading.cancelled():
                 self.status()
         return data
 
-    async def leave(self, pipe: Pipe) -> None:
+    async def abandon_output(self, pipe: Pipe) -> None:
         """Read no further. A command that writes on is ended by SIGPIPE, as in a pipeline."""
-        pipe.is_left = True
+        pipe.is_abandoned = True
         pipe.close()
         await self._execution.deliver_signal(
             SIGPIPE, self._reading, close_stdout=pipe is self.out, close_stderr=pipe is self.err
@@ -299,16 +301,16 @@ class Running:
         """End the command. Without `wait_for_agent`, give up soon if the agent is unreachable."""
         for pipe in self._pipes:
             # Nobody reads on, and a full pipe would hold the command up.
-            pipe.is_left = True
+            pipe.is_abandoned = True
             pipe.close()
         for number in (SIGTERM, SIGKILL):
-            if not self.is_over:
+            if not self.is_done:
                 if wait_for_agent:
                     # If the retries run out for the first signal, they are not repeated for the second.
                     wait_for_agent = await self._execution.deliver_signal(number, self._reading)
                 else:
                     await self._execution.signal(number)
-                await asyncio.wait({self._reading}, timeout=AT_END)
+                await asyncio.wait({self._reading}, timeout=EXIT_GRACE_PERIOD)
         self._reading.cancel()
 
 
@@ -319,7 +321,7 @@ class Process:
     if it was started with `stdout=subprocess.PIPE`.
     """
 
-    def __init__(self, running: Running, args: Args, text: Text | None, bufsize: int | None) -> None:
+    def __init__(self, running: RunningCommand, args: Args, text: TextCodec | None, bufsize: int | None) -> None:
         """Made by `start` of a worker."""
         self.args = args
         self.running, self.text, self.bufsize = running, text, -1 if bufsize is None else bufsize
@@ -356,16 +358,16 @@ class Process:
 
         After `subprocess.TimeoutExpired` call it again: no output is lost.
         """
-        await self.running.complete(to_bytes(input, self.text), timeout)
+        await self.running.finish_input_and_wait(to_bytes(input, self.text), timeout)
         return self.stdout and await self.stdout.read(), self.stderr and await self.stderr.read()
 
     async def write(self, data: str | bytes) -> None:
         """Write to the command's standard input, if it was started with `stdin=subprocess.PIPE`."""
-        await self.running.give(to_bytes(data, self.text), end=False)
+        await self.running.write_input(to_bytes(data, self.text), end=False)
 
     async def close_input(self) -> None:
         """End the command's standard input."""
-        await self.running.give(b"", end=True)
+        await self.running.write_input(b"", end=True)
 
     async def readline(self) -> str | bytes:
         """Read the next line of standard output; an empty one at its end."""
@@ -379,7 +381,7 @@ class Process:
 
         It is sent also where nobody awaits this, as with `asyncio.subprocess`.
         """
-        return _begin(self.running.loop.create_task(self.running.signal(signal)))
+        return _run_in_background(self.running.loop.create_task(self.running.signal(signal)))
 
     def terminate(self) -> "asyncio.Task[None]":
         """Ask the command to end."""
@@ -413,7 +415,7 @@ class Process:
         await self.running.end(wait_for_agent=not is_interrupted)
 
 
-def check_whole(execution: Execution, code: int) -> None:
+def check_output_complete(execution: Execution, code: int) -> None:
     """Raise an error if output was lost."""
     if execution.lost:
         message = f"the command ended with status {code}, but {execution.lost} bytes of its output were lost"

@@ -11,11 +11,11 @@ from functools import cached_property
 from remuda.v1.header_pb2 import RequestOptions
 
 # Seconds in which a request may be executed: longer than any call is tried, shorter than the ten minutes that are permitted.
-WINDOW = 60.0
+REQUEST_WINDOW = 60.0
 # Numbers from the lowest open one on. The cluster keeps 4,096 answers for a client.
-SPAN = 4_000
+MAX_SEQUENCE_SPAN = 4_000
 # Log time that was heard longer ago is asked for again: until then the rates of two clocks make no difference.
-HEARD_FOR = 30.0
+MAX_LOG_TIME_AGE = 30.0
 
 
 def boot_time() -> float:
@@ -31,24 +31,24 @@ class LogClock:
 
     def __init__(self) -> None:
         """Nothing was heard yet."""
-        self._heard: tuple[int, float] | None = None
+        self._last_reading: tuple[int, float] | None = None
 
-    def hear(self, log_time_ms: int) -> None:
+    def record(self, log_time_ms: int) -> None:
         """Take note of an answer's log time; zero means that the replica does not know it."""
         if log_time_ms:
-            self._heard = log_time_ms, boot_time()
+            self._last_reading = log_time_ms, boot_time()
 
     def forget(self) -> None:
         """Take note that what was heard is wrong."""
-        self._heard = None
+        self._last_reading = None
 
     def now_ms(self) -> int | None:
         """Log time in milliseconds, if it was heard lately. It is never behind the cluster's."""
-        if self._heard is None:
+        if self._last_reading is None:
             return None
-        heard, at = self._heard
-        since = boot_time() - at
-        return heard + int(since * 1000) if since <= HEARD_FOR else None
+        log_time_ms, recorded_at = self._last_reading
+        age = boot_time() - recorded_at
+        return log_time_ms + int(age * 1000) if age <= MAX_LOG_TIME_AGE else None
 
 
 class Requests:
@@ -57,7 +57,7 @@ class Requests:
     def __init__(self) -> None:
         """Nothing was asked yet."""
         self._next = 1
-        self._beside = 0
+        self._standalone_count = 0
         self._open: set[int] = set()
 
     @cached_property
@@ -65,12 +65,12 @@ class Requests:
         """A random name. It is drawn for the first request, so that a process which was forked before has another."""
         return uuid.uuid4().hex[:16]
 
-    def open(self, now_ms: int, window: float = WINDOW, *, waits: bool = False) -> "Ticket":
+    def open(self, now_ms: int, window: float = REQUEST_WINDOW, *, waits: bool = False) -> "Ticket":
         """Make an id for a request that may be executed within `window` seconds of log time."""
         not_after_ms = now_ms + int(window * 1000)
-        if waits or self._next - self.lowest_open >= SPAN:
-            self._beside += 1
-            return Ticket(self, f"{self._client}-{self._beside}", not_after_ms, None)
+        if waits or self._next - self.lowest_open >= MAX_SEQUENCE_SPAN:
+            self._standalone_count += 1
+            return Ticket(self, f"{self._client}-{self._standalone_count}", not_after_ms, None)
         number = self._next
         self._next += 1
         self._open.add(number)

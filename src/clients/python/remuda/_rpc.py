@@ -10,8 +10,8 @@ from google.protobuf.message import Message
 from grpc import ChannelConnectivity
 
 from remuda import _fork
-from remuda._connections import Way, check_process, closed
-from remuda._tls import ASK, misfit
+from remuda._connections import Link, check_process, closed_error
+from remuda._tls import DIAGNOSIS_TIMEOUT, diagnose_tls_failure
 from remuda._token import Metadata
 from remuda.agent.v1 import execution_pb2
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, error, from_rpc
@@ -19,79 +19,81 @@ from remuda.v1 import access_pb2, cluster_pb2, event_pb2, lease_pb2, pool_pb2, w
 
 M = TypeVar("M", bound=Message)
 
-SERVED = (access_pb2, cluster_pb2, event_pb2, execution_pb2, lease_pb2, pool_pb2, worker_pb2)
-PATHS: Final = {
+SERVICE_MODULES = (access_pb2, cluster_pb2, event_pb2, execution_pb2, lease_pb2, pool_pb2, worker_pb2)
+METHOD_PATHS: Final = {
     method.input_type.full_name: f"/{service.full_name}/{method.name}"
-    for module in SERVED
+    for module in SERVICE_MODULES
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
 
 
 async def send(  # noqa: PLR0913
-    way: Way,
+    link: Link,
     request: Message,
-    answer: type[M],
-    seconds: float,
+    response_type: type[M],
+    timeout: float,
     metadata: Metadata = (),
     *,
     on_send: Callable[[], None] | None = None,
 ) -> M:
     """Send a request once. `on_send` is called once there is a connection, because from then on the request may arrive."""
-    with way.connection.used():
-        await connect(way, seconds)
+    with link.connection.count_call():
+        await connect(link, timeout)
         if on_send:
             on_send()
-        method = way.channel.unary_unary(PATHS[request.DESCRIPTOR.full_name], _encode, answer.FromString)
+        method = link.channel.unary_unary(METHOD_PATHS[request.DESCRIPTOR.full_name], _encode, response_type.FromString)
         try:
-            return await _fork.protect(method(request, timeout=seconds, metadata=metadata))
-        except grpc.aio.AioRpcError as failed:
-            raise from_rpc(failed, way.peer) from None
+            return await _fork.protect(method(request, timeout=timeout, metadata=metadata))
+        except grpc.aio.AioRpcError as exc:
+            raise from_rpc(exc, link.peer) from None
         except asyncio.CancelledError:
-            _check_open(way)
+            _raise_if_closed(link)
             raise
 
 
 class Stream(Generic[M]):
     """A call that is answered by many messages."""
 
-    def __init__(self, call: "grpc.aio.UnaryStreamCall[Message, M]", way: Way) -> None:
+    def __init__(self, call: "grpc.aio.UnaryStreamCall[Message, M]", link: Link) -> None:
         """Read from a call that was opened."""
         self._call = call
-        self._way = way
+        self._way = link
         self._loop = asyncio.get_running_loop()
 
     @classmethod
     async def open(
-        cls, way: Way, request: Message, answer: type[M], seconds: float, *, metadata: Metadata = ()
+        cls, link: Link, request: Message, response_type: type[M], timeout: float, *, metadata: Metadata = ()
     ) -> "Stream[M]":
         """Send the request, and wait until it is being served."""
-        with way.connection.used():
-            await connect(way, seconds)
-            method = way.channel.unary_stream(PATHS[request.DESCRIPTOR.full_name], _encode, answer.FromString)
+        with link.connection.count_call():
+            await connect(link, timeout)
+            method = link.channel.unary_stream(
+                METHOD_PATHS[request.DESCRIPTOR.full_name], _encode, response_type.FromString
+            )
             call = _fork.protect(method(request, metadata=metadata))
-            way.connection.follow(call)
+            link.connection.count_until_done(call)
         try:
-            await asyncio.wait_for(call.wait_for_connection(), seconds)
-        except grpc.aio.AioRpcError as failed:
-            raise from_rpc(failed, way.peer) from None
+            await asyncio.wait_for(call.wait_for_connection(), timeout)
+        except grpc.aio.AioRpcError as exc:
+            raise from_rpc(exc, link.peer) from None
         except asyncio.TimeoutError:
-            words = f"{way.peer} did not answer within {seconds:g} s"
-            raise error(DEADLINE_PASSED, words, grpc.StatusCode.DEADLINE_EXCEEDED) from None
+            message = f"{link.peer} did not answer within {timeout:g} s"
+            raise error(DEADLINE_PASSED, message, grpc.StatusCode.DEADLINE_EXCEEDED) from None
         except asyncio.CancelledError:
-            _check_open(way)
+            _raise_if_closed(link)
             raise
-        return cls(call, way)
+        return cls(call, link)
 
     async def read(self) -> M | None:
         """Give the next message; none at the end."""
         check_process()
         try:
             message = await self._call.read()
-        except grpc.aio.AioRpcError as failed:
-            raise from_rpc(failed, self._way.peer) from None
+        except grpc.aio.AioRpcError as exc:
+            raise from_rpc(exc, self._way.peer) from None
         except asyncio.CancelledError:
-            _check_open(self._way)
+            _raise_if_closed(self._way)
             raise
         return None if message is grpc.aio.EOF else cast("M", message)
 
@@ -108,24 +110,24 @@ class Stream(Generic[M]):
             self._loop.call_soon_threadsafe(self._call.cancel)
 
 
-async def connect(way: Way, seconds: float) -> None:
+async def connect(link: Link, timeout: float) -> None:
     """Wait for the connection, so that a call that was never sent is known from one that may have arrived."""
-    if way.channel.get_state(try_to_connect=True) is ChannelConnectivity.READY:
+    if link.channel.get_state(try_to_connect=True) is ChannelConnectivity.READY:
         return
     with suppress(asyncio.TimeoutError):
-        if await asyncio.wait_for(_connected(way.channel), seconds):
+        if await asyncio.wait_for(_wait_until_connected(link.channel), timeout):
             return
-    if way.channel.get_state() is ChannelConnectivity.SHUTDOWN:
-        raise closed("absent")
-    why = None
+    if link.channel.get_state() is ChannelConnectivity.SHUTDOWN:
+        raise closed_error("absent")
+    diagnosis = None
     # After a very short timeout, the diagnosis would take longer than the caller was willing to wait.
-    if seconds >= ASK or way.channel.get_state() is ChannelConnectivity.TRANSIENT_FAILURE:
-        why = await misfit(way.peer, way.roots, has_name=not way.is_agent)
-    reason, words = (TLS_FAILED, why) if why else (UNREACHABLE, "no connection")
-    raise error(reason, f"{way.peer}: {words}", grpc.StatusCode.UNAVAILABLE)
+    if timeout >= DIAGNOSIS_TIMEOUT or link.channel.get_state() is ChannelConnectivity.TRANSIENT_FAILURE:
+        diagnosis = await diagnose_tls_failure(link.peer, link.roots, check_hostname=not link.is_agent)
+    reason, message = (TLS_FAILED, diagnosis) if diagnosis else (UNREACHABLE, "no connection")
+    raise error(reason, f"{link.peer}: {message}", grpc.StatusCode.UNAVAILABLE)
 
 
-async def _connected(channel: grpc.aio.Channel) -> bool:
+async def _wait_until_connected(channel: grpc.aio.Channel) -> bool:
     while (state := channel.get_state(try_to_connect=True)) is not ChannelConnectivity.READY:
         if state in (ChannelConnectivity.TRANSIENT_FAILURE, ChannelConnectivity.SHUTDOWN):
             return False
@@ -133,12 +135,12 @@ async def _connected(channel: grpc.aio.Channel) -> bool:
     return True
 
 
-def _check_open(way: Way) -> None:
+def _raise_if_closed(link: Link) -> None:
     """Raise an error if it is the end of the connection that has cancelled a call, and not whoever waits for it."""
     # Python 3.10 does not know whether a task is being cancelled.
     is_cancelled = getattr(asyncio.current_task(), "cancelling", int)()
-    if not is_cancelled and way.channel.get_state() is ChannelConnectivity.SHUTDOWN:
-        raise closed("unknown") from None
+    if not is_cancelled and link.channel.get_state() is ChannelConnectivity.SHUTDOWN:
+        raise closed_error("unknown") from None
 
 
 def _encode(message: Message) -> bytes:

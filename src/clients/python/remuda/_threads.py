@@ -16,33 +16,33 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Threads(ThreadPoolExecutor):
+class ThreadPerCallExecutor(ThreadPoolExecutor):
     """An executor with a thread for each call. Event loops take only children of this class."""
 
     def submit(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Begin a call."""
-        called: Future[T] = Future()
-        called.set_running_or_notify_cancel()
-        made = partial(_call, called, partial(call, *args, **kwargs))
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+        work = partial(_run_call, future, partial(call, *args, **kwargs))
         try:
-            Thread(target=made, name="remuda-call", daemon=True).start()
+            Thread(target=work, name="remuda-call", daemon=True).start()
         except RuntimeError:
             # There are no more threads. To hold up others is better than to fail.
-            made()
-        return called
+            work()
+        return future
 
 
-def _call(called: "Future[Any]", call: Callable[[], Any]) -> None:
+def _run_call(future: "Future[Any]", call: Callable[[], Any]) -> None:
     try:
-        called.set_result(call())
-    except BaseException as failed:  # noqa: BLE001
-        called.set_exception(failed)
+        future.set_result(call())
+    except BaseException as exc:  # noqa: BLE001
+        future.set_exception(exc)
 
 
-THREADS = Threads()
+EXECUTOR = ThreadPerCallExecutor()
 
 
-async def aside(call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def run_in_thread(call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Make a call that may block without holding up others."""
-    made = partial(copy_context().run, call, *args, **kwargs)
-    return await asyncio.get_running_loop().run_in_executor(THREADS, made)
+    work = partial(copy_context().run, call, *args, **kwargs)
+    return await asyncio.get_running_loop().run_in_executor(EXECUTOR, work)

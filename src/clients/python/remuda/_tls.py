@@ -18,9 +18,9 @@ from grpc import StatusCode
 from remuda.errors import TLS_FAILED, TLS_ONLY, UNREACHABLE, error, invalid
 
 # Seconds for an agent to show its certificate, and for the question why there is no connection: others wait to be tried.
-SHOW = 2.0
-ASK = 0.5
-CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
+HANDSHAKE_TIMEOUT = 2.0
+DIAGNOSIS_TIMEOUT = 0.5
+PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
 
 
 def read_text(path: Path) -> str:
@@ -35,14 +35,14 @@ class Trust:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         """Read them for the first time."""
         self._path = Path(path).expanduser()
-        self._seen: tuple[int, int] | None = None
+        self._file_version: tuple[int, int] | None = None
         self._roots = b""
         try:
             self._read()
-        except (OSError, ValueError) as failed:
+        except (OSError, ValueError) as exc:
             if "-----BEGIN " in str(path):
                 raise invalid("expected the path of a file, but got a certificate or key") from None
-            message = f"cannot use the CA in {self._path}: {failed}"
+            message = f"cannot use the CA in {self._path}: {exc}"
             raise invalid(message) from None
 
     @property
@@ -53,18 +53,18 @@ class Trust:
         return self._roots
 
     def _read(self) -> None:
-        found = self._path.stat()
-        seen = (found.st_mtime_ns, found.st_size)
-        if seen == self._seen:
+        file_stat = self._path.stat()
+        file_version = (file_stat.st_mtime_ns, file_stat.st_size)
+        if file_version == self._file_version:
             return
         # Written anew, since OpenSSL takes none that is indented, as in a copy from YAML.
-        certificates = map(base64.b64decode, CERTIFICATE.findall(read_text(self._path)))
+        certificates = map(base64.b64decode, PEM_CERTIFICATE.findall(read_text(self._path)))
         roots = "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode()
         if not roots:
             message = "it contains no PEM certificate"
             raise ValueError(message)
-        _trusting(roots)
-        self._seen, self._roots = seen, roots
+        _context_trusting(roots)
+        self._file_version, self._roots = file_version, roots
 
 
 class SystemTrust:
@@ -96,49 +96,49 @@ class SystemTrust:
             raise invalid(f"this system has no trusted CAs: {advice}")
 
 
-async def certificate(peer: str, digest: str) -> bytes:
+async def fetch_certificate(peer: str, digest: str) -> bytes:
     """Have an agent show its certificate, which must have this SHA-256."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # Whoever signed it, and whatever its names are: it is known by its digest.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     try:
-        shown = await asyncio.wait_for(_shown(peer, context), SHOW)
+        presented = await asyncio.wait_for(_peer_certificate(peer, context), HANDSHAKE_TIMEOUT)
     except (OSError, asyncio.TimeoutError):
         raise error(UNREACHABLE, f"{peer}: no connection", StatusCode.UNAVAILABLE) from None
-    if hashlib.sha256(shown).hexdigest() != digest:
-        words = f"{peer}: it presented a different certificate from the one it announced"
-        raise error(TLS_FAILED, words, StatusCode.UNAVAILABLE)
-    return ssl.DER_cert_to_PEM_cert(shown).encode()
+    if hashlib.sha256(presented).hexdigest() != digest:
+        message = f"{peer}: it presented a different certificate from the one it announced"
+        raise error(TLS_FAILED, message, StatusCode.UNAVAILABLE)
+    return ssl.DER_cert_to_PEM_cert(presented).encode()
 
 
-async def misfit(peer: str, roots: bytes | None, *, has_name: bool) -> str | None:
+async def diagnose_tls_failure(peer: str, roots: bytes | None, *, check_hostname: bool) -> str | None:
     """Say why there is no connection, if one side speaks no TLS or its certificate is not accepted."""
     try:
         if roots:
-            context = _trusting(roots)
-            context.check_hostname = has_name
-            await asyncio.wait_for(_shown(peer, context), ASK)
-        elif TLS_ONLY in await asyncio.wait_for(_greeted(peer), ASK):
+            context = _context_trusting(roots)
+            context.check_hostname = check_hostname
+            await asyncio.wait_for(_peer_certificate(peer, context), DIAGNOSIS_TIMEOUT)
+        elif TLS_ONLY in await asyncio.wait_for(_plain_text_response(peer), DIAGNOSIS_TIMEOUT):
             return f"{TLS_ONLY}: pass the cluster's CA as `ca`, or set REMUDA_CACERT"
-    except ssl.SSLCertVerificationError as failed:
-        return f"its certificate is not accepted: {failed.verify_message}"
-    except ssl.SSLError as failed:
-        is_plain = failed.reason == "WRONG_VERSION_NUMBER"
-        return "it speaks plain text, not TLS" if is_plain else f"the TLS handshake failed: {failed.reason}"
+    except ssl.SSLCertVerificationError as exc:
+        return f"its certificate is not accepted: {exc.verify_message}"
+    except ssl.SSLError as exc:
+        is_plain = exc.reason == "WRONG_VERSION_NUMBER"
+        return "it speaks plain text, not TLS" if is_plain else f"the TLS handshake failed: {exc.reason}"
     except (OSError, asyncio.TimeoutError):
         pass
     return None
 
 
-def _trusting(roots: bytes) -> ssl.SSLContext:
+def _context_trusting(roots: bytes) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=roots.decode("ascii"))
     # gRPC is not strict either.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 
-async def _shown(peer: str, context: ssl.SSLContext) -> bytes:
+async def _peer_certificate(peer: str, context: ssl.SSLContext) -> bytes:
     """Give the certificate that the other side shows."""
     host, _, port = peer.rpartition(":")
     _, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=context)
@@ -148,7 +148,7 @@ async def _shown(peer: str, context: ssl.SSLContext) -> bytes:
         writer.transport.abort()
 
 
-async def _greeted(peer: str) -> str:
+async def _plain_text_response(peer: str) -> str:
     """Give the answer to a greeting in plain text."""
     host, _, port = peer.rpartition(":")
     reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))

@@ -13,7 +13,7 @@ from pathlib import Path
 from remuda._tls import read_text
 from remuda.errors import Error, invalid
 
-FORM = re.compile(r"remuda_[a-z0-9/._-]+_[0-9a-fA-F]{64}")
+TOKEN_FORMAT = re.compile(r"remuda_[a-z0-9/._-]+_[0-9a-fA-F]{64}")
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -26,7 +26,7 @@ class Token:
         if isinstance(text, bytes):
             text = text.decode(errors="replace")
         self._file = Path(file).expanduser() if file else None
-        self._text = self._read() if self._file else _checked(text, "the token") if text else ""
+        self._text = self._read() if self._file else _validate(text, "the token") if text else ""
 
     def __bool__(self) -> bool:
         """Whether there is one."""
@@ -37,7 +37,7 @@ class Token:
         """What calls carry."""
         return (("authorization", f"Bearer {self._text}"),) if self._text else ()
 
-    def replaced(self, refused: Metadata) -> bool:
+    def refresh(self, refused: Metadata) -> bool:
         """Whether calls carry another token from now on than this one, which was refused."""
         if self._file and refused == self.metadata:
             with suppress(Error):
@@ -46,24 +46,24 @@ class Token:
 
     def _read(self) -> str:
         try:
-            return _checked(read_text(Path(self._file or "")), str(self._file))
-        except OSError as failed:
+            return _validate(read_text(Path(self._file or "")), str(self._file))
+        except OSError as exc:
             # It must not get into a message: that may go to a log.
-            if FORM.search(str(self._file)):
+            if TOKEN_FORMAT.search(str(self._file)):
                 raise invalid("expected the path of a token file, but got an access token") from None
-            raise invalid(f"{self._file}: {failed}") from None
+            raise invalid(f"{self._file}: {exc}") from None
 
 
-def _checked(text: str, where: str) -> str:
+def _validate(text: str, source: str) -> str:
     # Quotes are part of a variable where `docker run --env-file` sets it.
     text = text.strip().strip("\ufeff\"'")
-    if not FORM.fullmatch(text):
-        message = f"{where} is not an access token: expected remuda_NAME_ and 64 hexadecimal digits"
+    if not TOKEN_FORMAT.fullmatch(text):
+        message = f"{source} is not an access token: expected remuda_NAME_ and 64 hexadecimal digits"
         raise invalid(message)
     return text
 
 
-def is_private(endpoint: str) -> bool:
+def is_loopback(endpoint: str) -> bool:
     """Whether nobody on the way to an endpoint, `host:port`, can read what is sent there."""
     host = endpoint.rpartition(":")[0].strip("[]")
     with suppress(ValueError):

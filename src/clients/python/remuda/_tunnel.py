@@ -10,7 +10,7 @@ import grpc
 
 from remuda import _fork, _rpc
 from remuda._cluster import Cluster
-from remuda._connections import Way
+from remuda._connections import Link
 from remuda.agent.v1.execution_pb2 import LeaseProof
 from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Unavailable, from_rpc
 from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
@@ -25,10 +25,10 @@ MAX_CHUNK_BYTES: Final = 128 << 10
 class Tunnel:
     """An open `RelayToAgent` call. It has a connection of its own, so that it cannot delay other calls."""
 
-    def __init__(self, way: Way, cluster: Cluster) -> None:
+    def __init__(self, link: Link, cluster: Cluster) -> None:
         """Start the call without sending anything."""
-        self._channel = way.channel
-        method = way.channel.stream_stream(
+        self._channel = link.channel
+        method = link.channel.stream_stream(
             "/remuda.v1.RelayService/RelayToAgent",
             RelayToAgentRequest.SerializeToString,
             RelayToAgentResponse.FromString,
@@ -49,14 +49,14 @@ class Tunnel:
             try:
                 return await asyncio.wait_for(cls._open_at(cluster, endpoint, proof), timeout)
             except asyncio.TimeoutError:
-                cluster.endpoints.failed(endpoint)
-            except Error as failed:
-                is_token_new = failed.code is grpc.StatusCode.UNAUTHENTICATED and cluster.token.replaced(token)
-                if not (failed.is_passing or is_token_new or failed.reason == "UNKNOWN_METHOD"):
+                cluster.endpoints.mark_failed(endpoint)
+            except Error as exc:
+                is_token_new = exc.code is grpc.StatusCode.UNAUTHENTICATED and cluster.token.refresh(token)
+                if not (exc.is_passing or is_token_new or exc.reason == "UNKNOWN_METHOD"):
                     raise
-                if not failed.from_cluster:
-                    cluster.endpoints.failed(endpoint)
-                failure = failed
+                if not exc.from_cluster:
+                    cluster.endpoints.mark_failed(endpoint)
+                failure = exc
         try:
             raise failure
         finally:
@@ -66,13 +66,13 @@ class Tunnel:
     @classmethod
     async def _open_at(cls, cluster: Cluster, endpoint: str, proof: LeaseProof) -> "Tunnel":
         await cluster.check(cluster.channels.get(endpoint), ATTEMPT_TIMEOUT)
-        way = cluster.channels.dedicated(endpoint)
+        link = cluster.channels.dedicated(endpoint)
         try:
-            await _rpc.connect(way, ATTEMPT_TIMEOUT)
-            tunnel = cls(way, cluster)
+            await _rpc.connect(link, ATTEMPT_TIMEOUT)
+            tunnel = cls(link, cluster)
             await tunnel._send_proof(proof, endpoint)
         except BaseException:
-            await way.channel.close()
+            await link.channel.close()
             raise
         return tunnel
 
@@ -82,8 +82,8 @@ class Tunnel:
             await self._call.write(RelayToAgentRequest(lease=proof))
         try:
             first = await self._call.read()
-        except grpc.aio.AioRpcError as failed:
-            raise from_rpc(failed, endpoint) from None
+        except grpc.aio.AioRpcError as exc:
+            raise from_rpc(exc, endpoint) from None
         if not isinstance(first, RelayToAgentResponse):
             raise Unavailable(UNREACHABLE, f"{endpoint} ended the stream", grpc.StatusCode.UNAVAILABLE)
 

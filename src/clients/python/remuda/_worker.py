@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from grpc import StatusCode
 
 from remuda import _copy, _fork
-from remuda._command import Args, Command, Local, Word
+from remuda._command import Args, Argument, Command, LocalOptions
 from remuda._execution import Execution
 from remuda._lease import Lease, log
-from remuda._output import Output, Pipe, Sink, Source, Taker, Target, Text, text_of, to_bytes
-from remuda._process import Process, Running, check_whole
+from remuda._output import Output, OutputWriter, Pipe, Redirect, Sink, Source, TextCodec, text_codec, to_bytes
+from remuda._process import Process, RunningCommand, check_output_complete
 from remuda._requests import boot_time
 from remuda.errors import DEADLINE_PASSED, Error, LeaseLost, Unavailable
 
@@ -67,14 +67,14 @@ class Worker:
         `LeaseLost` and `Interrupted` are final, and a worker that was returned raises `LeaseLost` too. `Unavailable` means that
         the lease could not be renewed in time, but may still be valid.
         """
-        if self._lease.trouble:
-            raise self._lease.trouble
+        if self._lease.error:
+            raise self._lease.error
         if self._lease.is_over:
             message = f"the lease of {self.name} is no longer held: the worker was returned or given up"
             raise LeaseLost("LEASE_ENDED", message, StatusCode.FAILED_PRECONDITION)
-        if boot_time() > self._lease.held_until:
-            words = f"the lease of {self.name} could not be renewed in time, and may have ended"
-            raise Unavailable(DEADLINE_PASSED, words, StatusCode.DEADLINE_EXCEEDED)
+        if boot_time() > self._lease.valid_until:
+            message = f"the lease of {self.name} could not be renewed in time, and may have ended"
+            raise Unavailable(DEADLINE_PASSED, message, StatusCode.DEADLINE_EXCEEDED)
 
     def fail(self) -> None:
         """Report the job as failed when the worker is returned."""
@@ -85,14 +85,14 @@ class Worker:
         /,
         args: Args,
         *,
-        stdin: Target = None,
+        stdin: Redirect = None,
         input: str | bytes | None = None,  # noqa: A002
-        stdout: Target = None,
-        stderr: Target = None,
+        stdout: Redirect = None,
+        stderr: Redirect = None,
         capture_output: bool = False,
         shell: bool = False,
-        executable: Word | None = None,
-        cwd: Word | None = None,
+        executable: Argument | None = None,
+        cwd: Argument | None = None,
         env: Mapping[Any, Any] | None = None,
         umask: int = -1,
         timeout: float | None = None,
@@ -101,7 +101,7 @@ class Worker:
         universal_newlines: bool | None = None,
         encoding: str | None = None,
         errors: str | None = None,
-        **local: "Unpack[Local]",
+        **local: "Unpack[LocalOptions]",
     ) -> subprocess.CompletedProcess[Any]:
         """Run a command on the worker, as `subprocess.run` runs one here, with the same arguments, result and exceptions.
 
@@ -110,47 +110,47 @@ class Worker:
         something only on this machine, such as `preexec_fn`, is refused. `LeaseLost` and `Interrupted` end the wait.
         """
         command = Command(args, shell=shell, executable=executable, cwd=cwd, env=env, umask=umask, local=local)
-        decoding = text_of(text=text, universal_newlines=universal_newlines, encoding=encoding, errors=errors)
+        codec = text_codec(text=text, universal_newlines=universal_newlines, encoding=encoding, errors=errors)
         if input is not None and stdin is not None:
             raise ValueError("stdin and input arguments may not both be used")
         if capture_output:
             if {stdout, stderr} - {None, subprocess.PIPE}:
                 raise ValueError("stdout and stderr arguments may not be used with capture_output")
             stdout = stderr = subprocess.PIPE
-        out = Sink(stdout, sys.stdout, decoding)
-        err = out if stderr == subprocess.STDOUT else Sink(stderr, sys.stderr, decoding)
-        given = _source(stdin, decoding) if input is None else to_bytes(input, decoding)
-        execution = self._listen(command, out, err)
-        ended = await execution.run(command.request, given, timeout)
+        out = Sink(stdout, sys.stdout, codec)
+        err = out if stderr == subprocess.STDOUT else Sink(stderr, sys.stderr, codec)
+        input_source = _source(stdin, codec) if input is None else to_bytes(input, codec)
+        execution = self._prepare_command(command, out, err)
+        result = await execution.run(command.request, input_source, timeout)
         await command.end()
-        kept = out.result(text=decoding is not None), None if err is out else err.result(text=decoding is not None)
-        if ended is None:
-            raise subprocess.TimeoutExpired(args, timeout or 0, *kept)
-        code = command.status(ended)
+        captured = out.result(text=codec is not None), None if err is out else err.result(text=codec is not None)
+        if result is None:
+            raise subprocess.TimeoutExpired(args, timeout or 0, *captured)
+        code = command.status(result)
         self._exit_code = code if code >= 0 else 128 - code
-        check_whole(execution, code)
+        check_output_complete(execution, code)
         if check and code:
-            raise subprocess.CalledProcessError(code, args, *kept)
-        return subprocess.CompletedProcess(args, code, *kept)
+            raise subprocess.CalledProcessError(code, args, *captured)
+        return subprocess.CompletedProcess(args, code, *captured)
 
     async def start(  # noqa: PLR0913
         self,
         /,
         args: Args,
         *,
-        stdin: Target = None,
-        stdout: Target = None,
-        stderr: Target = None,
+        stdin: Redirect = None,
+        stdout: Redirect = None,
+        stderr: Redirect = None,
         shell: bool = False,
-        executable: Word | None = None,
-        cwd: Word | None = None,
+        executable: Argument | None = None,
+        cwd: Argument | None = None,
         env: Mapping[Any, Any] | None = None,
         umask: int = -1,
         text: bool | None = None,
         universal_newlines: bool | None = None,
         encoding: str | None = None,
         errors: str | None = None,
-        **local: "Unpack[Local]",
+        **local: "Unpack[LocalOptions]",
     ) -> Process:
         """Start a command on the worker, much as `subprocess.Popen` starts one here, and do other things while it runs.
 
@@ -158,17 +158,17 @@ class Worker:
         Who waits or reads is told of a program that does not exist. The end does not count for the outcome of the job.
         """
         command = Command(args, shell=shell, executable=executable, cwd=cwd, env=env, umask=umask, local=local)
-        decoding = text_of(text=text, universal_newlines=universal_newlines, encoding=encoding, errors=errors)
+        codec = text_codec(text=text, universal_newlines=universal_newlines, encoding=encoding, errors=errors)
         out, err = (
-            Pipe() if target == subprocess.PIPE else Sink(target, own, decoding)
-            for target, own in ((stdout, sys.stdout), (None if stderr == subprocess.STDOUT else stderr, sys.stderr))
+            Pipe() if target == subprocess.PIPE else Sink(target, default, codec)
+            for target, default in ((stdout, sys.stdout), (None if stderr == subprocess.STDOUT else stderr, sys.stderr))
         )
-        given, has_input = _source(stdin, decoding), stdin == subprocess.PIPE
-        execution = self._listen(command, out, out if stderr == subprocess.STDOUT else err)
-        command.request.input = given is not None or has_input
+        input_source, has_input = _source(stdin, codec), stdin == subprocess.PIPE
+        execution = self._prepare_command(command, out, out if stderr == subprocess.STDOUT else err)
+        command.request.input = input_source is not None or has_input
         await execution.while_held(execution.start(command.request))
-        running = Running(execution, command, _pipe(out), _pipe(err), given=given, has_input=has_input)
-        return Process(running, args, decoding, local.get("bufsize"))
+        running = RunningCommand(execution, command, _pipe(out), _pipe(err), stdin=input_source, has_input=has_input)
+        return Process(running, args, codec, local.get("bufsize"))
 
     async def upload(self, source: str | PathLike[str], target: str = ".") -> None:
         """Copy a file or folder of this machine to the worker, as `remuda cp` does.
@@ -176,22 +176,22 @@ class Worker:
         The target begins in the folder of the worker's commands. If it is a folder, the copy comes into it. Nothing is changed
         before all has arrived.
         """
-        await _copy.upload(self._copying, fspath(source), target)
+        await _copy.upload(self._copy_execution, fspath(source), target)
 
     async def download(self, source: str, target: str | PathLike[str] = ".") -> None:
         """Copy a file or folder of the worker to this machine, in the same way."""
-        await _copy.download(self._copying, source, fspath(target))
+        await _copy.download(self._copy_execution, source, fspath(target))
 
-    def _copying(self, out: Taker, err: Taker) -> Execution:
+    def _copy_execution(self, out: OutputWriter, err: OutputWriter) -> Execution:
         return self._execution(out, err, is_job=False)
 
-    def _listen(self, command: Command, out: Taker, err: Taker) -> Execution:
+    def _prepare_command(self, command: Command, out: OutputWriter, err: OutputWriter) -> Execution:
         """Prepare a command, and say where its output goes."""
         command.request.merge_output = err is out
-        heard = command.hear(err)
-        return self._execution(heard if err is out else out, heard)
+        filtered = command.wrap_stderr(err)
+        return self._execution(filtered if err is out else out, filtered)
 
-    def _execution(self, out: Taker, err: Taker, *, is_job: bool = True) -> Execution:
+    def _execution(self, out: OutputWriter, err: OutputWriter, *, is_job: bool = True) -> Execution:
         """Name a command, unless it is the first one of the job: agents of release 0.1.0 run only that."""
         name = uuid.uuid4().hex if self._has_run or not is_job else None
         self._has_run = self._has_run or is_job
@@ -223,14 +223,14 @@ class Worker:
         if _fork.is_forked_child():
             return
         # A program that ends well has not failed, nor has a generator whose reader has enough.
-        is_well = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)
-        self._has_failed = self._has_failed or not is_well
+        is_success = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)
+        self._has_failed = self._has_failed or not is_success
         try:
             await self.give_back()
-        except Error as failed:
-            if raised is None and isinstance(failed, LeaseLost):
+        except Error as exc:
+            if raised is None and isinstance(exc, LeaseLost):
                 raise
-            log.warning("%s could not be returned and will be freed when its lease expires: %s", self.name, failed)
+            log.warning("%s could not be returned and will be freed when its lease expires: %s", self.name, exc)
         finally:
             # Also after an interruption: the lease would be renewed for as long as somebody keeps this object.
             self._lease.is_over = True
@@ -249,16 +249,16 @@ class Workers(list[Worker]):
         """Return the workers, as each does at the end of its own block."""
         if _fork.is_forked_child():
             return
-        ended = await asyncio.gather(*(each.__aexit__(kind, raised, trace) for each in self), return_exceptions=True)
-        for failed in ended:
-            if failed is not None:
-                raise failed
+        result = await asyncio.gather(*(each.__aexit__(kind, raised, trace) for each in self), return_exceptions=True)
+        for exc in result:
+            if exc is not None:
+                raise exc
 
 
-def _source(stdin: Target, text: Text | None) -> Source | None:
+def _source(stdin: Redirect, text: TextCodec | None) -> Source | None:
     """Give the file that a command reads, if it is one."""
-    return None if stdin in (None, subprocess.PIPE, subprocess.DEVNULL) else Source(stdin, text or Text())
+    return None if stdin in (None, subprocess.PIPE, subprocess.DEVNULL) else Source(stdin, text or TextCodec())
 
 
-def _pipe(taker: Pipe | Sink) -> Pipe | None:
-    return taker if isinstance(taker, Pipe) else None
+def _pipe(writer: Pipe | Sink) -> Pipe | None:
+    return writer if isinstance(writer, Pipe) else None

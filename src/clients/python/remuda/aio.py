@@ -18,14 +18,14 @@ from typing import Any, Generic, Literal, ParamSpec, TypeVar
 from google.protobuf.message import Message
 
 from remuda._acquire import acquire
-from remuda._cluster import Cluster, Patience
+from remuda._cluster import CallOptions, Cluster
 from remuda._endpoints import split
 from remuda._events import Events
 from remuda._image import IMAGE_LABEL, RegistryAuth, label_value, prepare_roots, root_request
 from remuda._lease import Lease
 from remuda._login import select_login
 from remuda._process import Process
-from remuda._reach import exchange_silent, return_unused
+from remuda._reach import replace_unreachable_workers, return_unused
 from remuda._token import Token
 from remuda._worker import Worker, Workers
 from remuda.agent.v1.execution_pb2 import PrepareRootRequest
@@ -119,21 +119,23 @@ class Client:
             cluster, has_endpoints=bool(endpoints), has_credentials=bool(ca or token or token_file)
         ):
             self._cluster = Cluster(login.endpoints, fixed=fixed, ca=login.trust, token=login.token)
-            self._again = partial(type(self), cluster=login.name, fixed=fixed, holder=holder)
+            self._recreate = partial(type(self), cluster=login.name, fixed=fixed, holder=holder)
             return
         if not (token or token_file):
             token, token_file = os.environ.get("REMUDA_TOKEN", "").strip(), os.environ.get("REMUDA_TOKEN_FILE")
-        variable = os.environ.get("REMUDA_ENDPOINTS", "")
+        from_environment = os.environ.get("REMUDA_ENDPOINTS", "")
         # One without an endpoint counts as unset, such as `$A,$B` where neither is set.
-        given = endpoints or (variable if split(variable) else ENDPOINTS)
+        value = endpoints or (from_environment if split(from_environment) else ENDPOINTS)
         ca = ca or os.environ.get("REMUDA_CACERT")
-        texts = [given] if isinstance(given, str) else list(given)
-        self._cluster = Cluster(texts, fixed=fixed, ca=ca, token=Token(token, token_file))
-        self._again = partial(type(self), texts, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder)
+        endpoint_list = [value] if isinstance(value, str) else list(value)
+        self._cluster = Cluster(endpoint_list, fixed=fixed, ca=ca, token=Token(token, token_file))
+        self._recreate = partial(
+            type(self), endpoint_list, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder
+        )
 
     def __reduce__(self) -> tuple[Callable[[], "Client"], tuple[()]]:
         """Have another process make a client of its own, where this one is passed to it."""
-        return self._again, ()
+        return self._recreate, ()
 
     @_leasing
     async def lease(  # noqa: PLR0913
@@ -162,8 +164,8 @@ class Client:
         `network="none"` gives the commands only a loopback interface.
         """
         root = await root_request(image, registry_auth, network)
-        request = self._request(pool, selector, ttl, job, job_labels, priority)
-        return (await self._lease(request, _seconds("wait", wait), root))[0]
+        request = self._acquire_request(pool, selector, ttl, job, job_labels, priority)
+        return (await self._lease(request, _to_seconds("wait", wait), root))[0]
 
     @_leasing
     async def lease_all(  # noqa: PLR0913
@@ -186,11 +188,11 @@ class Client:
             # In a request it stands for one.
             return Workers()
         root = await root_request(image, registry_auth, network)
-        request = self._request(pool, selector, ttl, job, job_labels, priority)
+        request = self._acquire_request(pool, selector, ttl, job, job_labels, priority)
         request.count = count
-        return Workers(await self._lease(request, _seconds("wait", wait), root))
+        return Workers(await self._lease(request, _to_seconds("wait", wait), root))
 
-    def _request(  # noqa: PLR0913, PLR0917
+    def _acquire_request(  # noqa: PLR0913, PLR0917
         self,
         pool: str,
         selector: Selector,
@@ -200,15 +202,15 @@ class Client:
         priority: int,
     ) -> lease_pb2.AcquireWorkerRequest:
         request = lease_pb2.AcquireWorkerRequest(
-            pool=_source(pool),
+            pool=_acquire_source(pool),
             job_id=job or f"run-{uuid.uuid4().hex}",
             job_labels=job_labels,
-            selector=_selector(selector),
+            selector=_format_selector(selector),
             priority=priority,
             holder=self._holder,
         )
         if ttl is not None:
-            request.ttl.FromNanoseconds(int(_seconds("ttl", ttl) * 1e9))
+            request.ttl.FromNanoseconds(int(_to_seconds("ttl", ttl) * 1e9))
         return request
 
     async def _lease(
@@ -216,10 +218,10 @@ class Client:
     ) -> list[Worker]:
         if root is not None and root.image:
             request.job_labels.setdefault(IMAGE_LABEL, label_value(root.image))
-        until = time.monotonic() + wait
+        deadline = time.monotonic() + wait
         granted = await acquire(self._cluster, request, wait)
         try:
-            await exchange_silent(self._cluster, request, until, granted)
+            await replace_unreachable_workers(self._cluster, request, deadline, granted)
             if root is not None:
                 await prepare_roots([lease for lease, _ in granted], root)
             return [await self._worker(*each) for each in granted]
@@ -232,36 +234,36 @@ class Client:
         if granted.worker_labels or granted.worker_annotations:
             return Worker(lease, granted.worker_labels, granted.worker_annotations)
         # Replicas of release 0.1.0 do not say it with the grant.
-        wanted = worker_pb2.GetWorkerRequest(name=lease.worker)
-        found = (await self._cluster.ask(wanted, worker_pb2.GetWorkerResponse)).answer.worker
-        return Worker(lease, found.labels, found.annotations)
+        request = worker_pb2.GetWorkerRequest(name=lease.worker)
+        worker = (await self._cluster.call(request, worker_pb2.GetWorkerResponse)).response.worker
+        return Worker(lease, worker.labels, worker.annotations)
 
     async def workers(self, pool: str = "", *, selector: Selector = "") -> list[worker_pb2.Worker]:
         """List the workers of a pool, or of all pools, with their states."""
         request = worker_pb2.ListWorkersRequest(
-            parent=pool and _pool(pool), selector=_selector(selector), page_size=1000
+            parent=pool and _pool_name(pool), selector=_format_selector(selector), page_size=1000
         )
         for _ in range(LISTS - 1):
             try:
-                return await self._pages(request)
-            except Error as failed:
+                return await self._list_all_pages(request)
+            except Error as exc:
                 # The replica that kept the pages is gone.
-                if failed.reason != "PAGE_EXPIRED":
+                if exc.reason != "PAGE_EXPIRED":
                     raise
-        return await self._pages(request)
+        return await self._list_all_pages(request)
 
-    async def _pages(self, request: worker_pb2.ListWorkersRequest) -> list[worker_pb2.Worker]:
+    async def _list_all_pages(self, request: worker_pb2.ListWorkersRequest) -> list[worker_pb2.Worker]:
         request.page_token = ""
-        found: list[worker_pb2.Worker] = []
-        patience = Patience()
+        workers: list[worker_pb2.Worker] = []
+        options = CallOptions()
         while True:
-            page = await self._cluster.ask(request, worker_pb2.ListWorkersResponse, patience)
-            found.extend(page.answer.workers)
-            request.page_token = page.answer.next_page_token
+            page = await self._cluster.call(request, worker_pb2.ListWorkersResponse, options)
+            workers.extend(page.response.workers)
+            request.page_token = page.response.next_page_token
             if not request.page_token:
-                return found
+                return workers
             # A page token belongs to the replica that made it.
-            patience = Patience(first=page.endpoint)
+            options = CallOptions(first_endpoint=page.endpoint)
 
     def events(
         self, parent: str = "", *, selector: Selector = "", since: str | int | None = None, follow: bool = True
@@ -272,7 +274,7 @@ class Client:
         watch ends after the events that there are.
         """
         request = WatchEventsRequest(
-            parent=parent and _pool(parent), selector=_selector(selector), no_follow=not follow
+            parent=parent and _pool_name(parent), selector=_format_selector(selector), no_follow=not follow
         )
         if isinstance(since, int):
             request.start_revision = since
@@ -285,16 +287,18 @@ class Client:
 
         `result` is RESULT_UNSPECIFIED if the return goes on after this time.
         """
-        until = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         request = lease_pb2.GetReturnRequest(name=name)
         while True:
             # Short questions, so that a replica that lost its leader is left soon.
-            wait = min(max(until - time.monotonic(), 0), 20)
+            wait = min(max(deadline - time.monotonic(), 0), 20)
             request.wait.FromNanoseconds(int(wait * 1e9))
-            answer = (await self._cluster.ask(request, lease_pb2.GetReturnResponse, Patience.waiting(wait))).answer
-            if answer.ret.result or time.monotonic() >= until:
-                return answer.ret
-            request.read.min_revision = max(request.read.min_revision, answer.header.revision)
+            response = (
+                await self._cluster.call(request, lease_pb2.GetReturnResponse, CallOptions.for_wait(wait))
+            ).response
+            if response.ret.result or time.monotonic() >= deadline:
+                return response.ret
+            request.read.min_revision = max(request.read.min_revision, response.header.revision)
 
     async def call(self, request: Message, answer: type[A]) -> A:
         """Send any request of the gRPC API that has one answer, and retry it for up to 10 s.
@@ -303,7 +307,7 @@ class Client:
         """
         if "request" in request.DESCRIPTOR.fields_by_name:
             return await self._cluster.write(request, answer)
-        return (await self._cluster.ask(request, answer)).answer
+        return (await self._cluster.call(request, answer)).response
 
     async def close(self) -> None:
         """Close all connections, for good. Leases that are still held run out, and calls that go on elsewhere fail."""
@@ -331,36 +335,36 @@ def _default_holder() -> str:
 connect = Client
 
 
-def _seconds(name: str, given: float | timedelta) -> float:
+def _to_seconds(name: str, value: float | timedelta) -> float:
     """Check a time that a lease is asked with."""
-    if isinstance(given, timedelta):
-        return given.total_seconds()
+    if isinstance(value, timedelta):
+        return value.total_seconds()
     try:
-        is_finite = math.isfinite(given)
+        is_finite = math.isfinite(value)
     except TypeError:
-        raise TypeError(f"`{name}` must be a number of seconds or a timedelta, not {given!r}") from None
+        raise TypeError(f"`{name}` must be a number of seconds or a timedelta, not {value!r}") from None
     if not is_finite:
-        raise invalid(f"`{name}` can be a day at most, not {given}")
-    return given
+        raise invalid(f"`{name}` can be a day at most, not {value}")
+    return value
 
 
-def _selector(given: Selector) -> str:
+def _format_selector(selector: Selector) -> str:
     """Write labels as the selector that wants all of them."""
-    if not isinstance(given, Mapping):
-        return given
-    terms = [f"{key}={value}" for key, value in given.items()]
+    if not isinstance(selector, Mapping):
+        return selector
+    terms = [f"{key}={value}" for key, value in selector.items()]
     for term in terms:
         # It would be read as other labels than the given ones.
-        if term.count("=") > 1 or any(sign in term for sign in ",!"):
+        if term.count("=") > 1 or any(character in term for character in ",!"):
             raise invalid(f"selector: `{term}` is not a valid label")
     return ",".join(terms)
 
 
-def _source(name: str) -> str:
+def _acquire_source(name: str) -> str:
     """`ci/w-1` is a worker, everything else a pool."""
     pool, is_worker, worker = name.removeprefix("pools/").partition("/")
     return f"pools/{pool}/workers/{worker.removeprefix('workers/')}" if is_worker else f"pools/{pool}"
 
 
-def _pool(name: str) -> str:
+def _pool_name(name: str) -> str:
     return name if name.startswith("pools/") else f"pools/{name}"

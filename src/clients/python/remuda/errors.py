@@ -60,8 +60,8 @@ class Error(Exception):
         """Whether another attempt can bring another answer."""
         if self.code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED):
             return True
-        broken = (StatusCode.CANCELLED, StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.RESOURCE_EXHAUSTED)
-        return self.code in broken and not self.from_cluster
+        transport_codes = (StatusCode.CANCELLED, StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.RESOURCE_EXHAUSTED)
+        return self.code in transport_codes and not self.from_cluster
 
     @property
     def was_too_old(self) -> bool:
@@ -112,8 +112,8 @@ def error(  # noqa: PLR0913
 ) -> Error:
     """Make an error of the class that goes with its reason."""
     is_passing = code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-    made = CLASSES.get(reason, Unavailable if is_passing else Error)
-    return made(reason, message, code, outcome, facts=facts, retry_after=retry_after)
+    error_class = CLASSES.get(reason, Unavailable if is_passing else Error)
+    return error_class(reason, message, code, outcome, facts=facts, retry_after=retry_after)
 
 
 def invalid(message: str) -> Error:
@@ -123,27 +123,27 @@ def invalid(message: str) -> Error:
 
 def from_rpc(failed: grpc.aio.AioRpcError, peer: str) -> Error:
     """Read an error of gRPC."""
-    info, retry, bad = _details(failed)
-    code, words = failed.code(), failed.details() or failed.code().name
-    if TLS_ONLY in words:
-        return error(TLS_FAILED, f"{peer}: {words}", StatusCode.UNAVAILABLE)
+    info, retry, bad_request = _parse_details(failed)
+    code, message = failed.code(), failed.details() or failed.code().name
+    if TLS_ONLY in message:
+        return error(TLS_FAILED, f"{peer}: {message}", StatusCode.UNAVAILABLE)
     if info.domain != DOMAIN:
         # Only with these codes has no replica seen the call.
-        unseen = code in (StatusCode.UNIMPLEMENTED, StatusCode.UNAUTHENTICATED)
-        late = code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
-        reason = DEADLINE_PASSED if late else UNREACHABLE if code is StatusCode.UNAVAILABLE else "TRANSPORT"
-        return error(reason, f"{peer}: {words}", code, "absent" if unseen else "unknown")
-    if bad.field_violations:
-        words = "; ".join(f"{each.field}: {each.description}" for each in bad.field_violations)
+        was_not_executed = code in (StatusCode.UNIMPLEMENTED, StatusCode.UNAUTHENTICATED)
+        timed_out = code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
+        reason = DEADLINE_PASSED if timed_out else UNREACHABLE if code is StatusCode.UNAVAILABLE else "TRANSPORT"
+        return error(reason, f"{peer}: {message}", code, "absent" if was_not_executed else "unknown")
+    if bad_request.field_violations:
+        message = "; ".join(f"{each.field}: {each.description}" for each in bad_request.field_violations)
     facts = {"outcome": "unknown", **info.metadata}
     delay = retry.retry_delay.ToTimedelta().total_seconds() if retry.HasField("retry_delay") else None
     outcome: Outcome = "absent" if facts["outcome"] == "absent" else "unknown"
-    return error(info.reason, words, code, outcome, facts=facts, retry_after=delay)
+    return error(info.reason, message, code, outcome, facts=facts, retry_after=delay)
 
 
-def _details(failed: grpc.aio.AioRpcError) -> tuple[ErrorInfo, RetryInfo, BadRequest]:
+def _parse_details(exc: grpc.aio.AioRpcError) -> tuple[ErrorInfo, RetryInfo, BadRequest]:
     found: dict[str, bytes] = {}
-    for key, value in failed.trailing_metadata() or ():
+    for key, value in exc.trailing_metadata() or ():
         if key == "grpc-status-details-bin" and isinstance(value, bytes):
             try:
                 found = {any_.type_url.rpartition(".")[2]: any_.value for any_ in Status.FromString(value).details}

@@ -20,24 +20,24 @@ from remuda.v1.cluster_pb2 import GetClusterStatusRequest, GetClusterStatusRespo
 
 pytest_plugins = ["pytester"]
 
-FOLDER = "REMUDA_TEST_FOLDER"
+DIRECTORY_VARIABLE = "REMUDA_TEST_FOLDER"
 
 
 @contextmanager
 def dev_cluster(executable, port="0"):
     """Run `remuda dev`, and yield the environment variables that lead to it."""
-    folder = Path(tempfile.mkdtemp(prefix="remuda-python-"))
-    command = [executable, "dev", "--base-port", port, "--data-dir", folder / "dev"]
-    with (folder / "log").open("w") as log:
+    directory = Path(tempfile.mkdtemp(prefix="remuda-python-"))
+    command = [executable, "dev", "--base-port", port, "--data-dir", directory / "dev"]
+    with (directory / "log").open("w") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         deadline = time.monotonic() + 60
-        while "ready\n" not in (log := (folder / "log").read_text()):
+        while "ready\n" not in (log := (directory / "log").read_text()):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"remuda dev is not ready:\n{log}")
             time.sleep(0.05)
         endpoints = " ".join(line for line in log.splitlines() if line.startswith("127.0.0.1:"))
-        yield {"REMUDA_ENDPOINTS": endpoints, FOLDER: str(folder)}
+        yield {"REMUDA_ENDPOINTS": endpoints, DIRECTORY_VARIABLE: str(directory)}
     finally:
         process.terminate()
         try:
@@ -46,20 +46,20 @@ def dev_cluster(executable, port="0"):
             # It has ended, or does not end.
             process.kill()
             process.wait()
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 def pytest_configure(config):
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
     # Processes of pytest-xdist find the cluster of the first one in their environment, and tests of the plugin that of theirs.
-    if not executable or FOLDER in os.environ:
+    if not executable or DIRECTORY_VARIABLE in os.environ:
         return
     cleanup = ExitStack()
     config.add_cleanup(cleanup.close)
     try:
         os.environ.update(cleanup.enter_context(dev_cluster(executable, os.environ.get("REMUDA_TEST_PORT", "0"))))
-    except RuntimeError as failed:
-        pytest.exit(str(failed), 1)
+    except RuntimeError as exc:
+        pytest.exit(str(exc), 1)
 
 
 class Cluster:
@@ -73,7 +73,7 @@ class KillableCluster(Cluster):
     """A cluster whose processes can be paused or killed. `remuda dev` restarts those that are killed."""
 
     def kill(self, role, number, signal_number=signal.SIGKILL):
-        children = json.loads((Path(os.environ[FOLDER]) / "dev/dev.json").read_text())["children"]
+        children = json.loads((Path(os.environ[DIRECTORY_VARIABLE]) / "dev/dev.json").read_text())["children"]
         found = [child["pid"] for child in children if (child["role"], child["id"]) == (role, str(number))]
         for pid in found:
             os.kill(pid, signal_number)
@@ -102,7 +102,7 @@ class KillableCluster(Cluster):
 
 @pytest.fixture
 def cluster():
-    if FOLDER not in os.environ:
+    if DIRECTORY_VARIABLE not in os.environ:
         pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
     with remuda.connect() as client:
         yield Cluster(client)

@@ -8,7 +8,7 @@ import grpc
 from google.protobuf.any_pb2 import Any
 from google.protobuf.message_factory import GetMessageClass
 
-from remuda._rpc import SERVED
+from remuda._rpc import SERVICE_MODULES
 from remuda.status_pb2 import BadRequest, ErrorInfo, RetryInfo, Status
 from remuda.v1 import access_pb2, cluster_pb2, lease_pb2, worker_pb2
 from remuda.v1.header_pb2 import ResponseHeader
@@ -16,7 +16,7 @@ from remuda.v1.header_pb2 import ResponseHeader
 WORKER = "pools/ci/workers/w-1"
 METHODS = {
     f"/{service.full_name}/{method.name}": method
-    for module in SERVED
+    for module in SERVICE_MODULES
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
@@ -66,7 +66,7 @@ class Replica(grpc.GenericRpcHandler):
 
     def __init__(self, *, streams=None, port=0, **scripts):
         """`streams` calls are taken at once on a connection; by default any number."""
-        self.asked = defaultdict(list)
+        self.requests = defaultdict(list)
         self.tokens = []
         self.scripts = {
             "GetTime": [cluster_pb2.GetTimeResponse(header=HEADER)],
@@ -99,26 +99,26 @@ class Replica(grpc.GenericRpcHandler):
         method = METHODS[call.method]
 
         def stream(request, context):
-            answer = self.answer(method.name, request, context)
-            yield from answer if isinstance(answer, Iterator) else (answer,)
+            response = self.respond(method.name, request, context)
+            yield from response if isinstance(response, Iterator) else (response,)
 
-        codec = GetMessageClass(method.input_type).FromString, lambda answer: answer.SerializeToString()
+        codec = GetMessageClass(method.input_type).FromString, lambda response: response.SerializeToString()
         if method.server_streaming:
             return grpc.unary_stream_rpc_method_handler(stream, *codec)
         return grpc.unary_unary_rpc_method_handler(
-            lambda request, context: self.answer(method.name, request, context), *codec
+            lambda request, context: self.respond(method.name, request, context), *codec
         )
 
-    def answer(self, name, request, context):
-        before = len(self.asked[name])
-        self.asked[name].append(request)
+    def respond(self, name, request, context):
+        before = len(self.requests[name])
+        self.requests[name].append(request)
         self.tokens.append(dict(context.invocation_metadata()).get("authorization"))
         script = self.scripts[name]
         try:
-            answer = script(request, before) if callable(script) else script[min(before, len(script) - 1)]
-            if isinstance(answer, Refusal):
-                raise answer
+            response = script(request, before) if callable(script) else script[min(before, len(script) - 1)]
+            if isinstance(response, Refusal):
+                raise response
         except Refusal as refusal:
             context.set_trailing_metadata(refusal.trailer)
             context.abort(refusal.code, "refused")
-        return answer
+        return response

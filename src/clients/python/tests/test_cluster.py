@@ -16,7 +16,7 @@ from remuda import _connections, _loop, aio
 from remuda.v1.pool_pb2 import CreatePoolRequest, CreatePoolResponse
 
 
-def test_a_command_gets_its_input_and_variables(worker):
+def test_command_receives_input_and_environment(worker):
     script = 'cat; echo "$WORD $REMUDA_WORKER $REMUDA_EPOCH" >&2'
     done = worker.run(["sh", "-c", script], input="in\n" * 50_000, env={"WORD": "x"}, capture_output=True, text=True)
     assert done.stdout == "in\n" * 50_000
@@ -24,7 +24,7 @@ def test_a_command_gets_its_input_and_variables(worker):
     assert worker.labels["os"] == "linux"
 
 
-def test_output_goes_where_ours_goes(worker, capfdbinary):
+def test_output_is_forwarded_to_local_stdout_and_stderr(worker, capfdbinary):
     assert worker.run("printf 'out\\377'; printf err >&2; exit 3", shell=True).returncode == 3
     assert tuple(capfdbinary.readouterr()) == (b"out\xff", b"err")
 
@@ -44,13 +44,13 @@ def test_output_goes_to_a_file(worker, tmp_path):
         (["/etc/passwd"], {}, PermissionError),
     ],
 )
-def test_a_command_fails_as_with_subprocess(worker, command, options, expected):
+def test_command_failures_raise_the_same_errors_as_subprocess(worker, command, options, expected):
     with pytest.raises(expected):
         worker.run(command, **options)
     worker.check()
 
 
-def test_commands_share_their_folder_one_after_another_and_beside_each_other(worker):
+def test_sequential_and_concurrent_commands_share_a_directory(worker):
     worker.run("echo first > file; mkfifo pipe", shell=True, check=True)
     with worker.start(["cat", "pipe"], stdout=subprocess.PIPE, text=True) as reader:
         assert (
@@ -61,7 +61,7 @@ def test_commands_share_their_folder_one_after_another_and_beside_each_other(wor
     assert worker.run("head -c 300000 /dev/zero", shell=True, capture_output=True).stdout == bytes(300_000)
 
 
-def test_a_command_is_talked_to_while_it_runs(worker):
+def test_running_command_can_be_used_interactively(worker):
     script = "while read line; do echo got $line; done; echo over; exec sleep 60"
     talking = worker.start(script, shell=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     with talking as process:
@@ -81,7 +81,7 @@ def test_a_command_is_talked_to_while_it_runs(worker):
         worker.start(["no-such-program"]).wait()
 
 
-def test_what_many_threads_write_arrives_whole(worker):
+def test_concurrent_writes_to_stdin_all_arrive(worker):
     lines = [f"{number}\n" for number in range(100, 150)]
     with worker.start(["sort"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         with ThreadPoolExecutor(8) as threads:
@@ -92,7 +92,7 @@ def test_what_many_threads_write_arrives_whole(worker):
         process.write("nobody reads this")
 
 
-def test_files_and_folders_are_copied_whole(worker, tmp_path):
+def test_upload_and_download_preserve_files_and_directories(worker, tmp_path):
     source = tmp_path / "source"
     (source / "deep").mkdir(parents=True)
     (source / "deep/large").write_bytes(b"0123456789" * 300_000)
@@ -106,17 +106,17 @@ def test_files_and_folders_are_copied_whole(worker, tmp_path):
     worker.download("source/deep/.", tmp_path)
     assert (tmp_path / "large").read_bytes() == (tmp_path / "back/deep/large").read_bytes() == b"0123456789" * 300_000
     assert ((tmp_path / "back/run").stat().st_mode & 0o777, (tmp_path / "back/link").is_symlink()) == (0o750, True)
-    for call, words in ((worker.upload, (tmp_path / "none",)), (worker.download, ("none", tmp_path))):
+    for call, arguments in ((worker.upload, (tmp_path / "none",)), (worker.download, ("none", tmp_path))):
         with pytest.raises(OSError, match="no file or folder"):
-            call(*words)
+            call(*arguments)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["back", "large", "source"]
 
 
-def test_a_signal_is_a_negative_status(worker):
+def test_killed_command_has_a_negative_returncode(worker):
     assert worker.run("kill -9 $$", shell=True).returncode == -signal.SIGKILL
 
 
-def test_who_finds_no_worker_is_told_so(cluster):
+def test_lease_reports_missing_workers_missing_pools_and_bad_selectors(cluster):
     for wait in (0, 0.3):
         with pytest.raises(remuda.NoAvailableWorker):
             cluster.client.lease(selector="os=none", wait=wait)
@@ -139,7 +139,7 @@ def test_a_selector_may_be_a_dict_of_labels(cluster):
             client.workers(selector=other)
 
 
-def test_this_very_worker_and_two_at_once(cluster):
+def test_lease_all_and_lease_of_a_named_worker(cluster):
     with cluster.client.lease_all(2, wait=60, job="pair") as pair:
         assert len({worker.name for worker in pair}) == 2
         assert [worker.run(["true"]).returncode for worker in pair] == [0, 0]
@@ -151,7 +151,7 @@ def test_this_very_worker_and_two_at_once(cluster):
         assert worker.labels["os"] == "linux"
 
 
-def test_events_are_told_once_and_go_on_from_a_token(killable_cluster):
+def test_events_resume_from_a_token_without_duplicates(killable_cluster):
     cluster = killable_cluster
     with cluster.client.lease(wait=60) as worker:
         pass
@@ -169,7 +169,7 @@ def test_events_are_told_once_and_go_on_from_a_token(killable_cluster):
     assert seen[-2].kind == "WORKER_CLEANED"
 
 
-def test_a_watch_from_now_on_has_no_old_events(cluster):
+def test_watch_without_since_skips_past_events(cluster):
     def change(number):
         request = CreatePoolRequest(pool_id=f"made-{number}")
         return cluster.client.call(request, CreatePoolResponse).header.revision
@@ -191,7 +191,7 @@ def test_a_watch_from_now_on_has_no_old_events(cluster):
         others.result(60)
 
 
-def test_a_command_outlives_the_leader_and_its_agent(killable_cluster, tmp_path):
+def test_command_survives_crashes_of_the_leader_and_its_agent(killable_cluster, tmp_path):
     cluster = killable_cluster
     worker = cluster.client.lease(wait=60)
     script = "until [ -e go ]; do i=$((i + 1)); echo $i; sleep 0.05; done"
@@ -237,7 +237,7 @@ def test_a_command_survives_a_pause_of_its_agent_that_outlasts_the_ping_timeout(
 
 
 @pytest.mark.usefixtures("cluster")
-def test_tasks_wait_for_workers_beside_each_other():
+def test_concurrent_tasks_wait_for_workers():
     async def job(client, number):
         async with client.lease(wait=60) as worker:
             done = await worker.run(["echo", str(number)], capture_output=True)

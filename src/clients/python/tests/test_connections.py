@@ -17,14 +17,14 @@ STREAMS = 4
 
 
 @pytest.fixture
-def few(monkeypatch):
+def small_limits(monkeypatch):
     """Open another connection after fewer calls."""
-    monkeypatch.setattr(_connections, "CALLS", STREAMS)
-    monkeypatch.setattr(_connections, "CONNECTIONS", 3)
+    monkeypatch.setattr(_connections, "CALLS_PER_CONNECTION", STREAMS)
+    monkeypatch.setattr(_connections, "MAX_CONNECTIONS", 3)
 
 
-@pytest.mark.usefixtures("few")
-def test_more_acquires_wait_than_one_connection_takes():
+@pytest.mark.usefixtures("small_limits")
+def test_waiting_acquires_can_exceed_the_stream_limit_of_one_connection():
     free, wanted = threading.Event(), 2 * STREAMS + 1
 
     def acquire(request, before):
@@ -36,7 +36,7 @@ def test_more_acquires_wait_than_one_connection_takes():
             await (await client.lease(wait=60)).give_back()
 
         waiting = [asyncio.create_task(lease()) for _ in range(wanted)]
-        await asyncio.to_thread(until, lambda: len(replica.asked["AcquireWorker"]) == wanted)
+        await asyncio.to_thread(until, lambda: len(replica.requests["AcquireWorker"]) == wanted)
         # Nor do they hold up other calls.
         await client.workers()
         free.set()
@@ -76,8 +76,8 @@ def test_connections_with_bulk_data_have_a_longer_ping_timeout(monkeypatch):
     assert timeouts == [3_000] * 3 + [20_000] * 4
 
 
-@pytest.mark.usefixtures("few")
-def test_connections_are_opened_as_calls_need_them_and_never_too_many():
+@pytest.mark.usefixtures("small_limits")
+def test_connections_are_opened_on_demand_up_to_the_limit():
     async def run():
         channels = Channels()
         for number in range(1, 5 * STREAMS + 1):

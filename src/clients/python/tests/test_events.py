@@ -14,48 +14,54 @@ from remuda.v1.header_pb2 import ResponseHeader
 from remuda.v1.pool_pb2 import ListPoolsResponse
 
 
-def tell(revision):
+def event_response(revision):
     """Tell of one event, and end the stream."""
     header = ResponseHeader(log_time_ms=HEADER.log_time_ms, revision=revision)
     return WatchEventsResponse(header=header, events=[Event(revision=revision)], resume_token=f"after {revision}")
 
 
-def test_a_watch_is_closed_while_it_is_being_opened():
+def test_watch_can_be_closed_while_it_is_opening():
     is_closed = threading.Event()
 
-    def answer(*_):
+    def respond(*_):
         is_closed.wait(60)
         return ListPoolsResponse(header=HEADER)
 
-    with Replica(ListPools=answer, WatchEvents=[tell(10)]) as replica, remuda.connect(replica.endpoint) as client:
+    with (
+        Replica(ListPools=respond, WatchEvents=[event_response(10)]) as replica,
+        remuda.connect(replica.endpoint) as client,
+    ):
         events = client.events()
         with ThreadPoolExecutor() as threads:
             watching = threads.submit(list, events)
-            until(lambda: replica.asked["ListPools"])
+            until(lambda: replica.requests["ListPools"])
             events.close()
             is_closed.set()
             assert watching.result(60) == []
-    assert not replica.asked["WatchEvents"]
+    assert not replica.requests["WatchEvents"]
 
 
-def test_who_reads_slowly_is_served_elsewhere_when_the_stream_breaks(monkeypatch):
-    monkeypatch.setattr(_events, "GIVE_UP", 0.0)
-    with Replica(WatchEvents=[tell(1), tell(2)]) as replica, remuda.connect(replica.endpoint) as client:
+def test_watch_reconnects_even_if_the_reader_is_slower_than_the_outage_timeout(monkeypatch):
+    monkeypatch.setattr(_events, "OUTAGE_TIMEOUT", 0.0)
+    with (
+        Replica(WatchEvents=[event_response(1), event_response(2)]) as replica,
+        remuda.connect(replica.endpoint) as client,
+    ):
         events = client.events(since=1)
         assert [next(events).revision, next(events).revision] == [1, 2]
         assert events.token == "after 2"
         events.close()
-    assert [asked.resume_token for asked in replica.asked["WatchEvents"]] == ["", "after 1"]
+    assert [request.resume_token for request in replica.requests["WatchEvents"]] == ["", "after 1"]
 
 
-def test_a_watch_that_nobody_reads_any_more_is_ended():
-    is_over = threading.Event()
+def test_unreferenced_watch_is_cancelled():
+    finished = threading.Event()
 
-    def go_on(*_):
-        yield tell(1)
-        is_over.wait(60)
+    def stay_open(*_):
+        yield event_response(1)
+        finished.wait(60)
 
-    with Replica(WatchEvents=go_on) as replica, remuda.connect(replica.endpoint) as client:
+    with Replica(WatchEvents=stay_open) as replica, remuda.connect(replica.endpoint) as client:
         events = client.events(since=1)
         next(events)
         open_ = client._inner._cluster.channels._open
@@ -65,25 +71,25 @@ def test_a_watch_that_nobody_reads_any_more_is_ended():
         try:
             until(lambda: not watches[0].calls)
         finally:
-            is_over.set()
+            finished.set()
 
 
 @pytest.mark.parametrize("call", ["WatchEvents", "ListWorkers"])
 def test_a_call_ends_with_an_error_when_its_client_is_closed(call):
-    is_over = threading.Event()
+    finished = threading.Event()
 
-    def keep_silent(*_):
-        is_over.wait(60)
-        return tell(1)
+    def hang(*_):
+        finished.wait(60)
+        return event_response(1)
 
-    with Replica(**{call: keep_silent}) as replica:
+    with Replica(**{call: hang}) as replica:
         client = remuda.connect(replica.endpoint)
         with ThreadPoolExecutor() as threads:
             calling = threads.submit(client.workers if call == "ListWorkers" else client.events(since=1).next)
-            until(lambda: replica.asked[call])
+            until(lambda: replica.requests[call])
             client.close()
             with pytest.raises(remuda.Error, match="CLIENT_CLOSED"):
                 calling.result(30)
-            is_over.set()
+            finished.set()
         with pytest.raises(remuda.Error, match="CLIENT_CLOSED"):
             client.workers()

@@ -22,8 +22,8 @@ def copy(source, target):
     report.check()
 
 
-def listed(folder):
-    return {str(path.relative_to(folder)): path.lstat().st_mtime_ns for path in folder.rglob("*")}
+def modification_times(directory):
+    return {str(path.relative_to(directory)): path.lstat().st_mtime_ns for path in directory.rglob("*")}
 
 
 @pytest.fixture
@@ -41,25 +41,25 @@ def source(tmp_path):
         file.write(b"middle")
     (source / "deep").chmod(0o555)
     yield source
-    for folder in tmp_path.rglob("deep"):
-        folder.chmod(0o755)
+    for directory in tmp_path.rglob("deep"):
+        directory.chmod(0o755)
 
 
-def test_a_folder_arrives_as_it_was(source, tmp_path):
+def test_directory_copy_preserves_times_holes_and_hard_links(source, tmp_path):
     copy(source, tmp_path / "new")
-    assert listed(tmp_path / "new") == listed(source)
+    assert modification_times(tmp_path / "new") == modification_times(source)
     (tmp_path / "there").mkdir()
     copy(source, tmp_path / "there")
     copy(source, tmp_path / "there")
     copy(f"{source}/.", tmp_path / "there")
     there = tmp_path / "there"
-    assert listed(there / "source") == listed(source)
+    assert modification_times(there / "source") == modification_times(source)
     assert (there / "holes").stat().st_blocks < 1000
     assert (there / "deep/a").stat().st_ino == (there / "deep/same").stat().st_ino
     assert not list(tmp_path.rglob(".remuda-*"))
 
 
-def test_a_slash_at_the_end_means_a_folder(tmp_path):
+def test_trailing_slash_creates_a_directory(tmp_path):
     for name in ("a.xml", "b.xml"):
         (tmp_path / name).write_text(name)
         copy(tmp_path / name, f"{tmp_path}/reports/")
@@ -67,13 +67,13 @@ def test_a_slash_at_the_end_means_a_folder(tmp_path):
 
 
 @pytest.mark.parametrize("file", ["/proc/version", "/sys/devices/system/cpu/possible"])
-def test_a_file_of_the_kernel_has_more_or_less_than_its_size_says(file, tmp_path, caplog):
+def test_proc_and_sys_files_are_copied_despite_their_wrong_size(file, tmp_path, caplog):
     copy(file, tmp_path / "copy")
     assert (tmp_path / "copy").read_bytes() == Path(file).read_bytes()
     assert not caplog.records
 
 
-def test_links_and_pipes_are_written_through(tmp_path):
+def test_copy_writes_through_a_symlink_or_pipe_at_the_target(tmp_path):
     (tmp_path / "new").write_text("new")
     (tmp_path / "old").write_text("old")
     (tmp_path / "link").symlink_to("old")
@@ -87,9 +87,9 @@ def test_links_and_pipes_are_written_through(tmp_path):
     os.close(writer)
 
 
-def test_no_link_leads_out_of_the_folder_that_was_named(tmp_path):
-    for folder in ("out", "outside", "first", "second/x"):
-        (tmp_path / folder).mkdir(parents=True)
+def test_copy_does_not_follow_a_symlink_out_of_the_target(tmp_path):
+    for directory in ("out", "outside", "first", "second/x"):
+        (tmp_path / directory).mkdir(parents=True)
     (tmp_path / "first/x").symlink_to(tmp_path / "outside")
     (tmp_path / "second/x/key").write_text("mine")
     copy(f"{tmp_path}/first/.", tmp_path / "out")
@@ -154,12 +154,12 @@ def download_with_script(source, target):
     sent = subprocess.check_output(["/bin/sh", "-c", _script.SCRIPT, "sh", "send", source])
 
     async def download():
-        arrival = _script.Arrival(str(target), source)
+        incoming = _script.IncomingCopy(str(target), source)
         try:
-            await arrival.write(sent)
-            await arrival.place()
+            await incoming.write(sent)
+            await incoming.place()
         finally:
-            await arrival.close()
+            await incoming.close()
 
     asyncio.run(download())
 
@@ -191,7 +191,7 @@ def test_the_script_writes_only_through_a_symlink_that_was_named(transfer, sourc
     assert (tmp_path / "notes").read_text() == "theirs"
 
 
-def test_a_copy_that_is_cut_changes_nothing(source, tmp_path):
+def test_truncated_stream_changes_nothing(source, tmp_path):
     stream = io.BytesIO()
     Sender(stream.write, Report()).send(str(source))
     whole = stream.getvalue()

@@ -36,7 +36,7 @@ def delete(client, times=1):
 
 
 def writes(*replicas):
-    return [len(replica.asked["DeletePool"]) for replica in replicas]
+    return [len(replica.requests["DeletePool"]) for replica in replicas]
 
 
 def test_no_call_and_no_token_follows_a_hint_into_another_cluster():
@@ -62,7 +62,7 @@ def test_a_watch_does_not_resume_in_another_cluster():
             events = client.events(since="0")
             for _ in range(3):
                 next(events)
-        assert not local.asked["WatchEvents"]
+        assert not local.requests["WatchEvents"]
 
 
 def test_a_learned_address_is_checked_once_per_connection():
@@ -70,7 +70,7 @@ def test_a_learned_address_is_checked_once_per_connection():
         with Replica(**scripts("remote")) as leader:
             follower.scripts.update(scripts("remote", leader.endpoint))
             delete(client, 3)
-        assert (writes(leader), len(leader.asked["WhoAmI"])) == ([3], 1)
+        assert (writes(leader), len(leader.requests["WhoAmI"])) == ([3], 1)
         connections = client._inner._cluster.channels._open[leader.endpoint, "others", None]
         deadline = time.monotonic() + 20
         while connections[0].channel.get_state() is ChannelConnectivity.READY:

@@ -81,9 +81,9 @@ def test_commands_run_in_the_image(
 
     refusals = {public + "x": "IMAGE_NOT_FOUND", private: "IMAGE_ACCESS_DENIED", "localhost/Ü": "INVALID_FIELD"}
     for image, reason in refusals.items():
-        with pytest.raises(remuda.Error) as failed:
+        with pytest.raises(remuda.Error) as raised:
             client.lease(image=image, wait=60)
-        assert failed.value.reason == reason
+        assert raised.value.reason == reason
 
     auths = {private.partition("/")[0]: {"auth": base64.b64encode(b"ann:ann-secret-1").decode()}}
     (tmp_path / "auth.json").write_text(json.dumps({"auths": auths}))

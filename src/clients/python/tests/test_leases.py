@@ -25,24 +25,24 @@ from remuda.v1 import lease_pb2
 
 
 @pytest.fixture
-def renewing():
+def new_renewal_tasks():
     """Say which leases are renewed that were taken since."""
-    before = set(_lease._RENEWALS)
-    return lambda: _lease._RENEWALS - before
+    before = set(_lease._RENEWAL_TASKS)
+    return lambda: _lease._RENEWAL_TASKS - before
 
 
-def at_agent(replica):
+def serve_agent_too(replica):
     """Lease workers whose agent answers from the same script."""
 
     def acquire(request, before):
-        answer = grant(request, before)
-        answer.lease.execution_endpoint = f"http://{replica.endpoint}"
-        return answer
+        response = grant(request, before)
+        response.lease.execution_endpoint = f"http://{replica.endpoint}"
+        return response
 
     replica.scripts["AcquireWorker"] = acquire
 
 
-def test_a_worker_is_returned_with_what_came_of_its_job():
+def test_return_reports_the_job_outcome():
     with Replica() as replica, remuda.connect(replica.endpoint) as client:
         with client.lease("ci", job="good") as worker:
             worker.check()
@@ -50,10 +50,10 @@ def test_a_worker_is_returned_with_what_came_of_its_job():
             raise ZeroDivisionError
         with client.lease("ci") as worker:
             worker.give_back("broken")
-    returns = replica.asked["ReturnWorker"]
+    returns = replica.requests["ReturnWorker"]
     assert [lease_pb2.JobOutcome.Name(each.outcome)[12:] for each in returns] == ["SUCCESS", "FAILURE", "BROKEN"]
     assert (returns[0].worker, returns[0].epoch, returns[0].job_id) == (WORKER, 7, "good")
-    assert replica.asked["RenewLeases"][0].renewals[0].secret == returns[0].secret
+    assert replica.requests["RenewLeases"][0].renewals[0].secret == returns[0].secret
 
 
 @pytest.mark.parametrize("refusal", [None, Refusal("PERMISSION_DENIED", "ROLE_MISSING")])
@@ -66,7 +66,7 @@ def test_check_fails_after_the_with_block_even_if_the_return_failed(refusal):
             worker.check()
 
 
-def test_a_program_that_ends_well_and_a_generator_that_is_left_have_not_failed():
+def test_successful_exit_and_closed_generator_do_not_fail_the_job():
     def workers():
         with client.lease("ci") as worker:
             yield worker
@@ -78,11 +78,11 @@ def test_a_program_that_ends_well_and_a_generator_that_is_left_have_not_failed()
         left = workers()
         next(left)
         left.close()
-    outcomes = [lease_pb2.JobOutcome.Name(each.outcome)[12:] for each in replica.asked["ReturnWorker"]]
+    outcomes = [lease_pb2.JobOutcome.Name(each.outcome)[12:] for each in replica.requests["ReturnWorker"]]
     assert outcomes == ["SUCCESS", "SUCCESS", "FAILURE", "FAILURE", "SUCCESS"]
 
 
-def test_times_are_seconds_or_a_timedelta():
+def test_durations_accept_seconds_or_a_timedelta():
     with Replica() as replica, remuda.connect(replica.endpoint) as client:
         client.lease("ci", wait=timedelta(minutes=5), ttl=timedelta(hours=1)).give_back()
         with pytest.raises(remuda.Error, match="`wait` can be a day at most"):
@@ -90,13 +90,13 @@ def test_times_are_seconds_or_a_timedelta():
         for wrong in (None, "60"):
             with pytest.raises(TypeError, match="`wait` must be a number of seconds"):
                 client.lease("ci", wait=wrong)
-    (asked,) = replica.asked["AcquireWorker"]
-    assert 200 < asked.wait.seconds <= 300
-    assert asked.ttl.seconds == 3600
+    (request,) = replica.requests["AcquireWorker"]
+    assert 200 < request.wait.seconds <= 300
+    assert request.ttl.seconds == 3600
 
 
 @pytest.fixture
-def closed():
+def dead_endpoints():
     """Give endpoints at which nobody listens, and nobody else can."""
     with socket.socket() as one, socket.socket() as other:
         for each in (one, other):
@@ -104,36 +104,36 @@ def closed():
         yield [f"http://127.0.0.1:{each.getsockname()[1]}" for each in (one, other)]
 
 
-def lease_of(endpoints, monkeypatch, pool="ci", **scripts):
+def lease_with_agents_at(endpoints, monkeypatch, pool="ci", **scripts):
     """Lease a worker where the n-th to be granted has its agent at the n-th endpoint, and give its name and the returns."""
-    monkeypatch.setattr(_reach, "ANSWER", 0.3)
+    monkeypatch.setattr(_reach, "AGENT_RESPONSE_TIMEOUT", 0.3)
 
     def acquire(request, before):
         if before >= len(endpoints):
             raise Refusal("RESOURCE_EXHAUSTED", "NO_AVAILABLE_WORKER")
-        answer = grant(request, before)
-        answer.lease.worker = f"pools/ci/workers/w-{before}"
-        answer.lease.execution_endpoint = endpoints[before]
+        response = grant(request, before)
+        response.lease.worker = f"pools/ci/workers/w-{before}"
+        response.lease.execution_endpoint = endpoints[before]
         if endpoints[before] == f"http://{replica.endpoint}":
             # This agent does respond, so the short timeout must not apply to it.
-            monkeypatch.setattr(_reach, "ANSWER", 60)
-        return answer
+            monkeypatch.setattr(_reach, "AGENT_RESPONSE_TIMEOUT", 60)
+        return response
 
     with Replica(AcquireWorker=acquire, **scripts) as replica, remuda.connect(replica.endpoint) as client:
         endpoints[:] = [endpoint or f"http://{replica.endpoint}" for endpoint in endpoints]
         worker = client.lease(pool, wait=20)
-        returns = [(each.worker[-3:], each.outcome) for each in replica.asked["ReturnWorker"]]
-        return worker.name[-3:], returns, len(replica.asked["AcquireWorker"])
+        returns = [(each.worker[-3:], each.outcome) for each in replica.requests["ReturnWorker"]]
+        return worker.name[-3:], returns, len(replica.requests["AcquireWorker"])
 
 
-def test_a_worker_whose_agent_is_dead_is_exchanged(closed, monkeypatch):
+def test_worker_with_an_unreachable_agent_is_replaced(dead_endpoints, monkeypatch):
     failure, success = lease_pb2.JOB_OUTCOME_FAILURE, lease_pb2.JOB_OUTCOME_SUCCESS
-    assert lease_of([closed[0], ""], monkeypatch) == ("w-1", [("w-0", failure)], 2)
+    assert lease_with_agents_at([dead_endpoints[0], ""], monkeypatch) == ("w-1", [("w-0", failure)], 2)
     # Where no agent answers the way to them is at fault, and the first worker as good as any.
-    assert lease_of(list(closed), monkeypatch) == ("w-0", [("w-1", success)], 2)
-    assert lease_of([closed[0]], monkeypatch) == ("w-0", [], 2)
+    assert lease_with_agents_at(list(dead_endpoints), monkeypatch) == ("w-0", [("w-1", success)], 2)
+    assert lease_with_agents_at([dead_endpoints[0]], monkeypatch) == ("w-0", [], 2)
     # This very worker was wanted.
-    assert lease_of([closed[0], ""], monkeypatch, pool="ci/w-0") == ("w-0", [], 1)
+    assert lease_with_agents_at([dead_endpoints[0], ""], monkeypatch, pool="ci/w-0") == ("w-0", [], 1)
 
 
 @pytest.mark.parametrize(
@@ -147,18 +147,18 @@ def test_a_worker_whose_agent_is_dead_is_exchanged(closed, monkeypatch):
     ],
 )
 def test_a_job_is_returned_as_not_started_only_if_no_command_reached_the_agent(
-    closed, monkeypatch, agent, outcome, not_started
+    dead_endpoints, monkeypatch, agent, outcome, not_started
 ):
-    monkeypatch.setattr(_execution, "OUT_OF_REACH", 0)
+    monkeypatch.setattr(_execution, "AGENT_OUTAGE_TIMEOUT", 0)
     exited = [execution_pb2.AttachExecutionResponse(exit=execution_pb2.ExitStatus())]
     started = [Refusal("UNAVAILABLE") if agent == "lost response" else execution_pb2.ExecuteResponse()]
     with Replica(Execute=started, AttachExecution=exited) as replica, remuda.connect(replica.endpoint) as client:
-        at_agent(replica)
+        serve_agent_too(replica)
         with client.lease("ci/w-1") as worker:
             if agent == "lost after a command":
                 worker.run(["true"])
             if agent != "lost response":
-                worker._inner._lease.execution_endpoint = closed[0]
+                worker._inner._lease.execution_endpoint = dead_endpoints[0]
             if agent != "unused":
                 with pytest.raises(remuda.Unavailable):
                     worker.run(["true"])
@@ -166,19 +166,19 @@ def test_a_job_is_returned_as_not_started_only_if_no_command_reached_the_agent(
             worker.fail()
             if outcome:
                 worker.give_back(outcome)
-    (request,) = replica.asked["ReturnWorker"]
+    (request,) = replica.requests["ReturnWorker"]
     assert (request.not_started, request.HasField("exit_code")) == (not_started, agent == "lost after a command")
     assert request.outcome == lease_pb2.JobOutcome.Value(f"JOB_OUTCOME_{outcome or 'failure'}".upper())
 
 
-def test_a_lease_only_worker_is_not_probed_and_refuses_commands(closed, monkeypatch, tmp_path):
-    monkeypatch.setattr(_reach, "ANSWER", 0.0)
+def test_a_lease_only_worker_is_not_probed_and_refuses_commands(dead_endpoints, monkeypatch, tmp_path):
+    monkeypatch.setattr(_reach, "AGENT_RESPONSE_TIMEOUT", 0.0)
 
     def acquire(request, before):
-        answer = grant(request, before)
-        answer.lease.execution_endpoint = closed[0]
-        answer.lease.commands_disabled = True
-        return answer
+        response = grant(request, before)
+        response.lease.execution_endpoint = dead_endpoints[0]
+        response.lease.commands_disabled = True
+        return response
 
     file = tmp_path / "file"
     file.write_text("x")
@@ -187,23 +187,23 @@ def test_a_lease_only_worker_is_not_probed_and_refuses_commands(closed, monkeypa
             for call in (lambda: worker.run(["true"]), lambda: worker.upload(file)):
                 with pytest.raises(remuda.Error, match="COMMANDS_DISABLED"):
                     call()
-        assert len(replica.asked["AcquireWorker"]) == 1
+        assert len(replica.requests["AcquireWorker"]) == 1
 
 
-def test_a_lease_that_ended_while_its_agent_was_waited_for_is_not_given_out(closed, monkeypatch):
+def test_lease_fails_if_it_ends_while_waiting_for_the_agent(dead_endpoints, monkeypatch):
     def end(request, before):
-        answer = renew(request, before)
+        response = renew(request, before)
         # The first one claims the lease.
-        answer.results[0].refused = "LEASE_ENDED" if before else ""
-        return answer
+        response.results[0].refused = "LEASE_ENDED" if before else ""
+        return response
 
     with pytest.raises(remuda.LeaseLost, match="LEASE_ENDED"):
-        lease_of([closed[0]], monkeypatch, RenewLeases=end)
+        lease_with_agents_at([dead_endpoints[0]], monkeypatch, RenewLeases=end)
 
 
-def test_a_return_that_nobody_needs_is_not_waited_for_long(closed, monkeypatch):
-    monkeypatch.setattr(_reach, "RETURN", 0.3)
-    has_arrived, is_over = threading.Event(), threading.Event()
+def test_return_of_a_replaced_worker_times_out(dead_endpoints, monkeypatch):
+    monkeypatch.setattr(_reach, "RETURN_TIMEOUT", 0.3)
+    has_arrived, finished = threading.Event(), threading.Event()
     give_back = _lease.Lease.give_back
 
     async def give_back_until_it_arrives(*arguments, **options):
@@ -215,16 +215,16 @@ def test_a_return_that_nobody_needs_is_not_waited_for_long(closed, monkeypatch):
             await asyncio.to_thread(has_arrived.wait, 60)
             returning.cancel()
 
-    def keep_silent(*_):
+    def hang(*_):
         has_arrived.set()
-        is_over.wait(60)
+        finished.wait(60)
         return lease_pb2.ReturnWorkerResponse()
 
     monkeypatch.setattr(_lease.Lease, "give_back", give_back_until_it_arrives)
     try:
-        leased = lease_of([closed[0], ""], monkeypatch, ReturnWorker=keep_silent)
+        leased = lease_with_agents_at([dead_endpoints[0], ""], monkeypatch, ReturnWorker=hang)
     finally:
-        is_over.set()
+        finished.set()
     assert leased == ("w-1", [("w-0", lease_pb2.JOB_OUTCOME_FAILURE)], 2), "it was sent once"
 
 
@@ -236,33 +236,33 @@ def test_a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed():
 
     with Replica(AcquireWorker=acquire) as replica, remuda.connect(replica.endpoint) as client:
         client.lease("ci", wait=20).give_back()
-    first, second = replica.asked["AcquireWorker"]
+    first, second = replica.requests["AcquireWorker"]
     assert first.request.request_id != second.request.request_id
     assert 0 < second.wait.ToTimedelta().total_seconds() < 20
-    assert replica.asked["RenewLeases"]
-    assert not replica.asked["CancelAcquire"]
+    assert replica.requests["RenewLeases"]
+    assert not replica.requests["CancelAcquire"]
 
 
 @pytest.mark.parametrize(("met", "outcome"), [("WAITER", "absent"), ("HELD", "unknown")])
-def test_an_acquire_that_may_have_had_an_effect_is_cancelled(met, outcome):
+def test_acquire_with_an_unknown_outcome_is_cancelled(met, outcome):
     cancelled = [lease_pb2.CancelAcquireResponse(met=met)]
     refused = [Refusal("INTERNAL", "INTERNAL", "unknown")]
     with Replica(AcquireWorker=refused, CancelAcquire=cancelled) as replica, remuda.connect(replica.endpoint) as client:
         with pytest.raises(remuda.Error) as raised:
             client.lease("ci")
         assert (raised.value.reason, raised.value.outcome) == ("INTERNAL", outcome)
-    assert len(replica.asked["CancelAcquire"]) == 1
+    assert len(replica.requests["CancelAcquire"]) == 1
 
 
 @pytest.mark.parametrize(("met", "reason"), [("WAITER", "NO_AVAILABLE_WORKER"), ("ABSENT", "NOT_ACCEPTED")])
-def test_who_waited_to_the_end_is_not_told_of_an_election(met, reason):
+def test_waiter_that_was_still_queued_reports_no_available_worker(met, reason):
     async def follow(replica):
         cluster = Cluster([replica.endpoint], fixed=True)
         request = lease_pb2.AcquireWorkerRequest(pool="pools/ci")
         request.wait.seconds = 5
         election = remuda.Unavailable("NOT_ACCEPTED", "no leader", grpc.StatusCode.UNAVAILABLE, "unknown")
         with await cluster.ticket(waits=True) as ticket:
-            error = await _acquire._follow(cluster, ticket, request, election)
+            error = await _acquire._resolve_failure(cluster, ticket, request, election)
         await cluster.channels.close()
         return error
 
@@ -281,7 +281,7 @@ def test_a_waiting_task_that_is_cancelled_leaves_the_queue():
     async def run(replica):
         async with aio.connect(replica.endpoint) as client:
             waiting = asyncio.ensure_future(client.lease("ci", wait=30))
-            await asyncio.to_thread(until, lambda: replica.asked["AcquireWorker"])
+            await asyncio.to_thread(until, lambda: replica.requests["AcquireWorker"])
             waiting.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await waiting
@@ -289,49 +289,49 @@ def test_a_waiting_task_that_is_cancelled_leaves_the_queue():
 
     with Replica(AcquireWorker=wait) as replica:
         asyncio.run(run(replica))
-        asked, cancelled = replica.asked["AcquireWorker"][0], replica.asked["CancelAcquire"][0]
-    assert cancelled.acquire_request_id == asked.request.request_id
+        acquire, cancelled = replica.requests["AcquireWorker"][0], replica.requests["CancelAcquire"][0]
+    assert cancelled.acquire_request_id == acquire.request.request_id
 
 
-def test_the_loss_of_a_lease_is_an_error_unless_there_is_another():
+def test_lost_lease_raises_unless_another_exception_is_active():
     claimed = set()
 
     def lose(request, before):
-        answer = renew(request, before)
-        answer.results[0].renew_after.FromMilliseconds(1)
+        response = renew(request, before)
+        response.results[0].renew_after.FromMilliseconds(1)
         # The first renewal of each lease claims it, and any later one is refused.
         secret = request.renewals[0].secret
         if secret in claimed:
-            answer.results[0].refused = "LEASE_ENDED"
+            response.results[0].refused = "LEASE_ENDED"
         claimed.add(secret)
-        return answer
+        return response
 
     lost = [Refusal("FAILED_PRECONDITION", "LEASE_ENDED", cause="LEASE_EXPIRED")]
     with Replica(RenewLeases=lose, ReturnWorker=lost) as replica, remuda.connect(replica.endpoint) as client:
         with pytest.raises(remuda.LeaseLost, match="LEASE_ENDED"), client.lease("ci"):
             pass
         with pytest.raises(ZeroDivisionError), client.lease("ci") as worker:
-            until(lambda: worker._inner._lease.trouble)
+            until(lambda: worker._inner._lease.error)
             with pytest.raises(remuda.LeaseLost):
                 worker.check()
             raise ZeroDivisionError
 
 
-def test_a_worker_whose_job_is_gone_is_returned():
+def test_worker_of_an_interrupted_job_is_returned():
     def interrupt(request, before):
-        answer = renew(request, before)
-        answer.results[0].renew_after.FromMilliseconds(1)
-        answer.results[0].interrupted = before > 0
-        return answer
+        response = renew(request, before)
+        response.results[0].renew_after.FromMilliseconds(1)
+        response.results[0].interrupted = before > 0
+        return response
 
     with Replica(RenewLeases=interrupt) as replica, remuda.connect(replica.endpoint) as client:
         with pytest.raises(remuda.Interrupted), client.lease("ci") as worker:
-            until(lambda: worker._inner._lease.trouble)
+            until(lambda: worker._inner._lease.error)
             worker.run(["true"])
         assert worker.returned
 
 
-def test_a_return_whose_first_answer_is_kept_no_more_was_made():
+def test_repeated_return_succeeds_after_the_cluster_forgot_its_response():
     ended = Refusal("FAILED_PRECONDITION", "LEASE_ENDED", cause="RETURNED", job_id="j", **{"return": "r"})
     with Replica(ReturnWorker=[ended]) as replica, remuda.connect(replica.endpoint) as client:
         assert client.lease("ci", job="j").give_back() == "r"
@@ -339,7 +339,7 @@ def test_a_return_whose_first_answer_is_kept_no_more_was_made():
             client.lease("ci", job="another").give_back()
 
 
-def test_a_return_that_is_refused_when_it_is_made_anew_may_have_been_made():
+def test_return_outcome_stays_unknown_if_the_retry_is_refused():
     lost = Refusal("UNAVAILABLE", "OUTCOME_UNKNOWN", "unknown")
     refused = [Refusal("FAILED_PRECONDITION", reason) for reason in ("REQUEST_TOO_OLD", "STALE_LEASE")]
     with Replica(ReturnWorker=[lost, *refused]) as replica, remuda.connect(replica.endpoint) as client:
@@ -348,22 +348,22 @@ def test_a_return_that_is_refused_when_it_is_made_anew_may_have_been_made():
     assert raised.value.outcome == "unknown"
 
 
-def soon(request, before):
-    answer = renew(request, before)
-    answer.results[0].renew_after.FromMilliseconds(10)
-    return answer
+def renew_soon(request, before):
+    response = renew(request, before)
+    response.results[0].renew_after.FromMilliseconds(10)
+    return response
 
 
-def test_a_worker_that_is_not_used_any_more_is_not_renewed(renewing):
-    with Replica(RenewLeases=soon) as replica, remuda.connect(replica.endpoint) as client:
+def test_unreferenced_worker_is_not_renewed(new_renewal_tasks):
+    with Replica(RenewLeases=renew_soon) as replica, remuda.connect(replica.endpoint) as client:
         worker = client.lease("ci")
-        until(lambda: len(replica.asked["RenewLeases"]) > 3)
-        assert renewing()
+        until(lambda: len(replica.requests["RenewLeases"]) > 3)
+        assert new_renewal_tasks()
         del worker
-        until(lambda: not renewing())
+        until(lambda: not new_renewal_tasks())
 
 
-def test_a_worker_is_not_renewed_after_an_error_that_nobody_keeps(renewing):
+def test_discarded_exception_does_not_keep_a_lease_renewed(new_renewal_tasks):
     ended = [execution_pb2.AttachExecutionResponse(exit=execution_pb2.ExitStatus(code=3))]
 
     def fail(client, expected):
@@ -372,102 +372,108 @@ def test_a_worker_is_not_renewed_after_an_error_that_nobody_keeps(renewing):
 
     gc.disable()
     try:
-        with Replica(Execute=[execution_pb2.ExecuteResponse()], AttachExecution=ended, RenewLeases=soon) as replica:
-            at_agent(replica)
+        with Replica(
+            Execute=[execution_pb2.ExecuteResponse()], AttachExecution=ended, RenewLeases=renew_soon
+        ) as replica:
+            serve_agent_too(replica)
             with remuda.connect(replica.endpoint) as client:
                 fail(client, subprocess.CalledProcessError)
                 replica.scripts["Execute"] = [Refusal("FAILED_PRECONDITION", "STALE_LEASE")]
                 fail(client, remuda.LeaseLost)
-                until(lambda: not renewing())
+                until(lambda: not new_renewal_tasks())
     finally:
         gc.enable()
 
 
-def test_a_worker_is_not_renewed_after_its_return_was_broken_off_or_its_client_closed(renewing):
-    is_over = threading.Event()
+def test_renewal_stops_after_a_cancelled_return_or_a_closed_client(new_renewal_tasks):
+    finished = threading.Event()
 
-    def keep_silent(*_):
-        is_over.wait(60)
+    def hang(*_):
+        finished.wait(60)
         return lease_pb2.ReturnWorkerResponse()
 
     async def run(replica):
         client = aio.connect(replica.endpoint)
         worker = await client.lease("ci")
         returning = asyncio.create_task(worker.__aexit__(None, None, None))
-        await asyncio.to_thread(until, lambda: replica.asked["ReturnWorker"])
+        await asyncio.to_thread(until, lambda: replica.requests["ReturnWorker"])
         returning.cancel()
         await asyncio.wait({returning})
-        is_over.set()
-        await asyncio.to_thread(until, lambda: not renewing())
+        finished.set()
+        await asyncio.to_thread(until, lambda: not new_renewal_tasks())
         other = await client.lease("ci")
-        assert renewing()
+        assert new_renewal_tasks()
         await client.close()
-        await asyncio.to_thread(until, lambda: not renewing())
+        await asyncio.to_thread(until, lambda: not new_renewal_tasks())
         return worker, other
 
-    with Replica(RenewLeases=soon, ReturnWorker=keep_silent) as replica:
+    with Replica(RenewLeases=renew_soon, ReturnWorker=hang) as replica:
         assert asyncio.run(run(replica))
 
 
-def test_a_renewal_that_fails_for_whatever_reason_is_made_again():
-    def spoil(request, before):
-        return soon(request, before) if before != 1 else lease_pb2.RenewLeasesResponse()
+def test_renewal_is_retried_after_an_unexpected_error():
+    def fail_second_renewal(request, before):
+        return renew_soon(request, before) if before != 1 else lease_pb2.RenewLeasesResponse()
 
-    with Replica(RenewLeases=spoil) as replica, remuda.connect(replica.endpoint) as client, client.lease("ci"):
-        until(lambda: len(replica.asked["RenewLeases"]) > 3)
+    with (
+        Replica(RenewLeases=fail_second_renewal) as replica,
+        remuda.connect(replica.endpoint) as client,
+        client.lease("ci"),
+    ):
+        until(lambda: len(replica.requests["RenewLeases"]) > 3)
 
 
-def test_input_that_had_no_answer_is_not_taken_for_what_is_written_next():
-    given, is_over = bytearray(), threading.Event()
+def test_write_after_a_cancelled_write_uses_the_right_offset():
+    received, finished = bytearray(), threading.Event()
 
     def take(request, before):
-        given.extend(request.data[len(given) - request.offset :])
+        received.extend(request.data[len(received) - request.offset :])
         if before == 0:
-            is_over.wait(60)
-        return execution_pb2.WriteInputResponse(accepted=len(given))
+            finished.wait(60)
+        return execution_pb2.WriteInputResponse(accepted=len(received))
 
     async def run(replica):
         async with aio.connect(replica.endpoint) as client:
             worker = await client.lease("ci")
             execution = worker._execution(Sink(subprocess.DEVNULL, None), Sink(subprocess.DEVNULL, None))
             writing = asyncio.create_task(execution.write(b"one "))
-            await asyncio.to_thread(until, lambda: given)
+            await asyncio.to_thread(until, lambda: received)
             writing.cancel()
             await asyncio.wait({writing})
-            is_over.set()
+            finished.set()
             await execution.write(b"and two", end=True)
 
     with Replica(WriteInput=take) as replica:
-        at_agent(replica)
+        serve_agent_too(replica)
         asyncio.run(run(replica))
-    assert given == b"one and two"
+    assert received == b"one and two"
 
 
 def test_several_workers_are_leased_together_or_not_at_all():
     def acquire(request, before):
-        answer = grant(request, before)
+        response = grant(request, before)
         if request.pool == "pools/ci":
-            answer.leases.extend([answer.lease, answer.lease])
-            answer.leases[1].worker = f"{WORKER}0"
-            answer.leases[1].worker_labels["os"] = "linux"
-        return answer
+            response.leases.extend([response.lease, response.lease])
+            response.leases[1].worker = f"{WORKER}0"
+            response.leases[1].worker_labels["os"] = "linux"
+        return response
 
     with Replica(AcquireWorker=acquire) as replica, remuda.connect(replica.endpoint, holder="alice") as client:
         assert client.lease_all(0, "ci") == []
         with client.lease_all(2, "ci", job="pair") as workers:
             assert [worker.name for worker in workers] == [WORKER, f"{WORKER}0"]
             assert workers[1].labels == {"os": "linux"}
-        returned = replica.asked["ReturnWorker"]
+        returned = replica.requests["ReturnWorker"]
         assert {each.worker for each in returned} == {WORKER, f"{WORKER}0"}
         # Replicas of an earlier release do not know the field, and lease one.
         with pytest.raises(remuda.Error, match="UPGRADE_UNFINISHED"):
             client.lease_all(2, "old/w-1")
-    first, last = replica.asked["AcquireWorker"]
+    first, last = replica.requests["AcquireWorker"]
     assert (first.count, first.holder, last.pool) == (2, "alice", "pools/old/workers/w-1")
-    assert replica.asked["CancelAcquire"]
+    assert replica.requests["CancelAcquire"]
 
 
-def test_an_agent_that_runs_one_command_per_lease_runs_the_first():
+def test_old_agent_runs_only_the_first_command_of_a_lease():
     def execute(request, _):
         if not request.HasField("lease"):
             raise Refusal("INVALID_ARGUMENT", "INVALID_FIELD", field="lease")
@@ -475,7 +481,7 @@ def test_an_agent_that_runs_one_command_per_lease_runs_the_first():
 
     ended = [execution_pb2.AttachExecutionResponse(exit=execution_pb2.ExitStatus())]
     with Replica(Execute=execute, AttachExecution=ended) as replica:
-        at_agent(replica)
+        serve_agent_too(replica)
         with remuda.connect(replica.endpoint) as client, client.lease("ci") as worker:
             assert worker.run(["true"]).returncode == 0
             for call in (worker.run, worker.start, worker.upload):
@@ -483,23 +489,23 @@ def test_an_agent_that_runs_one_command_per_lease_runs_the_first():
                     call("file")
 
 
-def test_a_command_whose_output_cannot_be_written_is_ended():
+def test_command_is_killed_if_its_output_cannot_be_written():
     scripts = {
         "Execute": [execution_pb2.ExecuteResponse()],
         "AttachExecution": [execution_pb2.AttachExecutionResponse(stdout=execution_pb2.OutputChunk(data=b"y"))],
         "SignalExecution": [execution_pb2.SignalExecutionResponse()],
     }
     with Replica(**scripts) as replica:
-        at_agent(replica)
+        serve_agent_too(replica)
         with remuda.connect(replica.endpoint) as client, client.lease("ci") as worker:
             with Path("/dev/full").open("wb", buffering=0) as full, pytest.raises(OSError, match="No space left"):
                 worker.run(["yes"], stdout=full)
-    assert [asked.signal for asked in replica.asked["SignalExecution"]] == [9]
+    assert [request.signal for request in replica.requests["SignalExecution"]] == [9]
 
 
-def test_a_command_whose_time_is_over_at_once_is_ended_after_its_start(monkeypatch):
-    monkeypatch.setattr(_execution, "SIGNAL", 60)
-    monkeypatch.setattr(_execution, "AFTER_SIGNAL", 60)
+def test_zero_timeout_signals_the_command_only_after_it_has_started(monkeypatch):
+    monkeypatch.setattr(_execution, "CLEANUP_TIMEOUT", 60)
+    monkeypatch.setattr(_execution, "TERMINATE_GRACE_PERIOD", 60)
     has_started, signals = threading.Event(), []
 
     def start(*_):
@@ -516,7 +522,7 @@ def test_a_command_whose_time_is_over_at_once_is_ended_after_its_start(monkeypat
         return execution_pb2.AttachExecutionResponse(exit=execution_pb2.ExitStatus(signal=15))
 
     with Replica(Execute=start, SignalExecution=end, AttachExecution=follow) as replica:
-        at_agent(replica)
+        serve_agent_too(replica)
         with remuda.connect(replica.endpoint) as client, client.lease("ci") as worker:
             with pytest.raises(subprocess.TimeoutExpired):
                 worker.run(["sleep", "60"], timeout=0)
@@ -524,30 +530,30 @@ def test_a_command_whose_time_is_over_at_once_is_ended_after_its_start(monkeypat
 
 
 @pytest.mark.parametrize("size", [3, 0])
-def test_input_by_which_a_command_ends_was_written(size):
-    is_over = threading.Event()
+def test_write_succeeds_if_the_command_read_it_before_exiting(size):
+    finished = threading.Event()
 
     def take(*_):
-        is_over.wait(60)
+        finished.wait(60)
         return execution_pb2.WriteInputResponse(accepted=3)
 
     def follow(*_):
-        until(lambda: replica.asked["WriteInput"])
+        until(lambda: replica.requests["WriteInput"])
         return execution_pb2.AttachExecutionResponse(exit=execution_pb2.ExitStatus(stdin_bytes=size))
 
     scripts = {"Execute": [execution_pb2.ExecuteResponse()], "WriteInput": take, "AttachExecution": follow}
     with Replica(**scripts) as replica:
-        at_agent(replica)
+        serve_agent_too(replica)
         with remuda.connect(replica.endpoint) as client, client.lease("ci") as worker:
             process = worker.start(["head", "-c3"], stdin=subprocess.PIPE)
             try:
                 with nullcontext() if size else pytest.raises(BrokenPipeError):
                     process.write("end")
             finally:
-                is_over.set()
+                finished.set()
 
 
-def test_a_file_without_a_buffer_gets_all_output():
+def test_unbuffered_file_receives_all_output():
     class Narrow(io.RawIOBase):
         def __init__(self):
             self.written = b""
@@ -569,14 +575,14 @@ def test_the_holder_is_the_user_and_host_by_default(monkeypatch):
     monkeypatch.setenv("USER", "alice")
     with Replica() as replica, remuda.connect(replica.endpoint) as client, client.lease("ci"):
         pass
-    assert replica.asked["AcquireWorker"][0].holder == f"alice@{socket.gethostname()}"[:64]
+    assert replica.requests["AcquireWorker"][0].holder == f"alice@{socket.gethostname()}"[:64]
 
 
 @pytest.mark.parametrize(("epoch", "is_named"), [(7, True), (8, False)])
-def test_an_agent_on_loopback_that_denies_a_current_lease_is_named(epoch, is_named):
+def test_error_names_a_loopback_agent_that_rejects_a_current_lease(epoch, is_named):
     lease = lease_pb2.GetLeaseResponse(lease={"epoch": epoch})
     with Replica(Execute=[Refusal("FAILED_PRECONDITION", "STALE_LEASE")], GetLease=[lease]) as replica:
-        at_agent(replica)
+        serve_agent_too(replica)
         with remuda.connect(replica.endpoint) as client, pytest.raises(remuda.LeaseLost) as raised:
             with client.lease("ci") as worker:
                 worker.run(["true"])

@@ -17,7 +17,7 @@ from remuda.v1.worker_pb2 import ResumeWorkerRequest, ResumeWorkerResponse
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
-def test_what_shares_a_worker(pytester):
+def test_scope_option_controls_worker_sharing(pytester):
     pytester.makepyfile("""
         def test_one(remuda_worker, record_property):
             record_property("epoch", remuda_worker.epoch)
@@ -34,7 +34,7 @@ def test_what_shares_a_worker(pytester):
         assert len(re.findall('name="remuda_worker" value="pools/default/workers/w-[0-9]"', report)) == 2
 
 
-def test_a_fixture_of_ones_own_and_a_return_that_goes_badly(pytester, cluster):
+def test_report_names_the_broken_worker_of_a_custom_fixture(pytester, cluster):
     pytester.makepyfile("""
         import pytest
 
@@ -51,7 +51,7 @@ def test_a_fixture_of_ones_own_and_a_return_that_goes_badly(pytester, cluster):
             assert False
     """)
     result = pytester.runpytest_subprocess()
-    result.assert_outcomes(failed=2)
+    result.assert_outcomes(exc=2)
     result.stdout.fnmatch_lines(["*Remuda worker*", "pools/default/workers/w-*", "*test_without*"])
     result.stdout.fnmatch_lines(["1 leases of 1 workers, 0 returned clean", "*maintenance DECLARED_BROKEN*::test_with"])
     assert result.stdout.str().count("- Remuda worker -") == 1
@@ -60,7 +60,7 @@ def test_a_fixture_of_ones_own_and_a_return_that_goes_badly(pytester, cluster):
             cluster.client.call(ResumeWorkerRequest(name=worker.name), ResumeWorkerResponse)
 
 
-def test_what_a_process_leased_that_gave_up_is_counted_once(pytester):
+def test_lease_of_an_xdist_process_that_exits_early_is_counted_once(pytester):
     pytester.makepyfile("""
         import pytest
 
@@ -90,14 +90,14 @@ def test_ctrl_c_fails_the_jobs_that_it_interrupts(pytester, monkeypatch, option,
     with Replica(GetReturn=[GetReturnResponse(ret=Return(result=Return.RESULT_ACCEPTED))]) as replica:
         monkeypatch.setenv("REMUDA_ENDPOINTS", replica.endpoint)
         assert pytester.runpytest_subprocess(option).ret == pytest.ExitCode.INTERRUPTED
-    assert [request.outcome for request in replica.asked["ReturnWorker"]] == outcomes
+    assert [request.outcome for request in replica.requests["ReturnWorker"]] == outcomes
 
 
-def test_a_cluster_that_was_never_reached_is_waited_for_once():
-    asked = []
+def test_unreachable_cluster_fails_later_tests_immediately():
+    calls = []
 
     def lease(pool, **_):
-        asked.append(pool)
+        calls.append(pool)
         raise remuda.Unavailable("UNREACHABLE", "no connection")
 
     leases = Leases(SimpleNamespace(getoption=lambda name: name))
@@ -109,25 +109,25 @@ def test_a_cluster_that_was_never_reached_is_waited_for_once():
             pytest.fail.Exception, match="an earlier attempt to reach the cluster failed: no connection"
         ):
             leases.lease()
-    assert asked == ["remuda_pool"]
+    assert calls == ["remuda_pool"]
 
 
-def test_a_cluster_that_is_away_in_the_end_is_asked_once():
-    asked = []
+def test_summary_queries_an_unreachable_cluster_only_once():
+    calls = []
 
     def wait_return(name, _):
-        asked.append(name)
+        calls.append(name)
         raise remuda.Unavailable("UNREACHABLE", "no connection")
 
     leases = Leases(SimpleNamespace())
     leases._client = SimpleNamespace(wait_return=wait_return)
     leases._all = [Lease(SimpleNamespace(name=name, returned=f"{name}/returns/1"), "") for name in ("w-1", "w-2")]
     leases.pytest_sessionfinish()
-    assert asked == ["w-1/returns/1"]
+    assert calls == ["w-1/returns/1"]
     assert [(worker, verdict[:7]) for worker, _, verdict, _ in leases.rows] == [("w-1", "unknown"), ("w-2", "unknown")]
 
 
-def test_a_large_suite_while_the_leader_and_an_agent_die(pytester, killable_cluster):
+def test_large_suite_survives_crashes_of_the_leader_and_an_agent(pytester, killable_cluster):
     cluster = killable_cluster
     pytester.makepyfile("""
         import pytest

@@ -11,7 +11,7 @@ from remuda import aio
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
-def said(program, *args, status=0):
+def run_program(program, *args, status=0):
     """Run a program to its end, and give what it prints."""
     done = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, *args],
@@ -25,7 +25,7 @@ def said(program, *args, status=0):
 
 
 @pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 2), reason="this Python starts no threads after the main one")
-def test_a_thread_that_outlives_the_main_one_goes_on(tmp_path):
+def test_client_works_in_a_thread_that_outlives_the_main_thread(tmp_path):
     program = """
 import asyncio, sys, threading
 
@@ -53,10 +53,10 @@ def work():
 threading.Thread(target=work).start()
 """
     (tmp_path / "file").write_text("file\n")
-    assert said(program, tmp_path / "file").split() == ["one", "two", "file", "three", "four"]
+    assert run_program(program, tmp_path / "file").split() == ["one", "two", "file", "three", "four"]
 
 
-def test_what_is_registered_for_the_end_can_still_use_a_client():
+def test_atexit_handler_can_use_a_client():
     program = """
 import atexit, remuda
 
@@ -70,10 +70,10 @@ def end():
 
 held.append(client.lease(wait=60))
 """
-    assert said(program) == "3\n"
+    assert run_program(program) == "3\n"
 
 
-def test_what_comes_after_the_end_is_refused():
+def test_call_after_shutdown_raises_an_error():
     program = """
 import atexit
 
@@ -82,10 +82,10 @@ import remuda
 client = remuda.connect()
 client.workers()
 """
-    assert "RuntimeError: the process is exiting and remuda has already shut down" in said(program)
+    assert "RuntimeError: the process is exiting and remuda has already shut down" in run_program(program)
 
 
-def test_forked_processes_use_a_client_that_was_made_before():
+def test_forked_children_can_use_a_client_that_has_made_no_call():
     program = """
 import os, remuda
 
@@ -97,11 +97,11 @@ for _ in range(3):
         os._exit(0)
 print([os.wait()[1] for _ in range(3)])
 """
-    assert said(program) == "forked\n" * 3 + "[0, 0, 0]\n"
+    assert run_program(program) == "forked\n" * 3 + "[0, 0, 0]\n"
 
 
-@pytest.mark.parametrize("face", ["remuda.connect().workers()", "asyncio.run(use())"])
-def test_a_process_that_was_forked_amid_calls_is_told_to_be_started_otherwise(face):
+@pytest.mark.parametrize("call", ["remuda.connect().workers()", "asyncio.run(use())"])
+def test_call_in_a_child_forked_after_use_recommends_spawn(call):
     program = f"""
 import asyncio, os, sys, remuda
 from remuda import aio
@@ -115,15 +115,15 @@ async def use():
 
 if os.fork():
     sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
-{face}
+{call}
 """
-    told = said(program, status=1)
-    assert "RuntimeError: this process was forked from one that used remuda: use the `spawn` start method" in told
-    assert "never awaited" not in told
+    output = run_program(program, status=1)
+    assert "RuntimeError: this process was forked from one that used remuda: use the `spawn` start method" in output
+    assert "never awaited" not in output
 
 
-@pytest.mark.parametrize("face", ["remuda.connect().workers()", "asyncio.run(aio.connect().workers())"])
-def test_under_gevent_a_program_is_told_what_to_do(face):
+@pytest.mark.parametrize("call", ["remuda.connect().workers()", "asyncio.run(aio.connect().workers())"])
+def test_gevent_error_explains_how_to_patch(call):
     program = f"""
 import asyncio, threading
 
@@ -137,14 +137,14 @@ except ImportError:
 
 import remuda
 from remuda import aio
-{face}
+{call}
 """
-    told = said(program, status=1)
-    assert "call `gevent.monkey.patch_all(thread=False, select=False)`" in told
-    assert "never awaited" not in told
+    output = run_program(program, status=1)
+    assert "call `gevent.monkey.patch_all(thread=False, select=False)`" in output
+    assert "never awaited" not in output
 
 
-def test_a_program_that_leaves_all_open_ends_in_silence():
+def test_exit_with_open_processes_prints_nothing():
     program = """
 import subprocess, remuda
 
@@ -156,10 +156,10 @@ other.stdout.fileno(), other.stdin.fileno()
 worker.start(["no-such-program"])
 worker.give_back()
 """
-    assert not said(program)
+    assert not run_program(program)
 
 
-def test_forks_beside_a_client_end_well_and_in_silence():
+def test_subprocess_with_preexec_fn_works_while_a_client_is_open():
     program = """
 import os, subprocess, remuda
 
@@ -171,10 +171,10 @@ for _ in range(60):
     subprocess.run(["true"], preexec_fn=os.getpid, check=True)
 client.workers()
 """
-    assert not said(program)
+    assert not run_program(program)
 
 
-def test_a_client_goes_to_other_processes_and_a_worker_stays(tmp_path):
+def test_client_can_be_pickled_but_a_worker_cannot(tmp_path):
     program = """
 import pickle, sys
 from concurrent.futures import ProcessPoolExecutor

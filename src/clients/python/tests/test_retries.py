@@ -10,7 +10,7 @@ import pytest
 from fake import HEADER, Refusal, Replica
 
 from remuda import Error, Unavailable, _cluster
-from remuda._cluster import Cluster, Patience
+from remuda._cluster import CallOptions, Cluster
 from remuda._token import Token
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.lease_pb2 import ReturnWorkerRequest, ReturnWorkerResponse
@@ -19,16 +19,16 @@ RULES = json.loads((Path(__file__).parents[2] / "retries.json").read_text())
 
 
 @pytest.fixture
-def time_ends(monkeypatch):
+def expire_after_four_responses(monkeypatch):
     """Have the time of a call be over after four answers. By the clock its last attempt could be cut off."""
 
-    def after_answers_of(*replicas):
+    def count_responses_of(*replicas):
         def now():
-            return 0.0 if sum(len(replica.asked["ReturnWorker"]) for replica in replicas) < 4 else 1_000.0
+            return 0.0 if sum(len(replica.requests["ReturnWorker"]) for replica in replicas) < 4 else 1_000.0
 
         monkeypatch.setattr(_cluster, "time", SimpleNamespace(monotonic=now))
 
-    return after_answers_of
+    return count_responses_of
 
 
 def write(*replicas, seconds=20.0, token=None, epoch=0, first=None):
@@ -41,8 +41,8 @@ def write(*replicas, seconds=20.0, token=None, epoch=0, first=None):
             token=token,
         )
         try:
-            patience = Patience(seconds, seconds, first)
-            await cluster.write(ReturnWorkerRequest(epoch=epoch), ReturnWorkerResponse, patience)
+            options = CallOptions(seconds, seconds, first)
+            await cluster.write(ReturnWorkerRequest(epoch=epoch), ReturnWorkerResponse, options)
         except Error as error:
             return error
         finally:
@@ -51,23 +51,23 @@ def write(*replicas, seconds=20.0, token=None, epoch=0, first=None):
     return asyncio.run(run())
 
 
-def answer(given):
+def scripted_response(given):
     return ReturnWorkerResponse(header=HEADER) if given["code"] == "OK" else Refusal(**given)
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["rule"])
-def test_rule(rule, time_ends):
+def test_shared_retry_rule(rule, expire_after_four_responses):
     ends = rule["ends"]
-    with Replica(ReturnWorker=[answer(given) for given in rule["answers"]]) as replica:
+    with Replica(ReturnWorker=[scripted_response(given) for given in rule["answers"]]) as replica:
         if "attempts" not in ends:
-            time_ends(replica)
+            expire_after_four_responses(replica)
         error = write(replica, epoch=rule.get("epoch", 0))
     assert (error and error.reason, error and error.outcome) == (ends.get("reason"), ends.get("outcome"))
     if "attempts" in ends:
-        assert len(replica.asked["ReturnWorker"]) == ends["attempts"]
+        assert len(replica.requests["ReturnWorker"]) == ends["attempts"]
 
 
-def test_a_return_that_cannot_be_made_anew_may_have_been_made():
+def test_return_outcome_stays_unknown_if_no_new_request_id_can_be_created():
     answers = [Refusal("UNAVAILABLE", "OUTCOME_UNKNOWN", "unknown"), Refusal("FAILED_PRECONDITION", "REQUEST_TOO_OLD")]
     times = [GetTimeResponse(header=HEADER), Refusal("PERMISSION_DENIED", "ROLE_MISSING")]
     with Replica(ReturnWorker=answers, GetTime=times) as replica:
@@ -75,20 +75,20 @@ def test_a_return_that_cannot_be_made_anew_may_have_been_made():
     assert (error.reason, error.outcome) == ("ROLE_MISSING", "unknown")
 
 
-def test_a_retry_goes_elsewhere_under_the_same_id(time_ends):
+def test_retry_goes_to_another_replica_with_the_same_request_id(expire_after_four_responses):
     refusals = [Refusal("UNAVAILABLE", "NO_LEADER")]
     with Replica(ReturnWorker=refusals) as one, Replica(ReturnWorker=refusals) as other:
-        time_ends(one, other)
+        expire_after_four_responses(one, other)
         assert isinstance(write(one, other), Unavailable)
-    options = [asked.request for replica in (one, other) for asked in replica.asked["ReturnWorker"]]
-    assert one.asked["ReturnWorker"]
-    assert other.asked["ReturnWorker"]
+    options = [request.request for replica in (one, other) for request in replica.requests["ReturnWorker"]]
+    assert one.requests["ReturnWorker"]
+    assert other.requests["ReturnWorker"]
     assert len({(each.request_id, each.not_after_ms) for each in options}) == 1
     assert sorted(each.attempt for each in options) == list(range(1, len(options) + 1))
     assert options[0].not_after_ms >= HEADER.log_time_ms + 60_000
 
 
-def test_what_was_never_sent_had_no_effect():
+def test_request_that_was_never_sent_has_outcome_absent():
     with socket.socket() as taken:
         # Nobody listens there, and nobody else can.
         taken.bind(("127.0.0.1", 0))
@@ -96,22 +96,22 @@ def test_what_was_never_sent_had_no_effect():
     assert (error.reason, error.outcome) == ("UNREACHABLE", "absent")
 
 
-@pytest.mark.parametrize(("code", "lacks"), [("RESOURCE_EXHAUSTED", "DISK_LOW"), ("UNIMPLEMENTED", "UNKNOWN_METHOD")])
-def test_what_one_replica_lacks_another_is_asked_for(code, lacks):
-    with Replica(ReturnWorker=[Refusal(code, lacks)]) as one, Replica() as other:
+@pytest.mark.parametrize(("code", "reason"), [("RESOURCE_EXHAUSTED", "DISK_LOW"), ("UNIMPLEMENTED", "UNKNOWN_METHOD")])
+def test_replica_specific_error_is_retried_on_another_replica(code, reason):
+    with Replica(ReturnWorker=[Refusal(code, reason)]) as one, Replica() as other:
         for _ in range(4):
             assert write(one, other) is None
-        assert write(one).reason == lacks
+        assert write(one).reason == reason
 
 
-@pytest.mark.parametrize(("code", "lacks"), [("RESOURCE_EXHAUSTED", "DISK_LOW"), ("UNIMPLEMENTED", "UNKNOWN_METHOD")])
-def test_a_dead_endpoint_does_not_hide_what_the_live_replica_lacks(code, lacks):
-    with socket.socket() as taken, Replica(ReturnWorker=[Refusal(code, lacks)]) as live:
+@pytest.mark.parametrize(("code", "reason"), [("RESOURCE_EXHAUSTED", "DISK_LOW"), ("UNIMPLEMENTED", "UNKNOWN_METHOD")])
+def test_dead_endpoint_does_not_hide_a_replica_specific_error(code, reason):
+    with socket.socket() as taken, Replica(ReturnWorker=[Refusal(code, reason)]) as live:
         taken.bind(("127.0.0.1", 0))
         dead = f"127.0.0.1:{taken.getsockname()[1]}"
         for first in (live.endpoint, dead):
-            assert write(live, dead, first=first).reason == lacks
-    assert len(live.asked["ReturnWorker"]) == 2
+            assert write(live, dead, first=first).reason == reason
+    assert len(live.requests["ReturnWorker"]) == 2
 
 
 def test_a_new_replica_without_a_leader_is_retried_although_an_old_one_lacks_the_call():
@@ -138,34 +138,34 @@ def test_retries_start_quickly_only_in_an_election_and_slow_down_in_a_long_outag
     assert all(0.1 <= pause <= 0.2 for pause in pauses[10:])
 
 
-def test_a_refused_token_is_replaced_by_the_one_that_its_file_has_by_then(tmp_path):
+def test_rejected_token_is_reloaded_from_its_file(tmp_path):
     file = tmp_path / "token"
     old, new = (f"remuda_ci_{digit * 64}" for digit in "12")
     file.write_text(f"{old}\n")
     token = Token(file=file)
 
-    def answer(_, before):
+    def respond(_, before):
         file.write_text(new)
         return Refusal("UNAUTHENTICATED", "TOKEN_UNKNOWN") if before == 0 else ReturnWorkerResponse(header=HEADER)
 
-    with Replica(ReturnWorker=answer) as replica:
+    with Replica(ReturnWorker=respond) as replica:
         assert write(replica, token=token) is None
     assert replica.tokens == [f"Bearer {old}", f"Bearer {old}", f"Bearer {new}"]
     with Replica(ReturnWorker=[Refusal("UNAUTHENTICATED", "TOKEN_UNKNOWN")]) as replica:
         assert write(replica, token=token).reason == "TOKEN_UNKNOWN"
-        assert len(replica.asked["ReturnWorker"]) == 1
+        assert len(replica.requests["ReturnWorker"]) == 1
 
 
-def test_a_token_is_found_in_the_home_folder(tmp_path, monkeypatch):
+def test_token_path_expands_the_home_directory(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "token").write_text(f"remuda_ci_{'1' * 64}")
     assert Token(file="~/token")
 
 
-def test_an_answer_says_where_the_leader_is_and_what_was_answered():
+def test_writes_follow_the_leader_hint_and_acknowledge_responses():
     async def run(endpoint):
         cluster = Cluster([endpoint], fixed=False)
-        await cluster.ask(GetTimeRequest(), GetTimeResponse)
+        await cluster.call(GetTimeRequest(), GetTimeResponse)
         for _ in range(2):
             await cluster.write(ReturnWorkerRequest(), ReturnWorkerResponse)
         await cluster.channels.close()
@@ -176,5 +176,5 @@ def test_an_answer_says_where_the_leader_is_and_what_was_answered():
         )
         with Replica(GetTime=[GetTimeResponse(header=header)]) as other:
             asyncio.run(run(other.endpoint))
-    assert not other.asked["ReturnWorker"]
-    assert [asked.request.answered_below for asked in leader.asked["ReturnWorker"]] == [1, 2]
+    assert not other.requests["ReturnWorker"]
+    assert [request.request.answered_below for request in leader.requests["ReturnWorker"]] == [1, 2]

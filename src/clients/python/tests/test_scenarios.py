@@ -19,8 +19,8 @@ def lease(client, stack, held, step):
     options = {"selector": step.get("selector", ""), "wait": step.get("wait", 60), "ttl": step.get("ttl")}
     try:
         workers = stack.enter_context(client.lease_all(len(step["as"]), source, **options))
-    except remuda.Error as failed:
-        if failed.reason != step.get("fails"):
+    except remuda.Error as exc:
+        if exc.reason != step.get("fails"):
             raise
     else:
         assert "fails" not in step

@@ -49,9 +49,9 @@ class Agent:
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch):
     # This is shorter than the pause before the first retry.
-    monkeypatch.setattr(_execution, "SIGNAL", 0.01)
-    monkeypatch.setattr(_execution, "AFTER_SIGNAL", 0.01)
-    monkeypatch.setattr(_process, "AT_END", 0.01)
+    monkeypatch.setattr(_execution, "CLEANUP_TIMEOUT", 0.01)
+    monkeypatch.setattr(_execution, "TERMINATE_GRACE_PERIOD", 0.01)
+    monkeypatch.setattr(_process, "EXIT_GRACE_PERIOD", 0.01)
 
 
 @contextmanager
@@ -117,7 +117,7 @@ def test_a_timeout_retries_both_signals(monkeypatch):
 
 @pytest.mark.parametrize("cause", ["exit", "lost lease", "closed client", "outage limit"])
 def test_retries_end_without_an_error(cause, monkeypatch):
-    monkeypatch.setattr(_execution, "OUT_OF_REACH", 0 if cause == "outage limit" else 600)
+    monkeypatch.setattr(_execution, "AGENT_OUTAGE_TIMEOUT", 0 if cause == "outage limit" else 600)
     with restarting_agent(failures=float("inf")) as (agent, client, worker):
         process = worker.start(["server"])
         results = []
@@ -141,4 +141,4 @@ def test_an_interrupt_or_a_returned_worker_does_not_wait_for_the_agent():
             raise KeyboardInterrupt
         with worker.start(["server"]):
             worker.give_back()
-        assert time.monotonic() - began < _execution.OUT_OF_REACH / 2
+        assert time.monotonic() - began < _execution.AGENT_OUTAGE_TIMEOUT / 2

@@ -38,14 +38,14 @@ def outcome(call, *args, **options):
     """Say what came of a call, so that two can be compared."""
     try:
         done = call(*args, **options)
-    except subprocess.TimeoutExpired as late:
-        return type(late), late.cmd
-    except subprocess.CalledProcessError as failed:
-        return type(failed), failed.returncode, failed.stdout
-    except OSError as failed:
-        return type(failed), failed.errno, failed.filename
-    except Exception as failed:  # noqa: BLE001
-        return type(failed)
+    except subprocess.TimeoutExpired as timed_out:
+        return type(timed_out), timed_out.cmd
+    except subprocess.CalledProcessError as exc:
+        return type(exc), exc.returncode, exc.stdout
+    except OSError as exc:
+        return type(exc), exc.errno, exc.filename
+    except Exception as exc:  # noqa: BLE001
+        return type(exc)
     return (done.args, done.returncode, done.stdout, done.stderr) if hasattr(done, "args") else done
 
 
@@ -106,12 +106,12 @@ def outcome(call, *args, **options):
         (["echo", "a"], {"colour": "red"}),
     ],
 )
-def test_a_command_does_as_here(worker, args, options):
+def test_run_matches_subprocess_run(worker, args, options):
     options = {"capture_output": True, **options}
     assert outcome(worker.run, args, **options) == outcome(subprocess.run, args, **options)
 
 
-def test_output_is_captured_or_goes_elsewhere(worker, tmp_path):
+def test_output_arguments_are_validated_and_stderr_can_be_merged(worker, tmp_path):
     with (tmp_path / "log").open("w") as log:
         for options in ({"stdout": log}, {"stderr": STDOUT}):
             with pytest.raises(ValueError, match="capture_output"):
@@ -136,13 +136,13 @@ def test_output_is_captured_or_goes_elsewhere(worker, tmp_path):
         ("process_group", 5),
     ],
 )
-def test_what_means_something_only_here_is_refused_by_name(worker, name, value):
+def test_local_only_argument_is_rejected_by_name(worker, name, value):
     for call in (worker.run, worker.start):
         with pytest.raises(ValueError, match=f"^{name} cannot be .* on a worker: "):
             call(["true"], **{name: value})
 
 
-def test_a_copy_of_our_own_variables_leaves_the_worker_its_own(worker):
+def test_copy_of_os_environ_does_not_override_host_specific_variables(worker):
     script = "echo $HOME $PATH $USER $A"
     own = worker.run(script, shell=True, **CAPTURED).stdout
     copied = worker.run(script, shell=True, env={**os.environ, "A": "a"}, **CAPTURED).stdout
@@ -151,7 +151,7 @@ def test_a_copy_of_our_own_variables_leaves_the_worker_its_own(worker):
     assert worker.run(script, shell=True, env=given, **CAPTURED).stdout.split()[:2] == [given["HOME"], "/none"]
 
 
-def test_every_kind_of_file_takes_output_and_gives_input(worker, tmp_path):
+def test_any_file_object_works_as_stdin_and_stdout(worker, tmp_path):
     path = tmp_path / "file"
     for mode in ("w", "wb", "a", "w+b"):
         with path.open(mode) as file:
@@ -179,7 +179,7 @@ def test_every_kind_of_file_takes_output_and_gives_input(worker, tmp_path):
         assert worker.run(["wc", "-m"], stdin=given, **CAPTURED).stdout == "300000\n"
 
 
-def test_a_file_of_asyncio_libraries_takes_output_and_gives_input(worker, tmp_path):
+def test_async_file_wrapper_works_as_stdin_and_stdout(worker, tmp_path):
     class AsyncFile:
         def __init__(self, wrapped):
             self.wrapped = wrapped
@@ -209,11 +209,11 @@ class Tee:
         self.text += text
 
 
-def test_output_goes_wherever_print_writes(worker, monkeypatch):
-    for stand_in in (Tee(), io.StringIO()):
-        monkeypatch.setattr(sys, "stdout", stand_in)
+def test_output_goes_to_a_replaced_sys_stdout(worker, monkeypatch):
+    for replacement in (Tee(), io.StringIO()):
+        monkeypatch.setattr(sys, "stdout", replacement)
         worker.run("printf '1%%\\r\\303'; sleep 0.1; printf '\\244\\r\\n'", shell=True)
-        assert (stand_in.text if isinstance(stand_in, Tee) else stand_in.getvalue()) == "1%\rä\r\n"
+        assert (replacement.text if isinstance(replacement, Tee) else replacement.getvalue()) == "1%\rä\r\n"
     tee = Tee()
     worker.run(["echo", "given"], stdout=tee)
     assert tee.text == "given\n"
@@ -224,8 +224,8 @@ def test_output_goes_wherever_print_writes(worker, monkeypatch):
         assert worker.run(["true"]).returncode == 0
 
 
-def test_input_that_cannot_be_read_is_not_taken_for_whole(worker):
-    class Torn(io.BytesIO):
+def test_error_while_reading_stdin_is_raised(worker):
+    class FailsAtEnd(io.BytesIO):
         def read1(self, size=-1):
             data = super().read1(size)
             if not data:
@@ -233,12 +233,12 @@ def test_input_that_cannot_be_read_is_not_taken_for_whole(worker):
             return data
 
     with pytest.raises(OSError, match="torn"):
-        worker.run(["cat"], stdin=Torn(b"half"), capture_output=True)
-    with worker.start(["cat"], stdin=Torn(b"half"), stdout=PIPE) as process, pytest.raises(OSError, match="torn"):
+        worker.run(["cat"], stdin=FailsAtEnd(b"half"), capture_output=True)
+    with worker.start(["cat"], stdin=FailsAtEnd(b"half"), stdout=PIPE) as process, pytest.raises(OSError, match="torn"):
         process.stdout.read()
 
 
-def test_what_comes_after_a_command_is_not_read_for_it(worker):
+def test_stdin_is_not_consumed_after_the_command_exits(worker):
     reading, writing = os.pipe()
     with os.fdopen(reading, "rb", 0) as file, os.fdopen(writing, "wb", 0) as other:
         assert worker.run(["true"], stdin=file).returncode == 0
@@ -255,9 +255,9 @@ def with_lines(start):
 
 def without_a_buffer(start):
     with start("printf abc; read go; printf de", shell=True, stdin=PIPE, stdout=PIPE, bufsize=0) as process:
-        said = [isinstance(process.stdout, io.RawIOBase), process.stdout.read(2), process.stdout.read(9)]
+        output = [isinstance(process.stdout, io.RawIOBase), process.stdout.read(2), process.stdout.read(9)]
         process.stdin.write(b"\n")
-        return said, process.stdout.read()
+        return output, process.stdout.read()
 
 
 def with_a_long_line(start):
@@ -276,31 +276,31 @@ def with_both_outputs(start):
 def with_input(start):
     process = start(["sort"], stdin=PIPE, stdout=PIPE, text=True)
     process.stdin.write("b\n")
-    said = process.communicate("ä\na\n")
-    return said, process.wait(), process.stdin.closed, process.stderr
+    output = process.communicate("ä\na\n")
+    return output, process.wait(), process.stdin.closed, process.stderr
 
 
-def with_a_late_answer(start):
+def with_a_communicate_timeout(start):
     script = "trap 'echo two; exit 0' USR1; read a; echo $a; for i in $(seq 1200); do sleep 0.05; done"
     process = start(script, shell=True, stdin=PIPE, stdout=PIPE, text=True)
-    with pytest.raises(subprocess.TimeoutExpired) as late:
+    with pytest.raises(subprocess.TimeoutExpired) as timed_out:
         process.communicate("one\n", timeout=1)
-    while not late.value.output:
-        with pytest.raises(subprocess.TimeoutExpired) as late:
+    while not timed_out.value.output:
+        with pytest.raises(subprocess.TimeoutExpired) as timed_out:
             process.communicate(timeout=1)
     with pytest.raises(ValueError, match="input"):
         process.communicate("more")
     early_status = process.poll()
     process.send_signal(signal.SIGUSR1)
-    return late.value.output, late.value.timeout, early_status, process.communicate(), process.poll()
+    return timed_out.value.output, timed_out.value.timeout, early_status, process.communicate(), process.poll()
 
 
-def with_a_conversation(start):
+def with_line_buffered_input(start):
     with start(["cat"], bufsize=1, stdin=PIPE, stdout=PIPE, text=True) as process:
         print("one", file=process.stdin)
-        said = process.stdout.readline()
+        output = process.stdout.readline()
         process.stdin.close()
-        return said, process.stdout.read(), process.wait()
+        return output, process.stdout.read(), process.wait()
 
 
 def with_output_that_nobody_reads(start):
@@ -320,7 +320,7 @@ def with_a_pipeline(start):
         return other.communicate(), one.wait()
 
 
-def with_commands_of_this_machine(start):
+def with_local_commands(start):
     with start("seq 100000; sleep 1", shell=True, stdout=PIPE) as numbers:
         counted = subprocess.run(["wc", "-l"], stdin=numbers.stdout, stdout=PIPE, check=True).stdout
     with start(["wc", "-l"], stdin=PIPE, stdout=PIPE) as counting:
@@ -358,9 +358,9 @@ def with_a_wrapped_file(start):
             return text.read()
 
 
-def with_a_file_that_is_closed_here(start):
-    with tempfile.TemporaryDirectory() as folder:
-        log = Path(folder) / "log"
+def with_an_output_file_that_is_closed_early(start):
+    with tempfile.TemporaryDirectory() as directory:
+        log = Path(directory) / "log"
         with log.open("w") as file:
             file.write("head\n")
             process = start("sleep 0.3; echo out; echo err >&2", shell=True, stdout=file, stderr=STDOUT)
@@ -380,11 +380,11 @@ def with_a_signal(start):
 @pytest.mark.parametrize(
     "use", [use for name, use in dict(globals()).items() if name.startswith(("with_", "without_"))]
 )
-def test_a_process_does_as_here(worker, use):
+def test_start_matches_subprocess_popen(worker, use):
     assert use(worker.start) == use(subprocess.Popen)
 
 
-def test_a_command_is_not_held_up_by_who_waits_for_something_else(worker):
+def test_unread_pipe_does_not_block_poll_wait_or_the_other_pipe(worker):
     script = "head -c 3000000 /dev/zero; head -c 3000000 /dev/zero >&2; echo over"
 
     def start():
@@ -399,7 +399,7 @@ def test_a_command_is_not_held_up_by_who_waits_for_something_else(worker):
         assert (len(process.stderr.read()), len(process.stdout.read())) == (3_000_000, 3_000_005)
 
 
-def test_a_slow_reader_holds_up_a_command(worker):
+def test_slow_reader_applies_backpressure(worker):
     with worker.start(["cat", "/dev/zero"], stdout=PIPE) as process:
         process.stdout.read(10)
         time.sleep(1)
@@ -424,7 +424,7 @@ def test_a_missing_dynamic_loader_is_reported(worker, cwd, message):
         worker.run(["./tool"], cwd=cwd)
 
 
-def test_what_cannot_be_started_is_told_to_whoever_waits_or_reads(worker):
+def test_start_failure_is_raised_by_wait_and_read(worker):
     process = worker.start(["no-such-program"], stdout=PIPE)
     for call in (process.stdout.read, process.wait, process.poll, process.communicate, process.readline):
         with pytest.raises(FileNotFoundError, match="no-such-program"):
@@ -435,10 +435,10 @@ def test_what_cannot_be_started_is_told_to_whoever_waits_or_reads(worker):
 
 
 @pytest.mark.usefixtures("cluster")
-def test_the_same_with_asyncio():
+def test_asyncio_process_matches_asyncio_subprocess():
     async def use(start, cut):
         process = await start("read a; echo $a; printf 'a\\r\\nb' >&2", stdin=PIPE, stdout=PIPE, stderr=PIPE)
-        said = await process.communicate(b"one\n")
+        output = await process.communicate(b"one\n")
         lines = await start("seq 3; head -c 30000 /dev/zero; echo; printf end", stdout=PIPE)
         numbers = [await lines.stdout.readline(), await lines.stdout.read(1)]
         async for line in lines.stdout:
@@ -456,7 +456,7 @@ def test_the_same_with_asyncio():
         endless = await start("exec sleep 60")
         endless.kill()
         talked.append(await endless.wait())
-        return said, process.returncode, numbers, await lines.stdout.read(), await lines.wait(), talked
+        return output, process.returncode, numbers, await lines.stdout.read(), await lines.wait(), talked
 
     async def run():
         async with aio.connect() as client, client.lease(wait=60) as worker:
@@ -483,7 +483,7 @@ def test_the_same_with_asyncio():
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "dash", "busybox sh"])
 @pytest.mark.parametrize(
-    ("folder", "program", "said"),
+    ("directory", "program", "output"),
     [
         ("/usr", "pwd", "/usr\n"),
         ("./-", "pwd", "M ENOENT folder: no such folder"),
@@ -494,27 +494,27 @@ def test_the_same_with_asyncio():
         ("/", "/usr", "M EACCES program: not executable"),
     ],
 )
-def test_any_shell_goes_to_a_folder(shell, folder, program, said):
-    command = [*shell.split(), "-c", _command.ELSEWHERE, "M ", folder, "", program, program]
+def test_launch_script_changes_directory_in_any_shell(shell, directory, program, output):
+    command = [*shell.split(), "-c", _command.LAUNCH_SCRIPT, "M ", directory, "", program, program]
     try:
         done = subprocess.run(
             command, stdout=PIPE, stderr=STDOUT, text=True, check=False, env={**os.environ, "CDPATH": "/"}
         )
     except FileNotFoundError:
         pytest.skip(f"there is no {shell}")
-    assert (done.stdout, done.returncode) == (said, 127 if said.startswith("M") else 0)
+    assert (done.stdout, done.returncode) == (output, 127 if output.startswith("M") else 0)
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "dash", "busybox sh"])
 @pytest.mark.parametrize("program", ["./tool", "tool"])
 @pytest.mark.parametrize(
-    ("line", "said"), [("#!\t /missing/perl\t-w", "M ENOENT interpreter: /missing/perl"), ("#! /bin/sh -e", "ran\n")]
+    ("line", "output"), [("#!\t /missing/perl\t-w", "M ENOENT interpreter: /missing/perl"), ("#! /bin/sh -e", "ran\n")]
 )
-def test_any_shell_names_a_missing_interpreter(shell, program, line, said, tmp_path):
+def test_launch_script_names_a_missing_interpreter_in_any_shell(shell, program, line, output, tmp_path):
     if not shutil.which(shell.split()[0]):
         pytest.skip(f"there is no {shell}")
     (tmp_path / "tool").write_text(f"{line}\necho ran\n")
     (tmp_path / "tool").chmod(0o755)
-    command = [*shell.split(), "-c", _command.ELSEWHERE, "M ", tmp_path, "", program, program]
+    command = [*shell.split(), "-c", _command.LAUNCH_SCRIPT, "M ", tmp_path, "", program, program]
     env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    assert subprocess.run(command, stdout=PIPE, stderr=STDOUT, text=True, check=False, env=env).stdout == said
+    assert subprocess.run(command, stdout=PIPE, stderr=STDOUT, text=True, check=False, env=env).stdout == output

@@ -12,24 +12,28 @@ import remuda
 from remuda._endpoints import Endpoints
 
 
-def test_a_cluster_with_tls_is_used_by_its_ca(tmp_path, monkeypatch):
+def test_tls_cluster_requires_a_trusted_ca(tmp_path, monkeypatch):
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
     if not executable:
         pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
-    with tempfile.TemporaryDirectory(prefix="remuda-secure-") as folder:
+    with tempfile.TemporaryDirectory(prefix="remuda-secure-") as directory:
         command = [executable, "dev", "--secure", "--base-port", "0", "--replicas", "1", "--workers", "1"]
         with subprocess.Popen(
-            [*command, "--data-dir", folder], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+            [*command, "--data-dir", directory], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
         ) as process:
             try:
-                said = [line.strip() for line in itertools.takewhile(lambda line: line != "ready\n", process.stdout)]
-                use(said, Path(folder), tmp_path)
-                use_system_cas([f"https://{endpoint}" for endpoint in said], Path(folder), tmp_path, monkeypatch)
+                endpoints = [
+                    line.strip() for line in itertools.takewhile(lambda line: line != "ready\n", process.stdout)
+                ]
+                use_cluster_ca(endpoints, Path(directory), tmp_path)
+                use_system_cas(
+                    [f"https://{endpoint}" for endpoint in endpoints], Path(directory), tmp_path, monkeypatch
+                )
             finally:
                 process.terminate()
 
 
-def use(endpoints, cluster, folder):
+def use_cluster_ca(endpoints, cluster, directory):
     ca, token = cluster / "certs/ca.pem", cluster / "admin.token"
     with remuda.connect(endpoints, ca=ca, token_file=token) as client:
         # The agent is known by the certificate that the lease names.
@@ -41,12 +45,12 @@ def use(endpoints, cluster, folder):
     with remuda.connect(endpoints, ca=ca) as client, pytest.raises(remuda.Error, match="TOKEN_NEEDED"):
         client.workers()
     indented = "".join(f"    {line}\r\n" for line in ca.read_text().splitlines())
-    (folder / "saved.pem").write_bytes(indented.encode("utf-16"))
-    with remuda.connect(endpoints, ca=folder / "saved.pem", token_file=token) as client:
+    (directory / "saved.pem").write_bytes(indented.encode("utf-16"))
+    with remuda.connect(endpoints, ca=directory / "saved.pem", token_file=token) as client:
         assert client.workers()
     with pytest.raises(remuda.Error, match=r"^expected the path of a file, but got a certificate"):
         remuda.connect(endpoints, ca=ca.read_text())
-    other = folder / "certs"
+    other = directory / "certs"
     subprocess.run(
         [os.environ["REMUDA_TEST_EXECUTABLE"], "cert", "ca", "--dir", other], check=True, capture_output=True
     )
@@ -56,7 +60,7 @@ def use(endpoints, cluster, folder):
     assert "its certificate is not accepted" in str(raised.value)
 
 
-def use_system_cas(endpoints: list[str], cluster: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def use_system_cas(endpoints: list[str], cluster: Path, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def list_workers(variable: str, path: Path) -> list[object]:
         with monkeypatch.context() as patch:
             patch.delenv("SSL_CERT_FILE", raising=False)
@@ -69,17 +73,17 @@ def use_system_cas(endpoints: list[str], cluster: Path, folder: Path, monkeypatc
     # The directory also contains keys, which are skipped.
     assert list_workers("SSL_CERT_DIR", cluster / "certs")
     with pytest.raises(remuda.Unavailable, match="its certificate is not accepted"):
-        list_workers("SSL_CERT_FILE", folder / "certs/ca.pem")
+        list_workers("SSL_CERT_FILE", directory / "certs/ca.pem")
     with pytest.raises(remuda.Error, match="this system has no trusted CAs"):
-        list_workers("SSL_CERT_FILE", folder / "missing.pem")
+        list_workers("SSL_CERT_FILE", directory / "missing.pem")
 
 
-def test_a_ca_that_cannot_be_used_is_refused(tmp_path):
+def test_unusable_ca_file_is_rejected(tmp_path):
     for path in (tmp_path / "missing.pem", Path(__file__)):
         with pytest.raises(remuda.Error, match="INVALID_FIELD"):
             remuda.connect("a:1", ca=path)
 
 
-def test_with_a_ca_endpoints_may_say_so():
+def test_https_endpoints_are_accepted_with_a_ca():
     assert Endpoints(["https://a:1", "b:1", "c"], secure=True).all == ["a:1", "b:1", "c:80"]
     assert Endpoints(["https://a", "https://[::1]/"], secure=True).all == ["[::1]:443", "a:443"]

@@ -3,10 +3,10 @@
 import time
 
 
-def until(holds):
+def until(condition):
     """Wait for a condition, and give what it said."""
     deadline = time.monotonic() + 60
-    while not (said := holds()):
+    while not (result := condition()):
         assert time.monotonic() < deadline, "it did not come"
         time.sleep(0.01)
-    return said
+    return result

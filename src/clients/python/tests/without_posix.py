@@ -42,8 +42,8 @@ def use_a_worker(directory: Path) -> None:
         worker.run("mkdir out && mv data out && mkfifo out/pipe", shell=True, check=True)
         try:
             worker.download("out", directory)
-        except OSError as failed:
-            sys.stdout.write(f"{failed}\n")
+        except OSError as exc:
+            sys.stdout.write(f"{exc}\n")
         assert (directory / "out/data").read_bytes() == content
         with worker.start("echo started; exec sleep 60", shell=True, stdout=subprocess.PIPE) as process:
             process.stdout.readline()
