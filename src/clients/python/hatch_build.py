@@ -1,6 +1,6 @@
-"""Makes the modules with the protocol's messages when the package is built. `python hatch_build.py` makes them by hand.
+"""Generates the protocol's `_pb2` modules when the package is built. Run `python hatch_build.py` to generate them in place.
 
-The `.proto` files are those of the repository that the package lies in. A source archive has a copy of them.
+The `.proto` files come from the surrounding repository, or from the copy in a source distribution.
 """
 
 import sys
@@ -28,7 +28,7 @@ or, for another machine, build a wheel there and copy that:
 
 
 def make_messages(root: Path) -> None:
-    """Write a module and its types beside the sources for each `.proto` file."""
+    """Write a module and a type stub into the package for each `.proto` file."""
     protocol = next((directory for directory in (root / "proto", root / "../../../proto") if directory.is_dir()), None)
     if protocol is None:
         sys.exit(MISSING_PROTOCOL)
@@ -50,10 +50,10 @@ def make_messages(root: Path) -> None:
 
 
 class MessagesHook(BuildHookInterface):  # type: ignore[type-arg]
-    """Hatch calls it."""
+    """The Hatch build hook that generates the modules."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:  # noqa: ARG002
-        """Run before a wheel is built, and before an editable installation."""
+        """Generate the modules before a wheel is built, which includes editable installs."""
         if self.target_name == "wheel":
             make_messages(Path(self.root))
 

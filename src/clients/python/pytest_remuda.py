@@ -1,6 +1,6 @@
-"""The pytest plugin: leases workers for tests, and says which worker a test had and how its return went.
+"""A pytest plugin that leases workers for tests, and reports which worker each test used and whether it came back clean.
 
-Each process of pytest-xdist leases its own workers; the first process reports for all of them.
+With pytest-xdist, each process leases its own workers, and the controller reports for all of them.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-# Every run of pytest loads plugins, also where no test wants a worker. The first that does imports gRPC.
+# pytest loads this plugin on every run, so the slow import of gRPC is deferred until a test needs a worker.
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
 
     from remuda import Client, Worker
 
 SCOPES = ("function", "class", "module", "package", "session")
-# Seconds for which the run waits in the end until the last workers are clean.
+# The seconds to wait at the end of the session for the last workers to be cleaned.
 CLEAN = 30.0
 
 UNITS = {"ms": 0.001, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 
 
 def seconds(text: str) -> float:
-    """Read a time in seconds, or as the command line has it: `5m`, `1h 30m`."""
+    """Parse a number of seconds, or a duration in the command line's format, such as `5m` or `1h 30m`."""
     with suppress(ValueError):
         return float(text)
     if not re.fullmatch(rf"(\s*\d+\s*({'|'.join(UNITS)}))+\s*", text):
@@ -39,27 +39,27 @@ def seconds(text: str) -> float:
 
 @dataclass
 class Lease:
-    """A lease, and the tests that had its worker."""
+    """A leased worker and the tests that used it."""
 
     worker: Worker
     owner: str
-    """The fixture that took it, or the test itself."""
+    """The name of the fixture, or the id of the test, that leased the worker."""
     tests: list[str] = field(default_factory=list)
 
 
 class Leases:
-    """What was leased in this process, and what others have reported."""
+    """Tracks this process's leases, and collects those that pytest-xdist processes report."""
 
     def __init__(self, config: pytest.Config) -> None:
         self.rows: list[tuple[str, str, str, list[str]]] = []
-        """The worker of each lease, its return, how that went, and the tests."""
+        """For each lease: the worker's name, the name of its return, the result of cleaning, and the tests."""
         self._config = config
         self._client: Client | None = None
         self._open: list[Lease] = []
         self._all: list[Lease] = []
         self._cluster_error = ""
         self._connection_error = ""
-        # The test that runs, and the fixtures that are being set up, the innermost last.
+        # The running test, followed by the fixtures that are being set up, with the innermost last.
         self._owners = [""]
 
     def _connect(self) -> Client:
@@ -69,7 +69,7 @@ class Leases:
         return self._client
 
     def lease(self, pool: str | None = None, **options: Any) -> Worker:  # noqa: ANN401
-        """Lease a worker, by default as the command line says."""
+        """Lease a worker, taking the defaults from pytest's command-line options."""
         process: dict[str, Any] = getattr(self._config, "workerinput", {})
         run = process.get("testrunuid", uuid.uuid4().hex)
         options.setdefault("job", f"pytest-{run[:12]}-{process.get('workerid', 'main')}")
@@ -91,7 +91,7 @@ class Leases:
         try:
             return self._connect().lease(pool, **options)
         except Unavailable as exc:
-            # Each further test would wait for as long.
+            # Remember the failure, so that every later test does not wait for the same timeout.
             self._connection_error = str(exc)
             raise
 
@@ -132,7 +132,7 @@ class Leases:
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
-        """Wait for the receipts. All fixtures are torn down before."""
+        """Wait for the results of cleaning. This runs last, after all fixtures have been torn down."""
         until = time.monotonic() + CLEAN
         for lease in self._all:
             name = lease.worker.returned or ""
@@ -152,7 +152,7 @@ class Leases:
         except Error as exc:
             verdict = f"unknown: {exc}"
             if isinstance(exc, Unavailable):
-                # A cluster that is away is not asked again for each of many leases.
+                # Remember the failure, so that the remaining leases do not each wait for the same timeout.
                 self._cluster_error = verdict
             return verdict
         if not result.result:
@@ -161,7 +161,7 @@ class Leases:
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: Any) -> None:  # noqa: ANN401
-        """Take what a process of pytest-xdist reports: nothing if it was killed, and the same twice if it gave up."""
+        """Collect an xdist process's leases. It reports none if it was killed, and reports twice if it exited early."""
         self.rows.extend(row for row in getattr(node, "workeroutput", {}).get("remuda", ()) if row not in self.rows)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
@@ -177,7 +177,7 @@ class Leases:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options."""
+    """Add the `--remuda-*` options."""
     group = parser.getgroup("remuda", "Remuda workers for the fixtures remuda_worker and remuda_lease")
     group.addoption("--remuda-cluster", help="login saved by `remuda login` to use (default: REMUDA_CLUSTER)")
     group.addoption("--remuda-pool", default="default", help="pool to lease workers from (default: %(default)s)")
@@ -197,7 +197,7 @@ KEY = pytest.StashKey[Leases]()
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Begin to keep account."""
+    """Register the plugin object that tracks leases."""
     config.stash[KEY] = Leases(config)
     config.pluginmanager.register(config.stash[KEY], "remuda-leases")
 
@@ -208,12 +208,12 @@ def _scope(fixture_name: str, config: pytest.Config) -> Any:  # noqa: ANN401, AR
 
 @pytest.fixture(scope="session")
 def remuda_lease(pytestconfig: pytest.Config) -> Callable[..., Worker]:
-    """Lease a worker in a `with` block, with the arguments of `remuda.Client.lease`, for fixtures of your own."""
+    """Provide a function like `remuda.Client.lease` for your own fixtures. Use its result in a `with` block."""
     return pytestconfig.stash[KEY].lease
 
 
 @pytest.fixture(scope=_scope)
 def remuda_worker(remuda_lease: Callable[..., Worker]) -> Iterator[Worker]:
-    """Give a leased worker, which is returned when its scope ends."""
+    """Provide a leased worker, which is returned when the fixture's scope ends."""
     with remuda_lease() as worker:
         yield worker

@@ -1,7 +1,8 @@
-"""Taking a worker: at once, or by waiting in the pool's queue through whatever happens to replicas meanwhile.
+"""Acquires workers, either immediately or by waiting in the pool's queue.
 
-A waiting acquire is one request under one id, which is sent again to whichever replica answers. What a waiter was granted must
-be claimed by a renewal. An acquire that is given up is cancelled, so that it takes no worker.
+A waiting acquire keeps its request id when it is resent to another replica, so it keeps its place in the queue. A lease
+that is granted to a waiter must be claimed by renewing it. An acquire that is abandoned is cancelled, so that it does not
+take a worker.
 """
 
 import asyncio
@@ -20,16 +21,16 @@ from remuda.errors import Error, NoAvailableWorker
 from remuda.v1 import lease_pb2
 from remuda.v1.worker_pb2 import Lease as GrantedLease
 
-# The cancel that follows an acquire which was given up; one whose caller does not wait any more is shorter. Where it does not
-# arrive, the cluster drops the waiter after 10 s.
+# The timeouts for cancelling an acquire. The shorter ones apply during cleanup, such as after Ctrl-C. If the cancellation
+# does not arrive, the cluster drops the waiter after 10 seconds.
 CANCEL_OPTIONS = CallOptions(10.0, 2.5)
 QUICK_CANCEL_OPTIONS = CallOptions(2.0, 1.0)
-# Seconds between two tries at a full queue, unless the cluster asks for another pause.
+# The seconds to wait before retrying a full queue, unless the cluster suggests a delay.
 QUEUE_FULL_RETRY_DELAY = 0.5
 
 
 class _Requeue(Exception):
-    """The request has ended, and the wait has not: queue again under a new id after a pause."""
+    """The request ended before its wait was over. The caller should queue again with a new id after `pause` seconds."""
 
     def __init__(self, pause: float = 0.0) -> None:
         super().__init__(pause)
@@ -39,7 +40,7 @@ class _Requeue(Exception):
 async def acquire(
     cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, wait: float
 ) -> list[tuple[Lease, GrantedLease]]:
-    """Lease the workers that are wanted, all or none, and renew the leases. Each comes with what the cluster said of it."""
+    """Lease all requested workers or none, and start renewing them. Return each lease with the cluster's record of it."""
     deadline = time.monotonic() + wait
     is_first_id = True
     while True:
@@ -66,7 +67,7 @@ def _no_worker_error(request: lease_pb2.AcquireWorkerRequest) -> Error:
 async def _acquire_once(
     cluster: Cluster, ticket: Ticket, request: lease_pb2.AcquireWorkerRequest, wait: float
 ) -> list[tuple[Lease, GrantedLease]]:
-    """Go with one request id from its first message to its end."""
+    """Acquire the workers under one request id. Raise `_Requeue` if the caller should try again with a new id."""
     secret = os.urandom(32)
     request.secret_sha256 = hashlib.sha256(secret).digest()
     request.ClearField("wait")
@@ -85,7 +86,7 @@ async def _acquire_once(
             message = "the replicas run an earlier release, which leases one worker at a time"
             raise Error("UPGRADE_UNFINISHED", message, StatusCode.FAILED_PRECONDITION)
         leases = [Lease(cluster, each, secret) for each in granted]
-        # It claims what a waiter was granted, and says for how long the lease is held at least.
+        # The first renewal claims a lease that was granted to a waiter, and tells us how long it is valid.
         await asyncio.gather(*(lease.renew() for lease in leases))
         is_settled = True
     finally:
@@ -94,7 +95,7 @@ async def _acquire_once(
                 await _cancel(cluster, ticket, QUICK_CANCEL_OPTIONS)
     errors = [lease.error for lease in leases if lease.is_over and lease.error]
     if errors:
-        # The claim came too late, and the cluster took a worker back: all or none.
+        # The claim came too late and the cluster took a worker back, so return the others too.
         with suppress(Error):
             await asyncio.gather(
                 *(
@@ -112,7 +113,7 @@ async def _acquire_once(
 async def _resolve_failure(
     cluster: Cluster, ticket: Ticket, request: lease_pb2.AcquireWorkerRequest, exc: Error
 ) -> Exception:
-    """Say what follows an acquire that brought no lease. One that may have had an effect is cancelled, so that it has none."""
+    """Return the exception to raise for a failed acquire. If it may have taken effect, cancel it first."""
     waits = request.HasField("wait")
     if exc.outcome == "unknown":
         try:
@@ -120,10 +121,10 @@ async def _resolve_failure(
         except Error:
             return exc
         if met == "HELD":
-            # Granted at once, and the answer was lost: a lease that is not renewed, and runs out.
+            # The lease was granted immediately, but the response was lost. Nothing renews it, so it will expire.
             return exc
         exc.outcome = "absent"
-        # It stood in the queue until its time was over: that a replica died just before that is no reason.
+        # If the request was still queued at its deadline, report that no worker was free rather than a replica's failure.
         was_still_queued = met == "WAITER" and exc.is_passing
         if waits and (was_still_queued or exc.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)):
             return _no_worker_error(request)
@@ -135,7 +136,7 @@ async def _resolve_failure(
 
 
 async def _cancel(cluster: Cluster, ticket: Ticket, options: CallOptions) -> str:
-    """Make sure that an acquire has no effect from now on, unless its lease is held already. Gives what it met."""
+    """Cancel an acquire unless its lease is already held. Return the state that it was in, such as `WAITER` or `HELD`."""
     request = lease_pb2.CancelAcquireRequest(
         acquire_request_id=ticket.request_id, acquire_not_after_ms=ticket.not_after_ms
     )

@@ -1,6 +1,6 @@
-"""The client for programs without asyncio: every call is that of `remuda.aio`, waited for.
+"""The blocking API, which runs each call of `remuda.aio` and waits for its result.
 
-All clients share one event loop in a thread of its own, where leases are renewed.
+All blocking clients share one event loop in a background thread, which also renews their leases.
 """
 
 import os
@@ -24,7 +24,7 @@ T = TypeVar("T")
 W = TypeVar("W")
 A = TypeVar("A", bound=Message)
 
-# pytest then shows the caller's line, not those of this module.
+# Hide this module's frames in pytest's tracebacks.
 __tracebackhide__ = True
 
 
@@ -55,14 +55,14 @@ def _clean_up(cleanup: Coroutine[Any, Any, None]) -> None:
 
 
 class Process:
-    """A command that runs on the worker, much like a `subprocess.Popen`.
+    """A command that is running on a worker, with an interface like `subprocess.Popen`.
 
-    Use it in a `with` block: at its end the command is ended if it still runs. Iterate over it to read its output by lines,
-    if it was started with `stdout=subprocess.PIPE`.
+    Leaving its `with` block stops the command if it is still running. If it was started with `stdout=subprocess.PIPE`,
+    iterating over it yields the lines of its output.
     """
 
     def __init__(self, inner: aio.Process) -> None:
-        """Made by `start` of a worker."""
+        """Wrap an asyncio process. Use `Worker.start` to create one."""
         self._inner = inner
         self.args = inner.args
         self._output: tuple[Any, Any] | None = None
@@ -72,35 +72,35 @@ class Process:
     wait = _blocking(aio.Process.wait)
 
     def send_signal(self, signal: int) -> None:
-        """Send a signal to the command and to what it started. One that has ended gets none."""
+        """Send a signal to the command and the processes that it started. Do nothing if it has exited."""
         wait(self._inner.running.signal(signal))
 
     def terminate(self) -> None:
-        """Ask the command to end."""
+        """Send SIGTERM to the command."""
         self.send_signal(SIGTERM)
 
     def kill(self) -> None:
-        """End the command at once."""
+        """Send SIGKILL to the command."""
         self.send_signal(SIGKILL)
 
     @property
     def returncode(self) -> int | None:
-        """The exit status, negative for a signal; None while the command runs, or if its end is not known."""
+        """The exit status, which is negative for a signal. None if the command is still running or its status is unknown."""
         return self._inner.returncode
 
     @property
     def pid(self) -> int:
-        """Raise an error: a number of the worker's would mean another process here."""
+        """Raise `AttributeError`, because a remote process id would refer to an unrelated local process."""
         return self._inner.pid
 
     def poll(self) -> int | None:
-        """Give the exit status if the command has ended, else None."""
+        """Return the exit status, or None if the command is still running."""
         return self._inner.poll()
 
     def communicate(self, input: str | bytes | None = None, timeout: float | None = None) -> tuple[Any, Any]:  # noqa: A002
-        """Write all input, wait for the end, and give what standard output and standard error have, where they are pipes.
+        """Send `input`, wait for the command to exit, and return `(stdout, stderr)`. A stream that is not a pipe is None.
 
-        After `subprocess.TimeoutExpired` call it again: no output is lost.
+        After `subprocess.TimeoutExpired`, you can call this again without losing output.
         """
         if self.stdin and not self.stdin.closed:
             with suppress(BrokenPipeError):
@@ -120,13 +120,13 @@ class Process:
         wait(self._inner.write(data))
 
     def close_input(self) -> None:
-        """End the command's standard input."""
+        """Close the command's standard input."""
         if self.stdin and not self.stdin.closed:
             self.stdin.flush()
         wait(self._inner.close_input())
 
     def readline(self) -> str | bytes:
-        """Read the next line of standard output; an empty one at its end."""
+        """Read the next line of standard output. The result is empty at the end of the stream."""
         if self.stdout is None:
             raise ValueError("the command was not started with stdout=subprocess.PIPE")
         line: str | bytes = self.stdout.readline()
@@ -146,13 +146,13 @@ class Process:
         raise StopIteration
 
     def __enter__(self) -> "Process":
-        """Use the command until the end of the block."""
+        """Return the process, which is stopped at the end of the block."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End the command."""
+        """Stop the command if it is still running."""
         if _fork.is_forked_child():
             return
         with suppress(Exception):
@@ -162,14 +162,14 @@ class Process:
 
 
 class Worker:
-    """A worker under a lease, which is renewed in the background until the worker is returned.
+    """A leased worker. Its lease is renewed in the background until the worker is returned.
 
-    Use it in a `with` block: at its end the worker is returned, whatever happened. An exception, or a command that failed,
-    is reported as the failure of the job.
+    Leaving its `with` block always returns the worker. The job is reported as failed if the block raises an exception or
+    the last command fails.
     """
 
     def __init__(self, inner: aio.Worker) -> None:
-        """Made by `lease` of a client."""
+        """Wrap an asyncio worker. Use `Client.lease` to create one."""
         self._inner = inner
         self.name, self.job, self.epoch = inner.name, inner.job, inner.epoch
         self.labels, self.annotations = inner.labels, inner.annotations
@@ -182,7 +182,7 @@ class Worker:
 
     @property
     def returned(self) -> str | None:
-        """The name of the return, once it has begun."""
+        """The name to pass to `Client.wait_return`, or None until the worker has been returned."""
         return self._inner.returned
 
     def __repr__(self) -> str:
@@ -193,7 +193,7 @@ class Worker:
         self._inner.check()
 
     def fail(self) -> None:
-        """Report the job as failed when the worker is returned."""
+        """Mark the job as failed. This is reported when the worker is returned."""
         self._inner.fail()
 
     def __enter__(self) -> "Worker":
@@ -203,15 +203,15 @@ class Worker:
     def __exit__(
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Return the worker. Only the loss of the lease is an error, and only if there is no other."""
+        """Return the worker. Raise an error only if the lease was lost and no other exception is active."""
         _clean_up(self._inner.__aexit__(kind, raised, trace))
 
 
 class Workers(list[Worker]):
-    """Workers that were leased together. At the end of a `with` block all are returned."""
+    """Workers that were leased together. Leaving the `with` block returns all of them."""
 
     def __init__(self, inner: aio.Workers) -> None:
-        """Made by `lease_all` of a client."""
+        """Wrap asyncio workers. Use `Client.lease_all` to create them."""
         super().__init__(map(Worker, inner))
         self._inner = inner
 
@@ -222,15 +222,15 @@ class Workers(list[Worker]):
     def __exit__(
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Return the workers, as each does at the end of its own block."""
+        """Return every worker, in the same way as at the end of its own `with` block."""
         _clean_up(self._inner.__aexit__(kind, raised, trace))
 
 
 class Events:
-    """Events as they happen. Iterate over it."""
+    """An iterator over a cluster's events."""
 
     def __init__(self, inner: aio.Events) -> None:
-        """Made by `events` of a client."""
+        """Wrap an asyncio watch. Use `Client.events` to create one."""
         self._inner = inner
 
     next = _blocking(aio.Events.next)
@@ -241,7 +241,7 @@ class Events:
 
     @property
     def token(self) -> str:
-        """Pass it as `since` to go on after the last event that was given out, also in another process."""
+        """Pass this as `since` to resume after the last event that was yielded, even in another process."""
         return self._inner.token
 
     def __iter__(self) -> "Events":
@@ -270,7 +270,7 @@ class Client:
         token_file: str | os.PathLike[str] | None = None,
         holder: str = "",
     ) -> None:
-        """Take a saved login or endpoints, a CA and an access token, and the holder, as `remuda.aio.Client` does."""
+        """Create a client. See `remuda.aio.Client` for the arguments."""
         self._inner = aio.Client(
             endpoints, cluster=cluster, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder
         )
@@ -285,7 +285,7 @@ class Client:
         _clean_up(self._inner.close())
 
     def call(self, request: Message, answer: type[A]) -> A:
-        """Send any request of the gRPC API that has one answer. See `remuda.aio.Client.call`."""
+        """Send a unary request of the gRPC API, and return its response of type `answer`. See `remuda.aio.Client.call`."""
         return wait(self._inner.call(request, answer))
 
     def events(

@@ -1,8 +1,8 @@
-"""The replicas of a cluster as one thing to ask: a call is tried until it is answered, refused, or out of time.
+"""Sends calls to a cluster, and retries them across its replicas until they succeed, are refused or time out.
 
-Every call may be sent twice: reads have no effect, writes carry a request id, and renewals name what they renew. So whatever
-goes wrong on the way is tried again, at once at every other replica, and after a pause at all of them. What a replica decided
-is final. An error says `absent` only where no attempt can have had an effect.
+Every call is safe to repeat: reads have no effect, writes carry a request id, and renewals are idempotent. After a
+transient error, the call moves to the next replica immediately, and pauses once it has tried them all. Other errors are
+final. An error has the outcome `absent` only if no attempt can have taken effect.
 """
 
 import asyncio
@@ -28,12 +28,12 @@ from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.header_pb2 import ResponseHeader
 from remuda.v1.lease_pb2 import AcquireWorkerRequest, CancelAcquireRequest, RenewLeasesRequest, ReturnWorkerRequest
 
-# The timeout in seconds of checking an endpoint's cluster id. A replica responds without consulting its leader.
+# The timeout in seconds for checking an endpoint's cluster id, which a replica reports without consulting its leader.
 CHECK_TIMEOUT = 2.5
-# The same for a newly learned leader address, while a known endpoint can be used instead.
+# The shorter timeout for checking a newly learned leader address, because a known endpoint can be used instead.
 NEW_LEADER_TIMEOUT = 0.1
-# Refusals that a replica gives before it looks for the first answer, or because that is forgotten: they do not say what came
-# of earlier attempts.
+# Refusals that do not reveal whether an earlier attempt took effect. The replica either gives them before it looks up the
+# stored response to the request, or no longer has that response.
 INCONCLUSIVE_REASONS = (
     "REQUEST_TOO_OLD",
     "DISK_LOW",
@@ -46,7 +46,7 @@ INCONCLUSIVE_REASONS = (
     "TOO_MANY_OUTCOMES",
     "WINDOW_TOO_LONG",
 )
-# What other replicas may have: room, or a later release.
+# Refusals that another replica may not give, because it has more disk space or runs a later release.
 REPLICA_SPECIFIC_REASONS = ("DISK_LOW", "UNKNOWN_METHOD")
 LEASE_CALLS = (CancelAcquireRequest, GetTimeRequest, RenewLeasesRequest, ReturnWorkerRequest)
 
@@ -60,7 +60,7 @@ class WrongCluster(Unavailable):
 
 @dataclass(frozen=True)
 class CallOptions:
-    """How many seconds a call is tried in all, and how many at one replica."""
+    """The timeouts in seconds for a whole call and for each attempt, and optionally the endpoint to try first."""
 
     total: float = 10.0
     attempt: float = 2.5
@@ -68,13 +68,13 @@ class CallOptions:
 
     @classmethod
     def for_wait(cls, wait: float) -> "CallOptions":
-        """For a call that is answered only after up to `wait`: also for the way there and back, and one election."""
+        """Return options for a call that blocks for up to `wait` seconds, with a margin for latency and one election."""
         return cls(wait + 5.0, wait + 5.0)
 
 
 @dataclass(frozen=True)
 class CallResponse(Generic[A]):
-    """An answer, the replica that gave it, and when the request was sent."""
+    """A response, the replica that sent it, and the `boot_time` at which the request was sent."""
 
     response: A
     endpoint: str
@@ -82,7 +82,7 @@ class CallResponse(Generic[A]):
 
 
 class Cluster:
-    """What the parts of a client share."""
+    """A client's view of its cluster: endpoints, connections, access token, request ids and log time."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Cluster:
         ca: str | os.PathLike[str] | Trust | None = None,
         token: Token | None = None,
     ) -> None:
-        """Connect to nothing yet."""
+        """Validate the settings. Connections are opened on first use."""
         self.token = token or Token()
         endpoints = list(endpoints)
         if ca and not isinstance(ca, Trust):
@@ -106,14 +106,14 @@ class Cluster:
     async def call(
         self, request: Message, response_type: type[A], options: CallOptions = CallOptions()
     ) -> CallResponse[A]:
-        """Send a request that can be repeated as it is."""
+        """Send a request that is safe to retry without a request id."""
         return await _RetriedCall(self, request, response_type, options, None).run()
 
     async def write(self, request: Message, response_type: type[A], options: CallOptions = CallOptions()) -> A:
-        """Send a request that changes something, under an id of its own."""
+        """Send a write under a new request id, so that it takes effect at most once."""
         deadline = time.monotonic() + options.total
         is_first_id, is_unknown = True, False
-        # The epoch of a lease lets its return have its effect only once, under whatever request id.
+        # A return that names the lease's epoch can take effect only once, even under a different request id.
         is_fenced = isinstance(request, ReturnWorkerRequest) and request.epoch > 0
         while True:
             options = replace(options, total=deadline - time.monotonic())
@@ -121,24 +121,24 @@ class Cluster:
                 with await self.ticket(options) as ticket:
                     return await self.write_with_ticket(ticket, request, response_type, options)
             except Error as exc:
-                # A cluster that was restored meanwhile forgets all requests of before.
+                # A cluster that was restored from a backup has forgotten all earlier requests.
                 is_forgotten = is_fenced and exc.reason == "REQUEST_TOO_OLD"
                 if is_first_id and (exc.was_too_old or is_forgotten):
                     is_first_id, is_unknown = False, exc.outcome == "unknown"
                     continue
                 if is_unknown:
-                    # Perhaps only because the first one had its effect.
+                    # The second request may have failed only because the first one took effect.
                     exc.outcome = "unknown"
                 raise
 
     async def write_with_ticket(
         self, ticket: Ticket, request: Message, response_type: type[A], options: CallOptions
     ) -> A:
-        """Write under an id that the caller keeps."""
+        """Send a write under a request id that the caller has created."""
         return (await _RetriedCall(self, request, response_type, options, ticket).run()).response
 
     async def check(self, link: Link, timeout: float) -> None:
-        """Raise an error unless the endpoint belongs to the client's cluster. If unknown, ask it without the token."""
+        """Raise an error unless the endpoint belongs to the client's cluster. An unverified one is asked without the token."""
         identity = self.endpoints.identity
         if link.channel.get_state() is not ChannelConnectivity.READY:
             identity.distrust(link.peer)
@@ -151,9 +151,9 @@ class Cluster:
                 # The caller's own request was not sent.
                 exc.outcome = "absent"
                 raise
-            # The first release does not know the call, but its error has the cluster id too.
+            # Release 0.1.0 does not implement WhoAmI, but its error includes the cluster id.
             header = _header_of(exc)
-        # A replica that is cut off from its cluster responds as well.
+        # Even a replica that is cut off from its cluster responds to this call, so it does not count as serving.
         self.observe(link.peer, header, is_serving=False)
 
     def observe(self, endpoint: str, header: ResponseHeader, *, is_serving: bool, outcome: Outcome = "absent") -> None:
@@ -177,7 +177,7 @@ class Cluster:
                 self.endpoints.record_leader(header.leader_endpoint, header.leader_term)
 
     async def ticket(self, options: CallOptions = CallOptions(), *, waits: bool = False) -> Ticket:
-        """Make an id for a request that is tried for so long."""
+        """Create a request id that stays valid for at least `options.total`. Set `waits` if the request may block for long."""
         now_ms = self.clock.now_ms()
         if now_ms is None:
             now_ms = (await self.call(GetTimeRequest(), GetTimeResponse, options)).response.header.log_time_ms
@@ -185,7 +185,7 @@ class Cluster:
 
 
 class _RetriedCall(Generic[A]):
-    """One call and what came of its attempts so far."""
+    """The state of one call across its attempts."""
 
     def __init__(
         self, cluster: Cluster, request: Message, response_type: type[A], options: CallOptions, ticket: Ticket | None
@@ -202,7 +202,7 @@ class _RetriedCall(Generic[A]):
         self._metadata: Metadata = ()
         self._tried: set[str] = set()
         self._tls_failures: set[str] = set()
-        # The last errors in this round of a replica that lacks something, and of one that cannot serve the call yet.
+        # The last replica-specific error in this round, and the last transient error that a replica reported.
         self._replica_specific_error: Error | None = None
         self._busy_error: Error | None = None
         self._backoff = Backoff()
@@ -214,8 +214,8 @@ class _RetriedCall(Generic[A]):
         while (remaining := deadline - time.monotonic()) > 0:
             endpoint = self._choose_endpoint()
             if endpoint is None:
-                # A wrong CA does not become right. If every replica that responded lacks something, the call does not wait for
-                # endpoints that are down, because they may stay down.
+                # Retrying cannot fix TLS failures at every endpoint. If every replica that responded gave a
+                # replica-specific error, do not wait for the endpoints that are down, because they may stay down.
                 if self._tls_failures == self._tried or (self._replica_specific_error and not self._busy_error):
                     break
                 await asyncio.sleep(min(remaining, self._end_round()))
@@ -224,7 +224,7 @@ class _RetriedCall(Generic[A]):
             try:
                 response = await self._send(endpoint, min(remaining, self._options.attempt))
             except Error as exc:
-                # With another token it is another call, and this one had no effect.
+                # If the token was rejected and its file has a new one, retry with that. The rejected attempt had no effect.
                 if exc.code is not StatusCode.UNAUTHENTICATED or not self._cluster.token.refresh(self._metadata):
                     self._record_failure(endpoint, exc)
             else:
@@ -270,7 +270,7 @@ class _RetriedCall(Generic[A]):
         return response
 
     def _record_failure(self, endpoint: str, exc: Error) -> None:
-        """Raise what no other attempt can mend."""
+        """Record a failed attempt, and raise its error if retrying cannot help."""
         if exc.reason == "REQUEST_TOO_OLD":
             self._cluster.clock.forget()
         self._tried.add(endpoint)
@@ -289,7 +289,7 @@ class _RetriedCall(Generic[A]):
             self._cluster.endpoints.mark_failed(endpoint)
         if exc.reason == TLS_FAILED:
             self._tls_failures.add(endpoint)
-        # Errors of the client's own cluster say more.
+        # Prefer to report an error from the client's own cluster, which is more useful.
         if self._last_error is None or not isinstance(exc, WrongCluster):
             self._last_error = exc
 

@@ -1,7 +1,8 @@
-"""Commands in the words of `subprocess`, as `run` and `start` of a worker take them, and what an agent is asked for.
+"""Translates the arguments of `subprocess` into a request for an agent, and the exit status back.
 
-An agent starts each command in the folder of the lease. A shell takes it elsewhere. Where it cannot, its only output is its
-reason, after a word that nobody else knows.
+An agent starts every command in the job's working directory, so `cwd` and `umask` are applied by a shell script. If that
+script cannot start the program, it writes the reason to standard error after a random marker, which tells it from the
+program's output.
 """
 
 import errno
@@ -17,7 +18,8 @@ from remuda.agent.v1.execution_pb2 import ExecuteRequest, ExitStatus
 Argument = str | bytes | os.PathLike[Any]
 Args = Argument | Sequence[Argument]
 
-# Starts what follows the program `$3` in the folder `$1`, with the umask `$2` if there is one. Every shell has this built in.
+# The script that applies `cwd` and `umask`, using only shell builtins. `$0` is the marker, `$1` the directory, `$2` the
+# umask or an empty string, and `$3` the program to check. The remaining arguments are the command to run.
 LAUNCH_SCRIPT = """
 cannot() { printf %s "$0$1" >&2; exit 127; }
 [ -n "$1" ] && CDPATH= cd -P "$1" 2> /dev/null || {
@@ -52,7 +54,7 @@ exec "$@"
 # The exit status of a shell that cannot find a file that it needs to run a command.
 NOT_FOUND_STATUS = 127
 
-# Why arguments of `subprocess.Popen` are refused unless they ask for nothing.
+# The arguments of `subprocess.Popen` that cannot work remotely, with their accepted values and the reason to give for others.
 NO_FILES = "open files of this process do not exist on the worker: use `stdin`, or `upload`"
 WINDOWS_ONLY = "it is only supported on Windows"
 FIXED_USER = "commands run as the worker's user and groups"
@@ -70,7 +72,7 @@ UNSUPPORTED_OPTIONS: dict[str, tuple[tuple[object, ...], str]] = {
 
 
 class LocalOptions(TypedDict, total=False):
-    """Arguments of `subprocess.Popen` that have nothing to change on a worker."""
+    """Arguments of `subprocess.Popen` that are accepted for compatibility, but have no effect on the worker."""
 
     preexec_fn: None
     pass_fds: tuple[()]
@@ -81,22 +83,22 @@ class LocalOptions(TypedDict, total=False):
     creationflags: Literal[0]
     restore_signals: Literal[True]
     process_group: Literal[0] | None
-    # Whatever their value: each command has a group and files of its own, and its output is read as it comes.
+    # These accept any value, because each command has its own process group and file descriptors anyway.
     close_fds: bool
     start_new_session: bool
     bufsize: int | None
     pipesize: int
 
 
-# What a copy of `os.environ` says about this machine, and the worker knows better.
+# Variables that describe the local machine. A copy of `os.environ` must not override the worker's values for them.
 HOST_SPECIFIC_VARIABLES = re.compile(r"PATH|HOME|PWD|OLDPWD|SHLVL|_|USER|LOGNAME|SHELL|XDG_.*_(HOME|DIR)")
 SHELL_VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-# The name of a program, and not a script.
+# Matches a plain program name or path, as opposed to shell code.
 PROGRAM_NAME = re.compile(r"[\w./+-]+")
 
 
 class Command:
-    """A command as it was asked for, and how it ended."""
+    """Builds the request for one command, and interprets its exit status."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -109,7 +111,7 @@ class Command:
         umask: int,
         local: LocalOptions,
     ) -> None:
-        """Refuse what cannot be meant on a worker."""
+        """Validate the arguments and build the request."""
         _check_local_options(cast("Mapping[str, object]", local))
         argv = _argv(args, shell=shell, executable=executable)
         self.args = args
@@ -120,13 +122,13 @@ class Command:
         if self._directory is not None or umask >= 0:
             self._launch_error = _LaunchErrorFilter()
             directory = "." if self._directory is None else self._directory
-            # `-` alone would be the folder before.
+            # `cd` would take a leading `-` for an option or for the previous directory.
             directory = f"./{directory}" if directory.startswith("-") else directory
             mask = f"{umask:o}" if umask >= 0 else ""
             if non_shell_variables := [
                 f"{name}={value}" for name, value in variables.items() if not SHELL_VARIABLE_NAME.fullmatch(name)
             ]:
-                # Some shells pass on only what can be a variable of theirs.
+                # Some shells drop variables whose names are not valid shell identifiers.
                 argv = ["env", *non_shell_variables, *argv]
             marker = self._launch_error.marker.decode()
             argv = ["/bin/sh", "-c", LAUNCH_SCRIPT, marker, directory, mask, self._program, *argv]
@@ -134,19 +136,19 @@ class Command:
         self.request = ExecuteRequest(command=argv, env=variables)
 
     def wrap_stderr(self, sink: OutputWriter) -> OutputWriter:
-        """Give what takes standard error in place of `sink`."""
+        """Return the writer for standard error: `sink` itself, or a filter that removes the launch script's error."""
         if self._launch_error is None:
             return sink
         self._launch_error.sink = sink
         return self._launch_error
 
     async def end(self) -> None:
-        """Pass on all output: the command has ended."""
+        """Flush any output that the filter has held back. Call this after the command has exited."""
         if self._launch_error and not self._launch_error.has_error:
             await self._launch_error.flush()
 
     def status(self, exit_status: ExitStatus) -> int:
-        """Give the status as `subprocess` has it, or raise what that raises where a program cannot be started."""
+        """Return the exit status as `subprocess` would, or raise the same `OSError` if the program could not be started."""
         if self._launch_error and self._launch_error.has_error:
             report = self._launch_error.buffered.decode(errors="replace").partition(" ")[2]
             if report.startswith(":"):
@@ -172,7 +174,7 @@ class Command:
 
 
 class _LaunchErrorFilter:
-    """Passes output on, except for the complaint of a shell that cannot start the command."""
+    """Forwards standard error, unless it starts with the marker of an error from the launch script."""
 
     def __init__(self) -> None:
         self.marker = f"remuda:{uuid.uuid4().hex} ".encode()
@@ -215,21 +217,21 @@ def _check_local_options(options: Mapping[str, object]) -> None:
 
 
 def _argv(args: Args, *, shell: bool, executable: Argument | None) -> list[str]:
-    """Give the program and its arguments."""
+    """Return the program and its arguments, wrapped in a shell if `shell` is set."""
     argv = [_to_str(args)] if isinstance(args, str | bytes | os.PathLike) else [_to_str(each) for each in args]
     if not argv:
         raise ValueError("the command is empty")
-    # `sh -c` takes the further items of a list for arguments of its own. Nobody means that who names a program.
+    # `sh -c` would treat the rest of a list as its own arguments, so a program name with arguments runs without a shell.
     if shell and (len(argv) == 1 or not PROGRAM_NAME.fullmatch(argv[0])):
         return [_to_str(executable or "/bin/sh"), "-c", *argv]
     if executable is not None and not shell:
-        # The program sees this as its own name, too: an agent starts what it calls.
+        # Unlike with `subprocess`, this also becomes the program's `argv[0]`, because an agent cannot set that separately.
         argv[0] = _to_str(executable)
     return argv
 
 
 def _environment(env: Mapping[Any, Any]) -> dict[str, str]:
-    """Give the variables for a command: with `subprocess` one copies `os.environ` to add to them."""
+    """Return the variables to send. If `env` is a copy of `os.environ`, omit the unchanged ones that are host-specific."""
     variables = {_to_str(name): _to_str(value) for name, value in env.items()}
     if any(not name or "=" in name for name in variables):
         raise ValueError("illegal environment variable name")
@@ -243,7 +245,7 @@ def _environment(env: Mapping[Any, Any]) -> dict[str, str]:
 
 
 def _to_str(argument: Argument) -> str:
-    """Give a word as the protocol has it."""
+    """Convert an argument or variable to the UTF-8 string that the protocol requires."""
     text = os.fsdecode(argument)
     if "\0" in text:
         raise ValueError("embedded null byte")

@@ -1,12 +1,14 @@
-"""The connections of a client. Each kind of call has its own, so that none holds up another.
+"""The client's connection pool. Each kind of call has its own connections, so that it cannot delay the others.
 
-A replica takes 1,024 calls at once on a connection. The next one waits until another has ended, and an acquire that waits stays
-open for its whole wait: a renewal behind a thousand of them would come too late, and so would the next acquire.
+A replica allows 1,024 concurrent calls on a connection, and further calls wait for a free slot. A waiting acquire occupies its
+slot for its whole wait, so a renewal that shared a connection with a thousand of them would arrive too late.
 
-    leases   renewals, returns, cancels, log time   short calls that leases depend on
-    waits    acquires that wait                     up to 8 connections with 1,000 calls each, opened on demand
-    watches  watches                                the same
-    others   all else                               the same
+    leases   renewals, returns, cancellations and log time, which are short calls that leases depend on
+    waits    acquires that wait for a worker, and calls to agents
+    watches  event streams
+    others   everything else
+
+Each kind opens up to 8 connections to a peer on demand, and adds one when all of them have 1,000 calls.
 """
 
 import asyncio
@@ -30,12 +32,12 @@ from remuda.errors import Error, Outcome, error
 Purpose = Literal["leases", "waits", "watches", "others"]
 Options = Sequence[tuple[str, object]]
 
-# Connections of one kind to one replica; further calls share them.
+# The maximum number of connections to one replica for one purpose. Further calls share them.
 MAX_CONNECTIONS = 8
-# Calls on a connection before another is opened: a little less than a replica takes.
+# The number of calls on a connection at which another one is opened. This is slightly below the replica's limit.
 CALLS_PER_CONNECTION = 1_000
 OPTIONS: Final = (
-    # A connection on a local network takes milliseconds; one that takes a second goes to a dead host.
+    # This is also the connect timeout. Connecting takes milliseconds on a local network, so a slower host is assumed down.
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
@@ -45,9 +47,9 @@ OPTIONS: Final = (
     # gRPC applies this timeout to keepalive pings too, and it defaults to a minute.
     ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.http2.max_pings_without_data", 0),
-    # A replica sends up to 4 MiB and one large item more.
+    # A response can exceed 4 MiB by one large item.
     ("grpc.max_receive_message_length", 16 << 20),
-    # Retries are counted in each request, so none may be hidden.
+    # Each request carries its attempt number, so gRPC must not retry on its own.
     ("grpc.enable_retries", 0),
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),
@@ -57,7 +59,7 @@ OPTIONS: Final = (
 BULK_OPTIONS: Final = tuple(
     (dict(OPTIONS) | {"grpc.keepalive_timeout_ms": 20_000, "grpc.http2.ping_timeout_ms": 20_000}).items()
 )
-# The options that differ for a connection through a replica, which gRPC opens to a loopback port.
+# Overrides for a connection that a replica relays to an agent. gRPC reaches it through a local loopback port.
 RELAYED_OPTIONS: Final = {
     # This is also the timeout of the TLS handshake.
     "grpc.min_reconnect_backoff_ms": 3_000,
@@ -67,28 +69,29 @@ RELAYED_OPTIONS: Final = {
     "grpc.client_idle_timeout_ms": 10_000,
 }
 
-# An endpoint of an agent that shows the certificate with this SHA-256, whose name only gRPC wants to know.
+# Matches the endpoint of an agent that is identified by the SHA-256 of its certificate. gRPC still insists on checking a
+# host name, so it is given the fixed name in agents' certificates.
 PINNED_AGENT_ENDPOINT: Final = re.compile(r"https://([^/?#]+)#sha256:([0-9a-f]{64})")
 AGENT_NAME_OPTION: Final = ("grpc.ssl_target_name_override", "agent.remuda.internal")
 
 
 def agent_address(endpoint: str) -> str:
-    """Give where an agent listens, as `host:port`."""
+    """Return the `host:port` in an agent's endpoint."""
     pinned = PINNED_AGENT_ENDPOINT.fullmatch(endpoint)
     return pinned[1] if pinned else address(endpoint)
 
 
 class Connection:
-    """A connection, and how many calls are in progress on it."""
+    """A gRPC channel and the number of calls that are in flight on it."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        """Connect at the first call."""
+        """Wrap a channel, which connects on first use."""
         self.channel = _fork.protect(channel)
         self.calls = 0
 
     @contextmanager
     def count_call(self) -> Iterator[None]:
-        """Count a call for as long as the block lasts."""
+        """Count a call as in flight for the duration of the block."""
         self.calls += 1
         try:
             yield
@@ -96,7 +99,7 @@ class Connection:
             self.calls -= 1
 
     def count_until_done(self, call: grpc.aio.Call) -> None:
-        """Count a call until it ends, also where nobody waits for that."""
+        """Count a streaming call as in flight until it ends, even if nothing awaits it."""
         self.calls += 1
         call.add_done_callback(self._on_call_done)
 
@@ -105,17 +108,18 @@ class Connection:
 
 
 class _GrpcEnvironment:
-    """What gRPC is told when it begins, unless the program has said something else.
+    """Environment variables that configure gRPC when it initializes, unless the program has set them itself.
 
-    Its calls at each fork abort some of the new processes, such as those of `subprocess` with a `preexec_fn`. Without them it
-    does not work in a process that was forked. And it would tell standard error of each restart of a replica.
+    gRPC's fork handlers sometimes abort the child, for example one that `subprocess` starts with a `preexec_fn`. They are
+    turned off, which makes gRPC unusable in a forked child. At its default verbosity, gRPC would also log every restart
+    of a replica to standard error.
     """
 
     variables: Final = {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "ERROR"}
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Have it find its variables, and nobody else."""
+        """Set the variables only for the duration of the block, so that subprocesses do not inherit them."""
         _fork.record_grpc_use()
         added = {name: value for name, value in self.variables.items() if name not in os.environ}
         os.environ.update(added)
@@ -130,7 +134,7 @@ _GRPC_ENVIRONMENT = _GrpcEnvironment()
 
 
 def check_process() -> None:
-    """Raise an error where calls would wait for ever."""
+    """Raise `RuntimeError` if gRPC would hang in this process, because it was forked or gevent has patched it."""
     if _fork.is_forked_child():
         raise RuntimeError("this process was forked from one that used remuda: use the `spawn` start method")
     if not all(isinstance(each, BuiltinFunctionType) for each in (threading.get_ident, select.select)):
@@ -140,7 +144,7 @@ def check_process() -> None:
 
 @dataclass(frozen=True)
 class Link:
-    """A connection, to whom it leads, and the certificates that are trusted there; without any it is plain text."""
+    """A connection with its peer's address and the trusted certificates. If `roots` is None, the connection has no TLS."""
 
     connection: Connection
     peer: str
@@ -149,19 +153,19 @@ class Link:
 
     @property
     def channel(self) -> grpc.aio.Channel:
-        """Where calls are made."""
+        """The connection's gRPC channel."""
         return self.connection.channel
 
 
 class Channels:
-    """The connections of one client, made when they are first used."""
+    """The connection pool of one client. Connections are opened on first use."""
 
     def __init__(self, trust: Trust | SystemTrust | None = None) -> None:
-        """None yet."""
+        """Create an empty pool. Without `trust`, connections to replicas do not use TLS."""
         self.is_closed = False
         self._trust = trust
         self._agent_certificates: dict[str, bytes] = {}
-        # A connection goes on with the certificates that were trusted at its beginning.
+        # The key includes the trusted certificates, so that new connections are opened when the CA file changes.
         self._open: dict[tuple[str, Purpose, bytes | None], list[Connection]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._routes: dict[str, object] = {}
@@ -178,12 +182,12 @@ class Channels:
         self._tasks.append(_fork.protect(task))
 
     def get(self, endpoint: str, purpose: Purpose = "others") -> Link:
-        """Give the connection to a replica for the next call of this kind."""
+        """Return the least busy connection to a replica for this purpose."""
         options = BULK_OPTIONS if purpose == "watches" else OPTIONS
         return self._pooled_link(endpoint, purpose, self._trust.roots if self._trust else None, options)
 
     async def agent(self, endpoint: str) -> Link:
-        """Give the connection to an agent, as a lease names it."""
+        """Return a direct connection to the agent at a lease's execution endpoint."""
         pinned = PINNED_AGENT_ENDPOINT.fullmatch(endpoint)
         if not pinned:
             return self._pooled_link(address(endpoint), "waits", None, BULK_OPTIONS)
@@ -222,7 +226,7 @@ class Channels:
         self._adopt_running_loop()
 
     def _adopt_running_loop(self) -> None:
-        """Begin anew in another event loop, as each test has one: connections end with theirs."""
+        """Drop all connections if the client has moved to another event loop, because a channel works in only one loop."""
         loop = asyncio.get_running_loop()
         if self._loop is loop:
             return
@@ -234,7 +238,7 @@ class Channels:
         self._loop = loop
 
     async def close(self) -> None:
-        """End all connections, and the calls on them, for good."""
+        """Close all connections permanently, which cancels their calls."""
         self.is_closed = True
         if _fork.is_forked_child():
             return
@@ -255,5 +259,5 @@ def _open_connection(peer: str, roots: bytes | None, options: Options) -> Connec
 
 
 def closed_error(outcome: Outcome) -> Error:
-    """Make the error of a call that the end of its client has ended."""
+    """Return the error for a call that failed because its client was closed."""
     return error("CLIENT_CLOSED", "the client was closed", grpc.StatusCode.FAILED_PRECONDITION, outcome)

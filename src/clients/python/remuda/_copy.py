@@ -1,6 +1,7 @@
-"""Files and folders on their way to a worker and back, as `remuda cp` sends them.
+"""Uploads and downloads files, using the same stream format as `remuda cp`.
 
-`_files` reads and writes them in a thread of its own; on the worker the agent does the same. An older agent has a script do it.
+`_files` reads or writes the local files in a thread, and the agent does the same on the worker. For agents that are too
+old for that, `_script` takes over.
 """
 
 import asyncio
@@ -20,46 +21,46 @@ from remuda._threads import run_in_thread
 from remuda.agent.v1.execution_pb2 import ExecuteRequest, ExitStatus, FileCopy, ReceivedFiles, SentFiles
 
 ExecutionFactory = Callable[[OutputWriter, OutputWriter], Execution]
-"""Makes a command of the lease, with these for its output and its errors."""
+"""Creates an execution under the lease, given the writers for its standard output and standard error."""
 
-# A program that no machine has, for agents that know only commands.
+# A program that cannot exist. An old agent ignores the request's `copy` field, and must not run anything instead.
 PLACEHOLDER_COMMAND = ["/proc/remuda/none"]
-# Pieces between the thread and the connection.
+# The number of chunks that are buffered between the file thread and the connection.
 QUEUE_SIZE = 3
-# Seconds for a thread to remove what it has, once the copy has failed.
+# The seconds to wait for the file thread to remove its temporary files after a copy has failed.
 CLEANUP_TIMEOUT = 10.0
 
 
 class ChunkQueue:
-    """The bytes of a copy between the thread that has the files and the task that has the connection."""
+    """A bounded queue of chunks between the file thread and the event loop. An empty chunk marks the end."""
 
     def __init__(self) -> None:
-        """Belong to the running loop."""
+        """Create a queue for the running event loop."""
         self._loop = asyncio.get_running_loop()
         self._queue: asyncio.Queue[bytes] = asyncio.Queue(QUEUE_SIZE)
         self._is_closed = False
 
     async def write(self, data: bytes) -> None:
-        """Take bytes for the thread, when there is room for them. Nothing is the end."""
+        """Add a chunk from the event loop, waiting until there is room."""
         if not self._is_closed:
             await self._queue.put(data)
 
     async def read(self) -> bytes:
-        """Give the next bytes of the thread."""
+        """Wait for the next chunk in the event loop."""
         return await self._queue.get()
 
     def put(self, data: bytes) -> None:
-        """Do the same in the thread."""
+        """Add a chunk from the file thread, blocking until there is room."""
         if self._is_closed:
             raise BrokenPipeError
         asyncio.run_coroutine_threadsafe(self._queue.put(data), self._loop).result()
 
     def get(self) -> bytes:
-        """Do the same in the thread."""
+        """Block the file thread until there is a chunk, and return it."""
         return b"" if self._is_closed else asyncio.run_coroutine_threadsafe(self._queue.get(), self._loop).result()
 
     def close(self) -> None:
-        """End the thread's waiting."""
+        """Discard the buffered chunks and unblock the file thread."""
         self._is_closed = True
         while not self._queue.empty():
             self._queue.get_nowait()
@@ -67,7 +68,7 @@ class ChunkQueue:
 
 
 async def upload(execute: ExecutionFactory, source: str, target: str) -> None:
-    """Copy to the worker."""
+    """Copy a local file or directory to the worker."""
     stderr = Sink(subprocess.PIPE, sys.stderr)
     execution = execute(Sink(subprocess.DEVNULL, sys.stdout), stderr)
     files = ReceivedFiles(path=os.fsencode(target or "."))
@@ -98,7 +99,7 @@ async def _upload(execution: Execution, stderr: Sink, source: str) -> None:
     reading = asyncio.ensure_future(run_in_thread(read))
     receiving, sending = asyncio.create_task(execution.read()), asyncio.create_task(send())
     try:
-        # A command that ends before its input has failed.
+        # If the receiver exits before it has all input, it has failed.
         await _wait_for_first(receiving, sending)
         if sending.done():
             sending.result()
@@ -108,13 +109,13 @@ async def _upload(execution: Execution, stderr: Sink, source: str) -> None:
         chunks.close()
         if not receiving.done():
             receiving.cancel()
-            # It removes what it has.
+            # SIGTERM makes the receiver remove its temporary files.
             await execution.signal(SIGTERM)
         await _wait_for_cleanup(receiving, sending, reading)
 
 
 async def download(execute: ExecutionFactory, source: str, target: str) -> None:
-    """Copy from the worker."""
+    """Copy a file or directory from the worker."""
     chunks, stderr = ChunkQueue(), Sink(subprocess.PIPE, sys.stderr)
     execution = execute(chunks, stderr)
     request = ExecuteRequest(
@@ -133,7 +134,7 @@ async def _download(execution: Execution, stderr: Sink, chunks: ChunkQueue, targ
     writing = asyncio.ensure_future(run_in_thread(Receiver(target, chunks.get, report).receive))
     reading = asyncio.create_task(execution.read())
     try:
-        # A thread that ends first has failed, or has the whole copy.
+        # If the file thread finishes first, it has either failed or received the whole copy.
         await _wait_for_first(reading, writing)
         if writing.done():
             writing.result()
@@ -143,7 +144,7 @@ async def _download(execution: Execution, stderr: Sink, chunks: ChunkQueue, targ
         try:
             await writing
         except EOFError as exc:
-            # The worker has said why.
+            # The stream was truncated. Prefer the worker's explanation, if there is one.
             _check(exit_status, stderr, report)
             raise OSError(str(exc)) from None
         _check(exit_status, stderr, report)

@@ -1,8 +1,8 @@
-"""The replicas that a client may call, as people write them: who leads, and who failed of late.
+"""Parses endpoints, and chooses the replica for each attempt.
 
-Any replica serves any call, so the leader is only the shortest way. Answers and errors say who leads, and may name a replica
-that was not configured, which is then added unless the set is fixed. A client with an access token calls only those to which
-nobody on the way can read it. An added endpoint may lead to a different cluster, so `Cluster.check` checks it first.
+Any replica can serve any call, but going to the leader saves a hop. Responses and errors name the leader, whose address
+is added to the list unless the list is fixed. A client with an access token only adds addresses that it reaches over TLS
+or loopback. An added address may lead to a different cluster, so `Cluster.check` checks it before it is used.
 """
 
 import random
@@ -15,21 +15,21 @@ from remuda._identity import Identity
 from remuda._token import is_loopback
 from remuda.errors import invalid
 
-# Configured and learned. Clusters have seven voters at most.
+# The limit for configured and learned endpoints together. A cluster has at most seven voters.
 MAX_ENDPOINTS = 32
-# Seconds for which a replica that failed is passed over while there are others: about one election.
+# The seconds for which other replicas are preferred to one that has failed. This is about the length of an election.
 FAILURE_COOLDOWN = 1.0
-# The same for a learned address that has never responded. It is probably private to the cluster's network.
+# The longer cooldown for a learned address that has never responded. It is probably private to the cluster's network.
 UNVERIFIED_COOLDOWN = 60.0
 
 
 class Endpoints:
-    """The replicas of one cluster, each as `host:port`."""
+    """The known replicas of one cluster as `host:port`, with the current leader and recent failures."""
 
     def __init__(
         self, texts: Iterable[str], *, fixed: bool = False, secure: bool = False, has_token: bool = False
     ) -> None:
-        """Take `host:port`, `http://host:port` or `https://host[:port]`. A text may hold several endpoints."""
+        """Parse endpoints such as `host:port`, `http://host:port` or `https://host[:port]`. One string may list several."""
         entries = [entry for text in texts for entry in split(text)]
         self._secure, self._has_unencrypted_token = secure, has_token and not secure
         self._rotation = list(dict.fromkeys(address(entry, secure=secure) for entry in entries))
@@ -54,7 +54,7 @@ class Endpoints:
         return sorted(filter(self.identity.is_accepted, self._rotation))
 
     def choose(self, tried: Container[str]) -> str | None:
-        """Choose the leader, else one that has not failed of late, else any; none when all were tried."""
+        """Choose an untried endpoint: the leader, else one without a recent failure, else any. Return None if none is left."""
         untried = [endpoint for endpoint in self._rotation if endpoint not in tried]
         preferred = [endpoint for endpoint in untried if self.is_preferred(endpoint)]
         if self._leader in preferred:
@@ -78,17 +78,17 @@ class Endpoints:
         self._term = 0
 
     def mark_succeeded(self, endpoint: str) -> None:
-        """Take note that a replica answered."""
+        """Record that a replica has served a call."""
         self._failed_at.pop(endpoint, None)
 
     def mark_failed(self, endpoint: str) -> None:
-        """Take note that a replica did not serve a call."""
+        """Record that a replica has failed to serve a call."""
         self._failed_at[endpoint] = time.monotonic()
         if endpoint == self._leader:
             self._leader = None
 
     def record_leader(self, leader: str, term: int) -> None:
-        """Take note of who leads, unless something newer is known."""
+        """Record the leader of `term`, unless a later term is known."""
         if not leader or term < self._term:
             return
         leader = address(leader, secure=self._secure)
@@ -104,7 +104,7 @@ class Endpoints:
 
 
 def split(text: str) -> list[str]:
-    """Give the endpoints in a text. Quotes are part of a variable where `docker run --env-file` sets it."""
+    """Split a list of endpoints at commas and whitespace. Drop quotes, which `docker run --env-file` leaves in values."""
     return [entry for entry in re.split(r"[\s,\"']+", text) if entry]
 
 
@@ -114,7 +114,7 @@ def has_https(texts: Iterable[str]) -> bool:
 
 
 def address(endpoint: str, *, secure: bool = False) -> str:
-    """Give an endpoint as `host:port`. It may begin with `https` if the client uses TLS."""
+    """Normalize an endpoint to `host:port`. `https://` is accepted only if `secure` is set."""
     parts = urlsplit(endpoint if "://" in endpoint else f"http://{endpoint}")
     try:
         port = parts.port if parts.port is not None else 443 if parts.scheme == "https" else 80

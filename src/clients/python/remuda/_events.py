@@ -1,7 +1,7 @@
-"""A watch that goes on: events in order, each once, whatever happens to the replica that sends them.
+"""Watches events, and delivers each one once and in order even if replicas fail.
 
-Every message has a token that resumes after it. When the stream breaks, it is opened elsewhere with the last token. What is no
-longer kept ends the watch with REVISION_COMPACTED, so nothing is skipped in silence.
+Every message carries a resume token. When a stream breaks, the watch resumes at another replica from the last token. If
+the cluster no longer has the next event, the watch fails with REVISION_COMPACTED rather than skipping it.
 """
 
 import asyncio
@@ -17,21 +17,21 @@ from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Unava
 from remuda.v1.event_pb2 import Event, WatchEventsRequest, WatchEventsResponse
 from remuda.v1.pool_pb2 import ListPoolsRequest, ListPoolsResponse
 
-# Seconds. Bookmarks come this often, so that a token is never older; a stream without them is dead.
+# The seconds between the replica's progress messages, and the seconds without a message after which a stream counts as dead.
 PROGRESS_INTERVAL = 2
 IDLE_TIMEOUT = 8.0
-# The answer to the opening call, and when a watch without a replica is given up.
+# The timeouts in seconds for opening a stream, and for finding any replica that serves the watch.
 OPEN_TIMEOUT = 5.0
 OUTAGE_TIMEOUT = 60.0
 
 
 class Events:
-    """Events as they happen. Iterate over it."""
+    """An iterator over a cluster's events."""
 
     def __init__(self, cluster: Cluster, request: WatchEventsRequest) -> None:
-        """Connect at the first event."""
+        """Prepare the watch. It connects when the first event is requested."""
         self.token = request.resume_token
-        """Pass it as `since` to go on after the last event that was given out, also in another process."""
+        """Pass this as `since` to resume after the last event that was yielded, even in another process."""
         self._cluster = cluster
         self._request = request
         self._request.progress_interval.seconds = PROGRESS_INTERVAL
@@ -42,7 +42,7 @@ class Events:
         self._backoff = Backoff()
         self._is_new_stream = True
         self._opening: asyncio.Task[Stream[WatchEventsResponse]] | None = None
-        # When the first replica failed since one has served the watch. Whoever reads slowly has not waited for one.
+        # When the current series of failures began. Time that the caller spends between reads does not count as an outage.
         self._failing_since: float | None = None
         self._partial_batch: list[Event] = []
         self._ready: deque[Event] = deque()
@@ -61,9 +61,9 @@ class Events:
         return event
 
     async def next(self) -> Event | None:
-        """Wait for the next event; none at the end of a watch that does not follow.
+        """Wait for the next event. Return None once the watch is closed, or has caught up with `follow=False`.
 
-        After an error that no replica served the watch, the next call tries again.
+        If this fails because no replica is available, you can call it again to resume.
         """
         while not self._ready:
             if self._is_finished:
@@ -74,7 +74,7 @@ class Events:
                 if not self._is_finished:
                     self._handle_error(exc)
             except asyncio.CancelledError:
-                # gRPC ends a stream whose reader is cancelled. The next call goes on after the last message.
+                # gRPC cancels a stream when its reader is cancelled. The next call resumes after the last message.
                 self._close_stream()
                 if not self._is_finished:
                     raise
@@ -84,7 +84,7 @@ class Events:
         return event
 
     async def close(self) -> None:
-        """Watch no further. This ends an iteration that goes on elsewhere."""
+        """Stop watching. This also ends an iteration in another task."""
         self._is_finished = True
         if self._opening:
             self._opening.cancel()
@@ -92,7 +92,7 @@ class Events:
 
     async def _read(self) -> None:
         if self._stream is None:
-            # A task of its own, so that `close` can end it.
+            # Use a separate task, so that `close` can cancel it.
             self._opening = asyncio.create_task(self._open())
             self._stream = await self._opening
             if self._is_finished:
@@ -113,7 +113,7 @@ class Events:
     async def _open(self) -> Stream[WatchEventsResponse]:
         request = self._request
         if not (request.resume_token or request.start_revision or request.no_follow):
-            # A stream that breaks before its first message would otherwise begin later than the caller asked for.
+            # Fix the start revision now. Otherwise events would be missed if the stream broke before its first message.
             now = await self._cluster.call(ListPoolsRequest(page_size=1), ListPoolsResponse)
             request.start_revision = now.response.header.revision + 1
         endpoint = self._cluster.endpoints.choose(self._tried)
@@ -151,7 +151,7 @@ class Events:
             self.token = self._next_token
 
     def _handle_error(self, exc: Error) -> None:
-        """Go on elsewhere after an error, unless it would be the same everywhere."""
+        """Prepare to reconnect after an error, or raise it if it is permanent or the outage has lasted too long."""
         self._close_stream()
         has_new_token = exc.code is StatusCode.UNAUTHENTICATED and self._cluster.token.refresh(self._metadata)
         if has_new_token or exc.reason == "SLOW_CONSUMER":
@@ -161,7 +161,7 @@ class Events:
         if not exc.is_passing:
             self._is_finished = True
             raise exc
-        # At the first contact, where no replica is left that could fit.
+        # Fail early if the watch has never connected, and TLS has failed with no other replica left to try.
         is_tls_mismatch = (
             exc.reason == TLS_FAILED
             and not self._request.resume_token

@@ -1,7 +1,7 @@
-"""Running commands of a lease on its worker, and staying with them: their output, their input and their end.
+"""Runs a command on a leased worker, sends its input, and follows its output until it exits.
 
-The worker's agent keeps the output, so a broken stream is opened again at the offsets that were seen, also after the agent was
-restarted, whose new endpoint the cluster knows. Input has offsets as well, so bytes that were sent twice arrive once.
+The agent stores the output, so a broken stream is reopened at the last offsets. That also works after the agent has
+restarted, in which case the cluster knows its new endpoint. Input has offsets too, so resending it does not duplicate it.
 """
 
 import asyncio
@@ -28,33 +28,33 @@ from remuda.v1 import lease_pb2
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
-# Seconds. One call: the agent waits up to 10 s for the command's start.
+# The timeout in seconds for one call. The agent waits up to 10 seconds for a command to start.
 CALL_TIMEOUT = 20.0
-# The answer to the opening of a stream.
+# The timeout in seconds for opening the output stream.
 OPEN_TIMEOUT = 10.0
-# An agent that restarts is back by then. The command runs on meanwhile.
+# The seconds for which an unreachable agent is retried, which allows for a restart. The command keeps running meanwhile.
 AGENT_OUTAGE_TIMEOUT = 60.0
 MIN_RETRY_DELAY = 0.05
 MAX_RETRY_DELAY = 1.0
-# The question where the agent is; output must not wait for it.
+# The timeouts for looking up the agent's endpoint. They are short, so that an unavailable cluster does not delay output.
 LEASE_LOOKUP_OPTIONS = CallOptions(2.0, 2.0)
-# The timeout for a signal that is sent during cleanup.
+# The timeout in seconds for a call during cleanup, such as a final signal.
 CLEANUP_TIMEOUT = 2.0
-# The time that a command has to exit after SIGTERM.
+# The seconds that a command has to exit after SIGTERM, once its timeout has expired.
 TERMINATE_GRACE_PERIOD = 5.0
-# Bytes of input in one call: half of what an agent takes.
+# The maximum bytes of input in one call, which is half of the agent's limit.
 INPUT_CHUNK_SIZE = 512 << 10
-# After input that the command has not read; a fast one has soon. Doubled up to the longest pause.
+# The initial delay in seconds when the agent's input buffer is full. It doubles up to MAX_RETRY_DELAY.
 INPUT_RETRY_DELAY = 0.004
-# Bytes that are left on the worker until the end of the lease: to remove them takes a call.
+# Up to this many bytes of a command's input and output stay on the worker until the lease ends, which saves a call.
 OUTPUT_REMOVAL_THRESHOLD = 64 << 10
 
 
 class Execution:
-    """A command of a lease: the one without an id, which any agent can run, or a further one."""
+    """One command under a lease. The job's first command has no id, which every agent supports. Later ones have an id."""
 
     def __init__(self, lease: Lease, outputs: tuple[Output, Output], name: str | None) -> None:
-        """Start nothing yet. The outputs are standard output and standard error."""
+        """Prepare a command without starting it. `outputs` holds its standard output and standard error."""
         self._lease = lease
         self._outputs = outputs
         self._started = asyncio.Event()
@@ -67,13 +67,13 @@ class Execution:
 
     @property
     def lost(self) -> int:
-        """Bytes of output that the agent could not keep."""
+        """The number of output bytes that the agent had to discard."""
         return sum(output.lost for output in self._outputs)
 
     async def run(
         self, request: execution_pb2.ExecuteRequest, stdin: bytes | Source | None, timeout: float | None
     ) -> execution_pb2.ExitStatus | None:
-        """Run a command to its end. None means that the time was over, and that the command was ended."""
+        """Run the command until it exits. Return None if it was stopped because `timeout` expired."""
         request.input = stdin is not None
         work = asyncio.create_task(self._start_and_follow(request, stdin))
         is_killed = False
@@ -93,7 +93,7 @@ class Execution:
                 await self.signal(SIGKILL)
             # If the task has failed since the timeout, this also keeps asyncio from logging its exception.
             work.cancel()
-            # See `remuda._loop.wait`: its exception knows this frame.
+            # Break the reference cycle through the task's exception. See `remuda._loop.wait`.
             del work
 
     async def _wait_for_start(self, work: "asyncio.Task[Any]") -> bool:
@@ -110,7 +110,7 @@ class Execution:
         return await self.follow(stdin)
 
     async def while_held(self, work: Awaitable[T]) -> T:
-        """Do something that ends early, with an error, when no command can run under the lease any more."""
+        """Await `work`, but cancel it and raise the lease's error if the lease is lost or the job is interrupted."""
         task = asyncio.ensure_future(work)
         lease_lost = asyncio.create_task(self._lease.error_event.wait())
         try:
@@ -127,7 +127,7 @@ class Execution:
             del task
 
     async def is_agent_reachable(self) -> bool:
-        """Wait until the agent answers, and say whether it did, whatever it said."""
+        """Return whether the agent responds before the retries run out. A permanent error counts as a response."""
         try:
             await self._call(execution_pb2.GetExecutionRequest(**self._identifier), execution_pb2.GetExecutionResponse)
         except Error as exc:
@@ -135,11 +135,11 @@ class Execution:
         return True
 
     async def prepare_root(self, request: execution_pb2.PrepareRootRequest) -> execution_pb2.PrepareRootResponse:
-        """Ask once for the lease's root, and return the progress of its preparation."""
+        """Ask the agent to prepare the lease's root file system, and return its progress so far."""
         return await self._call(request, execution_pb2.PrepareRootResponse, is_secret=request.HasField("login"))
 
     async def start(self, request: execution_pb2.ExecuteRequest) -> execution_pb2.ExecuteResponse:
-        """Start a command."""
+        """Ask the agent to start the command."""
         request.MergeFrom(execution_pb2.ExecuteRequest(**self._identifier))
         self._lease.has_requested_command = True
         response = await self._call(request, execution_pb2.ExecuteResponse, on_send=self._lease.record_command_sent)
@@ -147,7 +147,7 @@ class Execution:
         return response
 
     async def follow(self, stdin: bytes | Source | None) -> execution_pb2.ExitStatus:
-        """Stay with a command that was started: write all its input, take its output, and give its end."""
+        """Send all input to the running command, forward its output, and return its exit status."""
         reading = asyncio.create_task(self.read())
         writing = asyncio.create_task(self._write_all(stdin))
         try:
@@ -156,7 +156,7 @@ class Execution:
                 writing.result()
             return await reading
         except Exception:
-            # Its input cannot be read, or its output has nowhere to go, such as on a full disk, and nobody waits for it.
+            # Nothing follows the command any more, for example because its output could not be written, so kill it.
             await self.signal(SIGKILL)
             raise
         finally:
@@ -164,25 +164,25 @@ class Execution:
                 stdin.close()
             for task in (reading, writing):
                 task.cancel()
-            # See `remuda._loop.wait`: their exceptions know this frame.
+            # Break the reference cycles through the tasks' exceptions. See `remuda._loop.wait`.
             del reading, writing, task
 
     async def _write_all(self, stdin: bytes | Source | None) -> None:
         if stdin is None:
             return
-        # Where that fails the command has ended or reads no more, and its status says the rest.
+        # A write fails if the command has exited or stopped reading. Its exit status then reports any problem.
         with suppress(Error):
             while isinstance(stdin, Source) and (chunk := await stdin.read()):
                 await self.write(chunk)
             await self.write(b"" if isinstance(stdin, Source) else stdin, end=True)
 
     def check_held(self) -> None:
-        """Raise an error if no command can run under the lease any more."""
+        """Raise an error if the lease is lost or the job was interrupted."""
         if self._lease.error:
             raise self._lease.error
 
     async def signal(self, number: int) -> None:
-        """Send a signal during cleanup, and give up soon if the agent is unreachable. The return ends the command too."""
+        """Send a signal during cleanup. Give up soon on an unreachable agent, since returning the worker stops the command."""
         if _fork.is_forked_child():
             return
         request = execution_pb2.SignalExecutionRequest(**self._identifier, signal=number)
@@ -216,11 +216,11 @@ class Execution:
             return False
         finally:
             sending.cancel()
-            # See `remuda._loop.wait`: their exceptions refer to this frame.
+            # Break the reference cycles through the tasks' exceptions. See `remuda._loop.wait`.
             del sending, following
 
     async def read(self) -> execution_pb2.ExitStatus:
-        """Take the output until the command has ended, and give its end."""
+        """Forward the output until the command exits, reconnecting if necessary. Return its exit status."""
         outage, delay = None, MIN_RETRY_DELAY
         while True:
             stream = None
@@ -252,7 +252,7 @@ class Execution:
         return await _rpc.Stream.open(await self._agent(), request, execution_pb2.AttachExecutionResponse, OPEN_TIMEOUT)
 
     async def _remove_output(self) -> None:
-        """Give back the space on the worker of what was read."""
+        """Ask the agent to delete the command's stored input and output, if they are large enough to matter."""
         if (
             "execution" in self._identifier
             and self._input_offset + sum(output.offset for output in self._outputs) > OUTPUT_REMOVAL_THRESHOLD
@@ -262,9 +262,9 @@ class Execution:
                 await _rpc.send(await self._agent(), request, execution_pb2.RemoveOutputResponse, CLEANUP_TIMEOUT)
 
     async def write(self, data: bytes, *, end: bool = False) -> None:
-        """Write to the command's input, and close it with `end`. Waits until the agent has taken all."""
+        """Write to standard input, and wait until the agent has accepted all of `data`. With `end`, close it afterwards."""
         if not self._is_input_offset_known:
-            # A part of what was written last may have arrived. Without this it would be taken for the beginning of `data`.
+            # An interrupted write may have arrived in part. Ask for the offset, or the agent would skip the start of `data`.
             self._input_offset = await self._write(b"", end=False)
         self._is_input_offset_known = False
         remaining, delay = memoryview(data), INPUT_RETRY_DELAY
@@ -281,7 +281,7 @@ class Execution:
             if taken:
                 delay = INPUT_RETRY_DELAY
             else:
-                # The command has not read what it was given.
+                # The agent's buffer is full, because the command has not read its earlier input yet.
                 await asyncio.sleep(delay)
                 delay = min(delay * 2, MAX_RETRY_DELAY)
 
@@ -297,7 +297,7 @@ class Execution:
         is_secret: bool = False,
         on_send: Callable[[], None] | None = None,
     ) -> M:
-        """Repeat a call until the agent answers. Every call may be repeated."""
+        """Call the agent, retrying transient errors. All calls to an agent are idempotent."""
         outage, delay = Outage(AGENT_OUTAGE_TIMEOUT), MIN_RETRY_DELAY
         while True:
             endpoint = self._lease.execution_endpoint
@@ -333,10 +333,11 @@ class Execution:
     def _translate_error(self, exc: Error) -> Error:
         """Translate the errors whose reason would mislead the caller."""
         if exc.reason == "OUTPUT_NOT_KEPT":
-            # A relaying replica checks the proof by listing the job's commands, which fails like this after its end.
+            # A relaying replica checks the proof by listing the job's commands, which gives this error once the job has
+            # ended.
             message = f"the lease with epoch {self._lease.epoch} is not the worker's current lease"
             return LeaseLost("STALE_LEASE", message, grpc.StatusCode.FAILED_PRECONDITION, facts=exc.facts)
-        # An agent that knows no ids misses the lease, because it is nested in a field that the agent does not know.
+        # An agent without support for ids reports a missing lease, because the lease is nested in a field that it ignores.
         violations = exc.message.split("; ") if exc.reason == "INVALID_FIELD" else []
         if "execution" in self._identifier and any(each.startswith("lease: ") for each in violations):
             message = (
@@ -356,7 +357,7 @@ class Execution:
         return await _agent.connect(self._lease.cluster, self._lease.proof, endpoint)
 
     async def _back_off_and_locate_agent(self, delay: float, outage: Outage | None) -> float:
-        """Wait a little, and ask the cluster where the agent is. Gives the next pause."""
+        """Wait for about `delay` seconds, and ask the cluster for the agent's current endpoint. Return the next delay."""
         await asyncio.sleep(delay * random.uniform(0.5, 1))
         request = lease_pb2.GetLeaseRequest(worker=self._lease.worker)
         try:

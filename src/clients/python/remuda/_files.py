@@ -1,7 +1,7 @@
-"""Files of a copy: one side reads them, the other puts them in their place.
+"""Writes local files to a copy stream, and unpacks such a stream into local files.
 
-`src/transfer` does the same on workers and for the command line, and says why it is done so. What goes between the two is
-described in `copy.proto`.
+This mirrors `src/transfer`, which workers and the command line use, and which explains the design. `copy.proto` describes
+the stream's format.
 """
 
 import errno
@@ -20,58 +20,58 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from remuda._lease import log
 from remuda.agent.v1 import copy_pb2
 
-# Bytes that are written at once, which one call takes to a worker; of content in one part; and of a part that is read.
+# The bytes that the sender passes on at a time, the file content in one part, and the largest part that the receiver accepts.
 WRITE_SIZE = 512 << 10
 MAX_DATA_BYTES = 250 << 10
 MAX_PART_BYTES = (1 << 20) + (64 << 10)
-# The largest page of memory: the size that files in `/sys` claim.
+# Files in `/sys` report the size of a memory page, which is at most this.
 MAX_PAGE_SIZE = 64 << 10
-# Of a number's bytes all but the last one have this bit.
+# The bit that is set in every byte of a varint except the last.
 VARINT_CONTINUATION = 0x80
-# Links that are followed one after another, as by the kernel.
+# The longest chain of symlinks that is followed, which is the same as in Linux.
 MAX_SYMLINK_DEPTH = 40
 NANOSECONDS_PER_SECOND = 10**9
 
 
 class Report:
-    """Takes note of files that were not copied."""
+    """Collects the failures of a copy, so that one bad file does not stop the others."""
 
     def __init__(self) -> None:
-        """Nothing has failed yet."""
+        """Create an empty report."""
         self._failures: list[str] = []
 
     def add_file_failure(self, path: Path, cause: OSError | str) -> None:
-        """One file is missing."""
+        """Record that one file could not be copied."""
         self._failures.append(f"{path}: {_describe(cause)}")
 
     def add_failure(self, message: str) -> None:
-        """Several are, or the whole copy."""
+        """Record a failure that is described by a complete message."""
         self._failures.append(message)
 
     def check(self) -> None:
-        """Raise an error if any file is missing."""
+        """Raise `OSError` if any failure was recorded."""
         if self._failures:
             raise OSError("; ".join(self._failures))
 
 
 def destination_name(path: str) -> str:
-    """Say what a copy is called in a folder that it comes into; nothing where only the content is meant."""
+    """Return the name that `path` gets inside a target directory, or "" if only its contents are copied."""
     name = path.rstrip("/").rpartition("/")[2]
     return "" if name in (".", "..") else name
 
 
 class Sender:
-    """Writes files into a stream."""
+    """Writes files to a copy stream."""
 
     def __init__(self, write: Callable[[bytes], None], report: Report) -> None:
-        """Write with this function."""
+        """Pass the stream to `write` in chunks, and record failures in `report`."""
         self._write = write
         self._report = report
         self._buffer = bytearray()
         self._hard_links: dict[tuple[int, int], bytes] = {}
 
     def send(self, source: str) -> None:
-        """Send a file or folder, and the end of the copy."""
+        """Send a file or directory, followed by the end marker of the stream."""
         path = Path(source)
         name = destination_name(source.replace(os.sep, "/"))
         try:
@@ -109,7 +109,7 @@ class Sender:
         file = copy_pb2.CopiedFile(
             name=os.fsencode(name),
             kind=kind,
-            # With another owner the other bits would mean something else.
+            # Drop the setuid and setgid bits, because the copy has a different owner.
             mode=info.st_mode & 0o1777,
             modified=Timestamp(seconds=seconds, nanos=nanos),
             target=target,
@@ -163,7 +163,7 @@ class Sender:
                 self._send_until_eof(path, file)
                 return
             try:
-                # One that grows is sent as long as it was.
+                # If the file grows meanwhile, only its original length is sent.
                 size = self._send_content(file, info)
             except OSError as exc:
                 self._report.add_file_failure(path, exc)
@@ -190,14 +190,14 @@ class Sender:
         self._add(copy_pb2.CopyPart(data=copy_pb2.CopiedData(offset=offset, data=data)))
 
     def _send_stream(self, path: Path, name: str) -> None:
-        """Send what comes from a pipe."""
+        """Send everything that can be read from a pipe or device as a regular file."""
         with path.open("rb", buffering=0) as file:
             begin = copy_pb2.CopiedFile(name=os.fsencode(name), kind=copy_pb2.FILE_KIND_FILE, mode=0o644)
             self._add(copy_pb2.CopyPart(begin=begin))
             self._send_until_eof(path, file)
 
     def _send_until_eof(self, path: Path, file: BinaryIO) -> None:
-        """Send the content of a file that has no size, and its end."""
+        """Send the content of a file whose size is unknown, and end its entry."""
         offset = 0
         try:
             while data := file.read(MAX_DATA_BYTES):
@@ -211,14 +211,14 @@ class Sender:
 
 
 def _is_generated(file: int, info: os.stat_result) -> bool:
-    """Whether the kernel makes a file's content as it is read, as in `/proc` and `/sys`, so that its size says nothing."""
+    """Return whether the kernel generates the file's content, as in `/proc` and `/sys`, so that its size is meaningless."""
     if not hasattr(os, "fstatvfs"):
         return False
     return info.st_blocks == 0 and info.st_size <= MAX_PAGE_SIZE and os.fstatvfs(file).f_blocks == 0
 
 
 def _data_ranges(file: int, info: os.stat_result) -> Iterator[tuple[int, int]]:
-    """Say where a file has content, and where holes."""
+    """Yield the start and end of each range of a file that contains data, skipping holes."""
     size, offset = info.st_size, 0
     if not hasattr(os, "SEEK_DATA") or info.st_blocks * 512 >= size:
         yield 0, size
@@ -229,7 +229,7 @@ def _data_ranges(file: int, info: os.stat_result) -> Iterator[tuple[int, int]]:
             end = min(os.lseek(file, begin, os.SEEK_HOLE), size)
         except OSError as exc:
             if exc.errno != errno.ENXIO:
-                # The file system does not know.
+                # The file system cannot report holes, so treat the rest as data.
                 yield offset, size
             return
         yield begin, end
@@ -237,22 +237,22 @@ def _data_ranges(file: int, info: os.stat_result) -> Iterator[tuple[int, int]]:
 
 
 class Receiver:
-    """Takes a stream apart into a folder of its own, and puts all in place once it is complete."""
+    """Unpacks a copy stream into a staging directory, and moves the files into place once the stream is complete."""
 
     def __init__(self, target: str, read: Callable[[], bytes], report: Report) -> None:
-        """Read with this function, which gives nothing at the end."""
+        """Get the stream from `read`, which returns empty bytes at the end, and record failures in `report`."""
         self._target = Path(target)
         self._has_trailing_slash = target.endswith(("/", os.sep))
         self._read = read
         self._report = report
         self._buffer = bytearray()
-        # What has arrived: its place in the folder, and its name.
+        # The path in the staging directory and the name of each top-level entry.
         self._top_level_entries: list[tuple[Path, str]] = []
-        # What could not be made, of which nothing more is taken.
+        # Entries that could not be created. Their content and children are skipped.
         self._skipped: set[Path] = set()
 
     def receive(self) -> None:
-        """Take the copy. An error means that nothing was changed."""
+        """Receive the copy. If the stream is invalid or truncated, the target is unchanged, unless it is a pipe or device."""
         if (
             self._target.exists()
             and not self._target.is_dir()
@@ -276,13 +276,13 @@ class Receiver:
         except OSError as exc:
             if not self._target.exists() or exc.errno not in (errno.EACCES, errno.EPERM, errno.EROFS):
                 raise
-            # What is there may be written to where nothing can be made beside it.
+            # The target may be writable even though its directory is not.
             parent = Path(tempfile.gettempdir())
             (parent / name).mkdir(0o700)
         return parent / name
 
     def _parts(self) -> Iterator[copy_pb2.CopyPart]:
-        """Give the parts up to the last one."""
+        """Yield the stream's parts up to its end marker."""
         while True:
             length = shift = 0
             while True:
@@ -295,7 +295,7 @@ class Receiver:
                 raise OSError("invalid copy stream: a message is too long")
             part = copy_pb2.CopyPart.FromString(self._read_exactly(length))
             if part.HasField("done"):
-                # Who sends is to see its own end before that of the copy.
+                # Drain the stream, so that the sender finishes before the copy is reported as complete.
                 while self._read():
                     pass
                 return
@@ -312,7 +312,7 @@ class Receiver:
         return taken
 
     def _write_to_stream(self, stream: BinaryIO) -> None:
-        """Write one file into what cannot be replaced, such as a pipe, as it comes."""
+        """Write a single file directly to a target that cannot be replaced, such as a pipe."""
         written = 0
         for part in self._parts():
             if part.HasField("begin") and part.begin.kind != copy_pb2.FILE_KIND_FILE:
@@ -348,7 +348,7 @@ class Receiver:
                     file.close()
 
     def _enter(self, current: Path, name: str, parent: copy_pb2.CopiedFile | None) -> Path:
-        """Go on to a file. A name is one name, so that nothing is made outside the folder."""
+        """Return the staging path for a new entry. Reject names that could lead outside the staging directory."""
         if parent is not None and parent.kind != copy_pb2.FILE_KIND_FOLDER:
             raise OSError("invalid copy stream: the parent of an entry is not a directory")
         is_first = parent is None
@@ -380,7 +380,7 @@ class Receiver:
         return None
 
     def _create_special(self, path: Path, file: copy_pb2.CopiedFile) -> None:
-        """Make a link or a pipe, which not all file systems have."""
+        """Create a symlink, hard link or named pipe. Not every file system supports them, so a failure is only recorded."""
         try:
             if file.kind == copy_pb2.FILE_KIND_LINK:
                 path.symlink_to(os.fsdecode(file.target))
@@ -403,7 +403,7 @@ class Receiver:
             self._skipped.add(path)
 
     def _resolve_hard_link(self, target: str) -> Path:
-        """Find a file of this copy that came before."""
+        """Return the staging path of the earlier file that a hard link refers to."""
         info = self._top_level_entries[-1][0]
         for name in target.split("/"):
             if not _is_plain_name(name) or not stat.S_ISDIR(info.lstat().st_mode):
@@ -420,14 +420,14 @@ class Receiver:
         root = self._target.resolve()
         for path, name in self._top_level_entries:
             if not os.path.lexists(path):
-                # It was cut, and reported.
+                # The entry could not be read or created, which has already been reported.
                 continue
             target = self._target
             if target_is_directory:
                 # Without a name, the entry must not replace a symlink through which the destination was named.
                 target = target / name if name else root
             elif self._has_trailing_slash and (len(self._top_level_entries) > 1 or not path.is_dir()):
-                # One that is asked for by a slash.
+                # A trailing slash asks for a directory, so create it.
                 target.mkdir(exist_ok=True)
                 target /= name
             elif resolved := _follow_symlinks(target):
@@ -436,14 +436,14 @@ class Receiver:
 
 
 class _Installer:
-    """Puts files in their place. No link leads it out of `bounds`: an earlier copy may have brought it."""
+    """Moves staged files into place. Symlinks that lead outside `root`, perhaps from an earlier copy, are not followed."""
 
     def __init__(self, root: Path, report: Report) -> None:
         self._root = root
         self._report = report
 
     def put(self, new: Path, target: Path, *, keep_metadata: bool = False) -> None:
-        """Put a file or folder in its place. `is_named`: the folder there keeps its own times and rights."""
+        """Move `new` to `target`. With `keep_metadata`, an existing directory there keeps its times and permissions."""
         try:
             self._put(new, target, keep_metadata=keep_metadata)
         except OSError as exc:
@@ -476,7 +476,7 @@ class _Installer:
             raise OSError("cannot replace a special file")
 
     def merge(self, new: Path, target: Path, metadata: os.stat_result | None) -> None:
-        """Move what is in a folder into another one."""
+        """Move the entries of the directory `new` into `target`, and then apply `metadata` to `target` if it is given."""
         new.chmod(0o700)
         if metadata:
             # An earlier copy may have made the directory read-only. It gets its final mode below.
@@ -489,17 +489,17 @@ class _Installer:
 
 
 def _replace(new: Path, target: Path, info: os.stat_result, installer: _Installer) -> None:
-    """Give a file its place, in which there is nothing, or what may go."""
+    """Move `new` to `target`, which does not exist or may be replaced."""
     is_directory = stat.S_ISDIR(info.st_mode)
     if is_directory:
-        # Only then can it be moved.
+        # Moving a directory requires write permission on it.
         new.chmod(info.st_mode & 0o1777 | 0o700)
     try:
         new.replace(target)
         if is_directory:
             target.chmod(info.st_mode & 0o1777)
     except OSError:
-        # In another file system, in a folder that is closed, or itself the place of a mount.
+        # Renaming fails across file systems, in a read-only directory and onto a mount point, so copy instead.
         if is_directory:
             target.mkdir()
             installer.merge(new, target, info)
@@ -510,7 +510,7 @@ def _replace(new: Path, target: Path, info: os.stat_result, installer: _Installe
 
 
 def _overwrite(new: Path, target: Path, info: os.stat_result) -> None:
-    """Write a file's content into the one that is there, or into a new one."""
+    """Copy the content of `new` into `target`, which is created if it does not exist."""
     is_new = not target.exists()
     try:
         with new.open("rb") as source, target.open("wb") as destination:
@@ -539,7 +539,7 @@ def _is_plain_name(name: str) -> bool:
 
 
 def _apply_metadata(path: Path, file: copy_pb2.CopiedFile) -> None:
-    """Give a file its times and rights, as far as the file system has such."""
+    """Set a file's modification time and permissions, if the file system supports them."""
     if file.kind == copy_pb2.FILE_KIND_SAME:
         return
     with suppress(OSError, NotImplementedError):
@@ -559,7 +559,7 @@ def _copy_metadata(path: Path, info: os.stat_result) -> None:
 
 
 def _follow_symlinks(path: Path) -> Path | None:
-    """Say where a path leads; None where it is an open file, as behind `/dev/stdout`."""
+    """Follow a chain of symlinks. Return None if it leads to a file descriptor, as `/dev/stdout` does."""
     for _ in range(MAX_SYMLINK_DEPTH):
         if not path.is_symlink():
             return path
@@ -571,7 +571,7 @@ def _follow_symlinks(path: Path) -> Path | None:
 
 
 def _write(file: BinaryIO, data: bytes) -> int:
-    """Write all. Without a buffer a file may take a part."""
+    """Write all of `data`, since an unbuffered file may accept only part of it. Return its length."""
     remaining = memoryview(data)
     while remaining:
         remaining = remaining[file.write(remaining) :]
@@ -579,13 +579,13 @@ def _write(file: BinaryIO, data: bytes) -> int:
 
 
 def _is_staging_name(name: str) -> bool:
-    """Whether this is the folder of another copy that is on its way."""
+    """Return whether `name` is the staging directory of another copy."""
     suffix = name.removeprefix(".remuda-")
     return suffix != name and len(suffix) == 32 and all(character in "0123456789abcdef" for character in suffix)  # noqa: PLR2004
 
 
 def _remove_staging_directory(staging: Path) -> None:
-    """Remove what has not come to its place, also from folders that are closed."""
+    """Remove the staging directory, including any read-only directories in it."""
     for directory, _, _ in os.walk(staging):
         Path(directory).chmod(0o700)
     shutil.rmtree(staging, ignore_errors=True)

@@ -25,7 +25,7 @@ class Identity:
     """The cluster of a client, and the cluster that each endpoint has shown."""
 
     def __init__(self, configured: Iterable[str], clock: Callable[[], float] = time.monotonic) -> None:
-        """Take the endpoints that the program has named."""
+        """Start without a cluster. `configured` are the endpoints that the program passed in."""
         self.configured = frozenset(configured)
         self.cluster = ""
         self._clock = clock

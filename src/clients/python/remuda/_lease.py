@@ -1,7 +1,7 @@
-"""A lease from its grant to its end: the proof of holding it, its renewal in the background, and its return.
+"""Holds a lease: its proof of ownership, its background renewal and its return.
 
-The client makes the secret; the cluster sees only its hash until it is presented. A lease counts as lost when the cluster says
-so, never because the cluster is silent.
+The client generates the lease's secret, and sends only its hash with the acquire. A lease counts as lost only when the
+cluster says so, and never because the cluster is unreachable.
 """
 
 import asyncio
@@ -18,15 +18,16 @@ from remuda.v1.worker_pb2 import Lease as GrantedLease
 
 log = logging.getLogger("remuda")
 
-# Seconds. All attempts of one renewal, and the least for one of them: an answer needs a commit.
+# The timeout in seconds for a whole renewal, and the minimum for one attempt, which must allow for a commit.
 RENEWAL_TIMEOUT = 5.0
 MIN_ATTEMPT_TIMEOUT = 0.3
-# After a renewal that had no answer, and after one that said that the job is gone.
+# The seconds until the next renewal after one has failed, and after one has reported that the job was interrupted.
 RETRY_DELAY = 0.2
 INTERRUPTED_RENEWAL_INTERVAL = 5.0
-# Between two looks at the clock: timers stand still while the machine sleeps, and leases do not.
+# The longest sleep in seconds between checks of the clock. Timers stop while the machine is suspended, but leases still
+# expire.
 CLOCK_CHECK_INTERVAL = 2.0
-# A worker that is not returned stays away until its lease ends, so its return is tried for longer than other calls.
+# Returns are retried for longer than other calls, because the worker is otherwise unavailable until its lease expires.
 RETURN_OPTIONS = CallOptions(30.0, 5.0)
 LEASE_LOST_REASONS = ("STALE_LEASE", "LEASE_ENDED", "WRONG_SECRET", "WRONG_STATE")
 
@@ -35,7 +36,7 @@ class Lease:
     """A lease that this client holds."""
 
     def __init__(self, cluster: Cluster, granted: GrantedLease, secret: bytes) -> None:
-        """Hold what was granted; it is not renewed yet."""
+        """Wrap a granted lease. It is not renewed until `start_renewing` is called."""
         self.cluster = cluster
         self.worker = granted.worker
         self.job = granted.job_id
@@ -46,10 +47,10 @@ class Lease:
             worker=granted.worker, epoch=granted.epoch, secret=secret, granted_revision=granted.granted_revision
         )
         self.error: Error | None = None
-        """Why no job can run under this lease any more."""
+        """The error to raise once the lease is lost or the job was interrupted."""
         self.error_event = asyncio.Event()
         self.valid_until = 0.0
-        """The boot time before which the lease cannot run out."""
+        """The `boot_time` until which the lease is certainly valid."""
         self.renew_at = boot_time()
         self.is_over = False
         self.has_requested_command = False
@@ -67,17 +68,17 @@ class Lease:
         self.has_sent_command = True
 
     def start_renewing(self) -> None:
-        """Renew the lease in the background for as long as this object is in use."""
+        """Renew the lease in the background until it ends or this object is garbage collected."""
         task = asyncio.create_task(_renew_periodically(weakref.ref(self)))
         _RENEWAL_TASKS.add(task)
         task.add_done_callback(_RENEWAL_TASKS.discard)
 
     async def renew(self) -> None:
-        """Renew the lease once, and take note of the answer."""
+        """Renew the lease once, and record the result."""
         renewal = lease_pb2.Renewal(worker=self.worker, epoch=self.epoch, secret=self.proof.secret)
         attempt = CallOptions().attempt
         if remaining := max(0.0, self.valid_until - boot_time()):
-            # A replica that is silent must leave time for the others.
+            # Leave enough time to try other replicas if one does not respond.
             attempt = min(attempt, max(remaining / 4, MIN_ATTEMPT_TIMEOUT))
         renewed = await self.cluster.call(
             lease_pb2.RenewLeasesRequest(renewals=[renewal]),
@@ -99,7 +100,7 @@ class Lease:
         else:
             granted = result.granted.ToTimedelta().total_seconds()
             self.renew_at = boot_time() + min(result.renew_after.ToTimedelta().total_seconds(), granted / 2)
-            # Less a tick of log time, and a hundredth for two clocks that do not run alike.
+            # Subtract one tick of log time, and 1% for clock drift.
             self.valid_until = max(self.valid_until, sent_at + granted * 0.99 - 0.1)
 
     def _fail(self, error: Error) -> None:
@@ -109,7 +110,7 @@ class Lease:
         self.error_event.set()
 
     async def give_back(self, outcome: str, exit_code: int | None, *, not_started: bool = False) -> str:
-        """End the lease, and give the name of the return that begins."""
+        """Return the worker. The result is the name of the return, by which its cleaning can be followed."""
         request = lease_pb2.ReturnWorkerRequest(
             worker=self.worker,
             job_id=self.job,
@@ -132,12 +133,12 @@ class Lease:
         return response.return_name
 
     def _was_returned(self, exc: Error) -> bool:
-        """Whether a refused return says that this very return was made: only so many first answers are kept."""
+        """Return whether the error shows that an earlier attempt returned the worker, and only its response was forgotten."""
         ended = (exc.reason, exc.facts.get("cause"), exc.facts.get("job_id"))
         return "return" in exc.facts and ended == ("LEASE_ENDED", "RETURNED", self.job)
 
 
-# asyncio itself keeps no task alive.
+# asyncio holds only weak references to tasks, so this set keeps them alive.
 _RENEWAL_TASKS: set[asyncio.Task[None]] = set()
 
 
@@ -151,7 +152,7 @@ async def _renew_periodically(lease_ref: "weakref.ref[Lease]") -> None:
             try:
                 await lease.renew()
             except Exception as exc:  # noqa: BLE001
-                # Whatever it is, another try costs nothing, and the end of this task would cost the worker.
+                # Retry after any error, because the lease would expire if this task ended.
                 if not lease.cluster.channels.is_closed:
                     log.warning("renewal failed, trying again: %s", exc)
                 lease.renew_at = boot_time() + RETRY_DELAY

@@ -1,4 +1,4 @@
-"""The event loop of programs without asyncio: one for all clients, in a thread of its own, once it is needed."""
+"""The background event loop that all blocking clients share."""
 
 import asyncio
 import atexit
@@ -15,22 +15,22 @@ from remuda._threads import EXECUTOR
 
 T = TypeVar("T")
 
-# pytest then shows the caller's line, not those of this module.
+# Hide this module's frames in pytest's tracebacks.
 __tracebackhide__ = True
 
-# Seconds for a call that was interrupted, and for all calls at the end of the process, to take back what they have begun.
+# The seconds that cancelled calls get to clean up, after an interrupt and at exit.
 CLEANUP_TIMEOUT = 3.0
 
 
 class _Loop:
-    """The event loop, once it is needed."""
+    """An event loop in a daemon thread, which is started on first use."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._has_stopped = False
-        # Python makes the calls that were registered last first, and those of the program may still need the loop.
+        # Register at import time. Handlers run in reverse order, so the program's own handlers can still use the loop.
         atexit.register(self._stop)
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(after_in_child=self._reset_after_fork)
@@ -46,23 +46,23 @@ class _Loop:
                 loop = asyncio.new_event_loop()
                 loop.set_default_executor(EXECUTOR)
                 self._thread = threading.Thread(target=loop.run_forever, name="remuda", daemon=True)
-                # This fails where the system, or Python at its end, has no more threads.
+                # This fails if the system has run out of threads, or if the interpreter is shutting down.
                 self._thread.start()
                 self._loop = loop
             return self._loop
 
     @property
     def is_current_thread(self) -> bool:
-        """Whether this is the loop's own thread."""
+        """Whether the caller is running in the loop's thread."""
         return threading.current_thread() is self._thread
 
     @property
     def has_stopped(self) -> bool:
-        """Whether the process ends."""
+        """Whether the loop has been stopped because the process is exiting."""
         return self._has_stopped
 
     def submit(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Begin something that nobody waits for, if there is still a loop for it, also in the loop's own thread."""
+        """Schedule a coroutine from any thread, without waiting for it and ignoring its errors. Drop it if there is no loop."""
 
         async def run() -> None:
             with suppress(Exception):
@@ -74,7 +74,7 @@ class _Loop:
             asyncio.run_coroutine_threadsafe(run(), self._loop)
 
     def _reset_after_fork(self) -> None:
-        """Forget what a fork has not taken along: the thread, and whoever held the lock."""
+        """Reset the state in a forked child, where the loop's thread does not exist and the lock may be held."""
         if self._loop is not None:
             # Destroying a task would run its `finally` blocks, which act on the parent's connections.
             _fork.leak((self._loop, asyncio.all_tasks(self._loop)))
@@ -101,11 +101,11 @@ LOOP = _Loop()
 
 
 def wait(awaitable: Awaitable[T]) -> T:
-    """Wait for something of the event loop. An interruption ends it there, too."""
+    """Run `awaitable` in the background loop and return its result. An interrupt such as Ctrl-C cancels it."""
     try:
         loop = LOOP.get()
     except RuntimeError:
-        # Python warns of a coroutine that nobody awaits.
+        # Avoid Python's warning about a coroutine that was never awaited.
         cast("Coroutine[Any, Any, T]", awaitable).close()
         raise
     result: Future[T] = Future()
@@ -129,6 +129,6 @@ def wait(awaitable: Awaitable[T]) -> T:
             raise exc
         return result.result()
     finally:
-        # The exception knows this frame and, through it, all that its callers hold. A worker among that would be renewed until
-        # Python looks for such circles.
+        # Break the reference cycle between the exception and this frame. It would keep the callers' variables alive, so a
+        # worker among them would be renewed until the next garbage collection.
         exc, result = None, Future()

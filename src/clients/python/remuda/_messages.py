@@ -1,7 +1,7 @@
-"""Message classes from the descriptors that the build wrote down.
+"""Builds the message classes from the descriptors that `hatch_build.py` embeds in each `_pb2` module.
 
-What protoc itself generates works only with the protobuf of its own major version and the next one. Descriptors work with
-all, and other packages beside this one may need any of them.
+Code that protoc generates works with only two major versions of protobuf. Descriptors work with all of them, so this
+package does not conflict with others that need a particular version.
 """
 
 from importlib import import_module
@@ -12,7 +12,7 @@ from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 
 
 def define(module: dict[str, Any]) -> None:
-    """Put the messages and enums of the `.proto` file that a module describes into that module."""
+    """Define the messages and enums of a `_pb2` module, given its globals."""
     descriptor: bytes = module["DESCRIPTOR"]
     for imported in descriptor_pb2.FileDescriptorProto.FromString(descriptor).dependency:
         import_module(imported.removesuffix(".proto").replace("/", ".") + "_pb2")

@@ -1,4 +1,4 @@
-"""What a command reads and writes: it is kept, dropped, passed on as it comes, or a file's, as with `subprocess`."""
+"""Connects a command's input and output to local files, pipes and buffers, in the same way as `subprocess`."""
 
 import asyncio
 import codecs
@@ -17,27 +17,28 @@ from remuda._threads import run_in_thread
 from remuda.agent.v1.execution_pb2 import OutputChunk
 
 Redirect = int | IO[Any] | None
-"""`subprocess.PIPE`, `subprocess.DEVNULL`, a file, its descriptor, or None for this process's own output."""
+"""`subprocess.PIPE`, `subprocess.DEVNULL`, a file object, a file descriptor, or None for the default."""
 
-# Bytes that wait in a pipe before the command is held up; and where its reader waits for the other pipe.
+# The bytes that a pipe buffers before it applies backpressure. The higher limit applies while the caller is reading the
+# command's other pipe, which could otherwise deadlock.
 PIPE_LIMIT = 1 << 20
 UNREAD_PIPE_LIMIT = 64 << 20
-# Bytes of a file that are read at once.
+# The bytes to read from a file or pipe at a time.
 CHUNK_SIZE = 256 << 10
-# Seconds before a file that had no room is tried again, and milliseconds between two looks whether it is read in vain.
+# The seconds before a full non-blocking file is retried, and the milliseconds between checks whether input is still needed.
 WRITE_RETRY_DELAY = 0.01
 INPUT_POLL_INTERVAL_MS = 200
 
 
 @dataclass(frozen=True)
 class TextCodec:
-    """How bytes become text and back. Ends of lines are read as with `subprocess`: each becomes a newline."""
+    """The encoding of a command's streams in text mode. As in `subprocess`, all line endings are read as newlines."""
 
     encoding: str | None = None
     errors: str | None = None
 
     def __post_init__(self) -> None:
-        """Refuse what does not exist before a command runs, not when it has ended."""
+        """Reject an unknown encoding or error handler now, rather than after the command has run."""
         codecs.lookup(self._encoding)
         codecs.lookup_error(self._errors)
 
@@ -50,62 +51,62 @@ class TextCodec:
         return self.errors or ("strict" if self.encoding else "replace")
 
     def read(self, file: IO[bytes]) -> io.TextIOWrapper:
-        """Read a file as text."""
+        """Wrap a binary file for reading text."""
         return io.TextIOWrapper(file, self._encoding, self._errors)
 
     def write(self, file: IO[bytes], *, line_buffering: bool) -> io.TextIOWrapper:
-        """Write text to a file, which may keep some back."""
+        """Wrap a binary file for writing text."""
         errors = self.errors or "strict"
         return io.TextIOWrapper(file, self._encoding, errors, write_through=True, line_buffering=line_buffering)
 
     def encode(self, text: str) -> bytes:
-        """Give what is written for a text."""
+        """Encode text for the command's input."""
         return text.encode(self._encoding, self.errors or "strict")
 
     def decoder(self) -> io.IncrementalNewlineDecoder:
-        """Make a decoder for bytes that come in parts."""
+        """Return an incremental decoder that also translates line endings."""
         return io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(self._errors), translate=True)
 
 
 def text_codec(
     *, text: bool | None, universal_newlines: bool | None, encoding: str | None, errors: str | None
 ) -> TextCodec | None:
-    """Say from the arguments of `subprocess` how output becomes text, if it does."""
+    """Return the codec that these arguments of `subprocess` select, or None for binary mode."""
     if None not in (text, universal_newlines) and bool(text) != bool(universal_newlines):
         raise SubprocessError("text and universal_newlines have the same meaning, and contradict each other")
     return TextCodec(encoding, errors) if text or universal_newlines or encoding or errors else None
 
 
 def to_bytes(data: str | bytes | None, text: TextCodec | None) -> bytes:
-    """Encode what a command is to read."""
+    """Convert a command's input to bytes."""
     return (text or TextCodec()).encode(data) if isinstance(data, str) else data or b""
 
 
 class OutputWriter(Protocol):
-    """What takes output."""
+    """A destination for a command's output."""
 
     async def write(self, data: bytes) -> None:
-        """Take bytes, when there is room for them."""
+        """Write `data`, waiting until there is room for it."""
 
 
 class _Descriptor:
-    """A descriptor of our own for an open file. It is closed once neither a command nor a thread uses it."""
+    """A duplicate of a file descriptor. It is closed when the last reference goes, so a thread can still use it safely."""
 
     def __init__(self, number: int) -> None:
         self.number = os.dup(number)
 
     def __del__(self) -> None:
-        # There is none if it could not be made.
+        # The attribute is missing if `os.dup` failed.
         with suppress(AttributeError):
             os.close(self.number)
 
 
 def _descriptor(file: int | IO[Any]) -> _Descriptor | None:
-    """Give the descriptor behind a file, unless something in between changes what is written, as a compressor does."""
+    """Duplicate a file's descriptor. Return None if it has none, or if the object may transform the data, as gzip does."""
     if isinstance(file, int):
         return _Descriptor(file)
     if hasattr(file, "fileno") and not hasattr(file, "write"):
-        # A socket, say.
+        # Objects such as sockets have a descriptor but no file methods.
         return _Descriptor(file.fileno())
     raw: Any = file.buffer if isinstance(file, io.TextIOWrapper) else file
     if isinstance(raw, io.BufferedReader | io.BufferedWriter | io.BufferedRandom):
@@ -114,7 +115,7 @@ def _descriptor(file: int | IO[Any]) -> _Descriptor | None:
 
 
 def _unwrap_async_file(file: Any) -> Any:  # noqa: ANN401
-    """Give the file itself where an asynchronous one, of `aiofiles` or `anyio`, stands for it."""
+    """Return the underlying file of an `aiofiles` or `anyio` wrapper. Return any other object unchanged."""
     wrapped = getattr(file, "wrapped", getattr(file, "_file", None))
     is_wrapper = any(_is_async(file, name) for name in ("read", "write")) and isinstance(wrapped, io.IOBase)
     return wrapped if is_wrapper else file
@@ -125,13 +126,13 @@ def _is_async(file: Any, method: str) -> bool:  # noqa: ANN401
 
 
 class Sink:
-    """Keeps output, drops it, or writes it to a file.
+    """Captures a command's output, discards it, or writes it to a file.
 
-    A file may be closed here while the command goes on, as with `subprocess`.
+    As with `subprocess`, the caller may close a real file while the command is still writing to it.
     """
 
     def __init__(self, target: Redirect, default: IO[Any] | None, text: TextCodec | None = None) -> None:
-        """Take `own`, where `print` writes, if there is no target."""
+        """Send output to `target`, or to `default`, such as `sys.stdout`, if `target` is None."""
         if target == STDOUT:
             raise ValueError("subprocess.STDOUT can only be used for stderr")
         self.captured = bytearray() if target == PIPE else None
@@ -139,7 +140,7 @@ class Sink:
         self._file: IO[Any] | None = None
         self._descriptor: _Descriptor | None = None
         if target is None:
-            # It may be closed, or lead nowhere, which matters only to who writes.
+            # The default may be closed or None, which must not fail a command that writes nothing.
             self._file = default
             with suppress(OSError, ValueError):
                 self._descriptor = _descriptor(default) if default else None
@@ -149,13 +150,13 @@ class Sink:
             self._descriptor = _descriptor(target)
             if not self._descriptor and (not hasattr(self._file, "write") or _is_async(self._file, "write")):
                 raise TypeError(f"output can go to a file, its descriptor, or PIPE or DEVNULL, not to {target!r}")
-        # What stands in for `sys.stdout` takes what `print` writes.
+        # An object that replaces `sys.stdout` expects text, because that is what `print` writes.
         is_binary = isinstance(self._file, io.RawIOBase | io.BufferedIOBase)
         self._takes_text = isinstance(self._file, io.TextIOBase) or (target is None and not is_binary)
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     async def write(self, data: bytes) -> None:
-        """Write without holding up others: a reader may be slow, and leases must be renewed meanwhile."""
+        """Write without blocking the event loop, which must keep renewing leases even if the file is slow."""
         if self.captured is not None:
             self.captured += data
         elif isinstance(self._file, asyncio.StreamWriter):
@@ -165,7 +166,7 @@ class Sink:
             await run_in_thread(self._write, data)
 
     def _write(self, data: bytes) -> None:
-        # What was written here before comes first. A file that was closed since has done so.
+        # Flush the caller's earlier writes to keep the order. A file that has been closed is already flushed.
         with suppress(ValueError, AttributeError):
             self._file.flush()  # type: ignore[union-attr]
         if self._descriptor:
@@ -173,7 +174,7 @@ class Sink:
             return
         file: Any = self._file.buffer if isinstance(self._file, io.TextIOWrapper) else self._file
         if isinstance(file, io.RawIOBase):
-            # It may take a part, and say so by the number alone. A class of the caller's own often gives none.
+            # A raw file may accept only part of the data. Custom classes often return None after accepting all of it.
             while data:
                 data = data[taken:] if (taken := file.write(data)) is not None else b""
         elif file is not self._file:
@@ -184,7 +185,7 @@ class Sink:
             file.flush()
 
     def _write_object(self, file: Any, data: bytes) -> None:  # noqa: ANN401
-        """Write to something that may only look like a file, and shows what it takes by refusing the other."""
+        """Write to a file-like object. If it raises `TypeError`, switch between text and bytes."""
         if self._takes_text:
             text = self._decoder.decode(data)
             try:
@@ -202,28 +203,28 @@ class Sink:
             self._takes_text = True
 
     def result(self, *, text: bool) -> str | bytes | None:
-        """Give what was kept, if anything was to be."""
+        """Return the captured output, or None if it was not captured."""
         if self.captured is None:
             return None
         return self._text.decoder().decode(bytes(self.captured), final=True) if text else bytes(self.captured)
 
 
 def write_all(descriptor: int, data: bytes) -> None:
-    """Write to a descriptor until it has taken all."""
+    """Write all of `data` to a file descriptor."""
     remaining = memoryview(data)
     while remaining:
         try:
             remaining = remaining[os.write(descriptor, remaining) :]
         except BlockingIOError:
-            # It does not block, and has no room.
+            # The descriptor is non-blocking and full.
             time.sleep(WRITE_RETRY_DELAY)
 
 
 class Source:
-    """A file as the input of a command."""
+    """Reads a command's input from a file."""
 
     def __init__(self, file: int | IO[Any], text: TextCodec) -> None:
-        """Read nothing yet. Of a file with a descriptor the command gets what that gives, as with `subprocess`."""
+        """Prepare to read `file`. As in `subprocess`, a real file is read through its descriptor, bypassing its buffer."""
         self._file: Any = _unwrap_async_file(file)
         self._descriptor = _descriptor(self._file)
         if not self._descriptor and not hasattr(file, "read"):
@@ -232,11 +233,11 @@ class Source:
         self._is_closed = False
 
     def close(self) -> None:
-        """Read no further: what comes later is for others."""
+        """Stop reading, so that later data stays in the file for other readers."""
         self._is_closed = True
 
     async def read(self) -> bytes:
-        """Read what there is next; nothing at the end."""
+        """Return the next chunk, or empty bytes at the end of the file."""
         data = await (self._file.read(CHUNK_SIZE) if _is_async(self._file, "read") else run_in_thread(self._read))
         return to_bytes(data, self._text)
 
@@ -251,18 +252,18 @@ class Source:
         poller = select.poll()
         poller.register(number, select.POLLIN)
         while not self._is_closed:
-            # What came when nobody wanted it any more is for others.
+            # Check again, so that data that arrived after `close` is not consumed.
             if poller.poll(INPUT_POLL_INTERVAL_MS) and not self._is_closed:
                 return os.read(number, CHUNK_SIZE)
         return b""
 
 
 class Pipe:
-    """Keeps output until it is read. Only a reader that is slow holds the command up, not one who waits for something else."""
+    """Buffers a command's output until it is read. A full buffer applies backpressure, unless its limit has been raised."""
 
     def __init__(self) -> None:
         self.is_abandoned = False
-        """Whether nobody wants to read on."""
+        """Whether the reader has closed its end."""
         self._data = bytearray()
         self._limit = PIPE_LIMIT
         self._is_closed = False
@@ -271,7 +272,7 @@ class Pipe:
 
     @property
     def unread(self) -> bytes:
-        """What waits to be read."""
+        """The buffered output that has not been read yet."""
         return bytes(self._data)
 
     async def _wait_for_change(self) -> None:
@@ -279,7 +280,7 @@ class Pipe:
         await self._changed.wait()
 
     async def write(self, data: bytes) -> None:
-        """Take bytes, when there is room for them."""
+        """Write `data`, waiting until there is room for it."""
         while len(self._data) >= self._limit and not self._is_closed:
             await self._wait_for_change()
         if not self._is_closed:
@@ -287,19 +288,19 @@ class Pipe:
             self._changed.set()
 
     def raise_limit(self, limit: int = sys.maxsize) -> None:
-        """Make room until the next time that somebody reads, also from another thread."""
+        """Raise the buffer's limit until the next read. This may be called from any thread."""
         self._limit = max(self._limit, limit)
         with suppress(RuntimeError):
-            # Without a loop nobody writes.
+            # If the loop is closed, there is no writer to wake.
             self._loop.call_soon_threadsafe(self._changed.set)
 
     def close(self) -> None:
-        """Take nothing more: the command has ended, or its output is not wanted."""
+        """Discard further writes, because the command has exited or its output is no longer wanted."""
         self._is_closed = True
         self._changed.set()
 
     async def read(self, size: int = CHUNK_SIZE) -> bytes:
-        """Give what there is, once there is something; nothing at the end."""
+        """Wait for output, and return up to `size` bytes. Return empty bytes at the end."""
         while not self._data and not self._is_closed:
             await self._wait_for_change()
         data = bytes(self._data[:size])
@@ -310,17 +311,17 @@ class Pipe:
 
 
 class Output:
-    """Standard output or standard error of a command, as it arrives."""
+    """Tracks the position in one of a command's output streams, and forwards new data to a writer."""
 
     def __init__(self, sink: OutputWriter) -> None:
         self.offset = 0
-        """The offset up to which it has arrived."""
+        """The offset up to which output has been received."""
         self.lost = 0
-        """Bytes that the agent could not keep."""
+        """The number of bytes that the agent had to discard."""
         self._sink = sink
 
     async def write_chunk(self, chunk: OutputChunk) -> None:
-        """Take what is new in a chunk."""
+        """Forward the part of `chunk` that has not been received before."""
         end = chunk.offset + len(chunk.data)
         if end <= self.offset:
             return

@@ -1,4 +1,4 @@
-"""The pipes of a command as files of the `io` module, as `subprocess.Popen` has them."""
+"""Exposes a command's pipes as blocking file objects, like those of `subprocess.Popen`."""
 
 import io
 import os
@@ -11,12 +11,12 @@ from remuda._output import CHUNK_SIZE, Pipe, write_all
 from remuda._process import Process, RunningCommand
 from remuda._threads import EXECUTOR
 
-# pytest then shows the caller's line, not those of this module.
+# Hide this module's frames in pytest's tracebacks.
 __tracebackhide__ = True
 
 
 class _RawReader(io.RawIOBase):
-    """What a command writes."""
+    """A raw file that reads a command's standard output or standard error."""
 
     def __init__(self, running: RunningCommand, pipe: Pipe) -> None:
         self._running, self._pipe = running, pipe
@@ -26,7 +26,7 @@ class _RawReader(io.RawIOBase):
         return True
 
     def fileno(self) -> int:
-        """Make a pipe of the system with the same output, for `select` and for commands of this machine."""
+        """Return an OS pipe that carries the output, for use with `select` or a local subprocess."""
         if self.closed:
             raise ValueError("I/O operation on closed file")
         if self._descriptor is None:
@@ -36,7 +36,7 @@ class _RawReader(io.RawIOBase):
 
     def _forward(self, end: int) -> None:
         try:
-            # What has become of the command is told by `wait`.
+            # Errors are reported when the caller waits for the process.
             with suppress(Exception):
                 while data := wait(self._running.read_output(self._pipe, CHUNK_SIZE)):
                     write_all(end, data)
@@ -64,7 +64,7 @@ class _RawReader(io.RawIOBase):
 
 
 class _RawWriter(io.RawIOBase):
-    """What a command reads."""
+    """A raw file that writes to a command's standard input."""
 
     def __init__(self, running: RunningCommand) -> None:
         self._running = running
@@ -74,7 +74,7 @@ class _RawWriter(io.RawIOBase):
         return True
 
     def fileno(self) -> int:
-        """Make a pipe of the system that leads to the command, for commands of this machine."""
+        """Return an OS pipe that feeds the command's input, for use with a local subprocess."""
         if self.closed:
             raise ValueError("I/O operation on closed file")
         if self._descriptor is None:
@@ -84,7 +84,7 @@ class _RawWriter(io.RawIOBase):
 
     def _forward(self, end: int) -> None:
         try:
-            # A command that reads no more closes the pipe.
+            # If the command stops reading, closing the pipe tells the local writer.
             with suppress(Exception):
                 while data := os.read(end, CHUNK_SIZE):
                     wait(self._running.write_input(data, end=False))
@@ -97,7 +97,7 @@ class _RawWriter(io.RawIOBase):
             return os.write(self._descriptor, data)
         writing = self._running.write_input(bytes(data), end=False)
         if LOOP.is_current_thread or LOOP.has_stopped:
-            # Python tidies up a file that was not flushed, in whichever thread, and at its end.
+            # The garbage collector can flush the file in the loop's own thread or at exit, where blocking is impossible.
             LOOP.submit(writing)
         else:
             wait(writing)
@@ -114,7 +114,7 @@ class _RawWriter(io.RawIOBase):
 
 
 def reader(process: Process, pipe: Pipe | None) -> IO[Any] | None:
-    """Make the file that reads a pipe, if there is one."""
+    """Return a file that reads from `pipe`, or None if the stream is not a pipe."""
     if pipe is None:
         return None
     raw = _RawReader(process.running, pipe)
@@ -125,7 +125,7 @@ def reader(process: Process, pipe: Pipe | None) -> IO[Any] | None:
 
 
 def writer(process: Process) -> IO[Any] | None:
-    """Make the file that writes to the command, if it reads. `bufsize` means what it does for `subprocess.Popen`."""
+    """Return a file for the command's input, or None if it is not a pipe. `bufsize` works as in `subprocess.Popen`."""
     if not process.running.has_input:
         return None
     raw, size = _RawWriter(process.running), process.bufsize

@@ -1,4 +1,4 @@
-"""A command that runs on a worker while its caller does other things."""
+"""The asyncio interface to a command that runs in the background on a worker."""
 
 import asyncio
 import errno
@@ -16,18 +16,18 @@ from remuda._signals import SIGKILL, SIGPIPE, SIGTERM, worker_number
 from remuda.agent.v1.execution_pb2 import ExitStatus
 from remuda.errors import Error
 
-# pytest then shows the caller's line, not those of this module.
+# Hide this module's frames in pytest's tracebacks.
 __tracebackhide__ = True
 
-# Seconds for a command to end when its block does, before it is killed.
+# The seconds that a command has to exit after each signal when its `with` block ends.
 EXIT_GRACE_PERIOD = 5.0
 
-# asyncio itself keeps no task alive.
+# asyncio holds only weak references to tasks, so this set keeps them alive.
 _BACKGROUND_TASKS: set[asyncio.Task[Any]] = set()
 
 
 def _run_in_background(background: "asyncio.Task[Any]") -> "asyncio.Task[Any]":
-    """Keep a task until it has ended. Whoever waits for it is told of its error; that nobody does is no fault."""
+    """Keep a task alive until it is done. Its exception is raised to whoever awaits it, and is not logged otherwise."""
 
     def on_done(task: "asyncio.Task[Any]") -> None:
         _BACKGROUND_TASKS.discard(task)
@@ -40,20 +40,20 @@ def _run_in_background(background: "asyncio.Task[Any]") -> "asyncio.Task[Any]":
 
 
 class Reader:
-    """Standard output or standard error of a command. Read it as an `asyncio.StreamReader`, or iterate over its lines."""
+    """A command's standard output or standard error, with an interface like `asyncio.StreamReader`."""
 
     def __init__(self, running: "RunningCommand", pipe: Pipe, text: TextCodec | None) -> None:
-        """Made by `start` of a worker."""
+        """Use `Worker.start` to create one."""
         self._running, self._pipe = running, pipe
         self._decoder = text.decoder() if text else None
         self._empty: Any = "" if text else b""
         self._newline: Any = "\n" if text else b"\n"
-        # Pieces of a line without its end, and the last piece with the place in it from which on it was not read.
+        # The unread data consists of the earlier chunks, followed by the current chunk from `_position` on.
         self._earlier_chunks: list[Any] = []
         self._chunk, self._position = self._empty, 0
 
     async def _read_chunk(self) -> bool:
-        """Read the next piece. Says whether there was one."""
+        """Read the next chunk. Return False at the end of the stream."""
         self._earlier_chunks.append(self._chunk[self._position :])
         self._chunk, self._position = self._empty, 0
         while not self._chunk:
@@ -64,21 +64,21 @@ class Reader:
         return bool(self._chunk)
 
     def _take_buffered(self, end: int) -> Any:  # noqa: ANN401
-        """Give what was read, up to a place in the last piece."""
+        """Remove and return the buffered data up to the index `end` in the current chunk."""
         buffered = self._empty.join((*self._earlier_chunks, self._chunk[self._position : end]))
         self._earlier_chunks.clear()
         self._position = end
         return buffered
 
     async def readline(self) -> Any:  # noqa: ANN401
-        """Read the next line, however long it is; an empty one at the end."""
+        """Read the next line, with no limit on its length. The result is empty at the end of the stream."""
         while not (end := self._chunk.find(self._newline, self._position) + 1):
             if not await self._read_chunk():
                 break
         return self._take_buffered(end or len(self._chunk))
 
     async def read(self, size: int = -1) -> Any:  # noqa: ANN401
-        """Read what there is, at most `size`; by default all until the end."""
+        """Read up to `size` bytes or characters as soon as any are available. By default, read to the end of the stream."""
         while (
             size < 0 or not (self._position < len(self._chunk) or any(self._earlier_chunks))
         ) and await self._read_chunk():
@@ -90,7 +90,7 @@ class Reader:
         return buffered
 
     async def close(self) -> None:
-        """Read no further. A command that writes on is ended by SIGPIPE, as in a pipeline."""
+        """Stop reading. As in a shell pipeline, the command gets SIGPIPE if it writes more."""
         await self._running.abandon_output(self._pipe)
 
     def __aiter__(self) -> "Reader":
@@ -105,10 +105,10 @@ class Reader:
 
 
 class Writer:
-    """Standard input of a command. Write to it as to an `asyncio.StreamWriter`."""
+    """A command's standard input, with an interface like `asyncio.StreamWriter`."""
 
     def __init__(self, running: "RunningCommand", text: TextCodec | None) -> None:
-        """Made by `start` of a worker."""
+        """Use `Worker.start` to create one."""
         self._running, self._text = running, text
         self._input_task: asyncio.Task[None] | None = None
         self._is_closing = False
@@ -117,21 +117,21 @@ class Writer:
         self._input_task = _run_in_background(asyncio.create_task(self._running.write_input(data, end=end)))
 
     def write(self, data: str | bytes) -> None:
-        """Begin to write."""
+        """Queue `data` for writing. Use `drain` to wait for it."""
         self._start_write(to_bytes(data, self._text), end=False)
 
     def writelines(self, lines: Iterable[str | bytes]) -> None:
-        """Begin to write several pieces."""
+        """Queue each item of `lines` for writing."""
         for line in lines:
             self.write(line)
 
     async def drain(self) -> None:
-        """Wait until all is written, and raise an error if the command reads no more."""
+        """Wait until the queued data has been written. Raise an error if the command no longer reads its input."""
         if self._input_task:
             await asyncio.shield(self._input_task)
 
     def close(self) -> None:
-        """End the input after what was written."""
+        """Close the input once the queued data has been written."""
         if not self._is_closing:
             self._is_closing = True
             self._start_write(b"", end=True)
@@ -139,17 +139,17 @@ class Writer:
     write_eof = close
 
     def is_closing(self) -> bool:
-        """Say whether the input was ended."""
+        """Return whether `close` has been called."""
         return self._is_closing
 
     async def wait_closed(self) -> None:
-        """Wait until the end of the input is written."""
+        """Wait until the input has been closed on the worker."""
         with suppress(BrokenPipeError):
             await self.drain()
 
 
 class RunningCommand:
-    """A running command, as the processes of `remuda` and `remuda.aio` share it."""
+    """The state of a running command, which both the blocking and the asyncio `Process` use."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -161,14 +161,14 @@ class RunningCommand:
         stdin: Source | None = None,
         has_input: bool = False,
     ) -> None:
-        """Follow a command that was started."""
+        """Start following a command that the agent has started."""
         self.out, self.err = out, err
         self.has_input = has_input
         self._command = command
         self._execution = execution
         self._is_input_closed = False
         self._written = 0
-        # What two write at once would have the same place in the input, and one of it would be lost.
+        # Concurrent writes would use the same input offset, and one of them would be lost.
         self._write_lock = asyncio.Lock()
         self._input_task: asyncio.Task[None] | None = None
         self.loop = asyncio.get_running_loop()
@@ -189,18 +189,18 @@ class RunningCommand:
 
     @property
     def is_done(self) -> bool:
-        """Whether the command has ended, or cannot be followed any more."""
+        """Whether the command has exited, or following it has failed."""
         return self._reading.done()
 
     def status(self) -> int:
-        """Give the exit status of a command that has ended, or raise why there is none."""
+        """Return the exit status of a finished command. Raise an error if it could not start or its output is incomplete."""
         code = self._command.status(self._reading.result())
         check_output_complete(self._execution, code)
         return code
 
     @property
     def returncode(self) -> int | None:
-        """The exit status, if there is one yet."""
+        """The exit status, or None if the command is still running or its status is unknown."""
         if not self.is_done:
             self._buffer_all_output()
             return None
@@ -209,7 +209,7 @@ class RunningCommand:
         return None
 
     def poll(self) -> int | None:
-        """Give the exit status if the command has ended. Raises an error where it never will."""
+        """Return the exit status, or None if the command is still running. Raise an error if the lease is lost."""
         if self.is_done:
             return self.status()
         self._execution.check_held()
@@ -217,12 +217,12 @@ class RunningCommand:
         return None
 
     def _buffer_all_output(self) -> None:
-        """Take all output: who asks for the end is not reading."""
+        """Lift the pipes' limits. A caller that waits for the exit is not reading, so a full pipe would block it forever."""
         for pipe in self._pipes:
             pipe.raise_limit()
 
     async def wait(self, timeout: float | None) -> int:
-        """Wait for the end."""
+        """Wait for the command to exit, and return its exit status."""
         self._buffer_all_output()
         await self._execution.while_held(asyncio.wait({self._reading}, timeout=timeout))
         if not self.is_done:
@@ -231,7 +231,7 @@ class RunningCommand:
         return self.status()
 
     async def finish_input_and_wait(self, data: bytes, timeout: float | None) -> None:
-        """Write the last input, and wait for the end. All output can be read then without waiting."""
+        """Write `data`, close the input, and wait for the command to exit. All output is then buffered in the pipes."""
         if data and not self.has_input:
             raise ValueError("the command was not started with stdin=subprocess.PIPE")
         if data and self._input_task:
@@ -241,17 +241,17 @@ class RunningCommand:
         await self.wait(timeout)
 
     async def _write_last_input(self, data: bytes) -> None:
-        # A command that does not read all its input may end well.
+        # A command may succeed without reading all of its input.
         with suppress(BrokenPipeError):
             await self.write_input(data, end=True)
 
     async def write_input(self, data: bytes, *, end: bool) -> None:
-        """Write input, and close it with `end`."""
+        """Write to standard input. If `end` is set, close it afterwards."""
         if not self.has_input:
             raise ValueError("the command was not started with stdin=subprocess.PIPE")
         async with self._write_lock:
             if data and self._is_input_closed:
-                # The agent would take nothing more, and be asked for ever.
+                # The agent would never accept the data, so the write would be retried forever.
                 raise BrokenPipeError(errno.EPIPE, "the command's input was closed")
             self._is_input_closed = self._is_input_closed or end
             writing = asyncio.create_task(self._execution.write(data, end=end))
@@ -267,14 +267,14 @@ class RunningCommand:
                 writing.cancel()
 
     def _has_read(self, size: int) -> bool:
-        """Say whether a command that has ended read so much: it may end by what it reads, before the agent answers."""
+        """Return whether the finished command read `size` bytes. Input can make it exit before the write is acknowledged."""
         with suppress(Exception, asyncio.CancelledError):
             exit_status = self._reading.result()
             return exit_status.HasField("stdin_bytes") and exit_status.stdin_bytes >= size
         return False
 
     async def read_output(self, pipe: Pipe, size: int) -> bytes:
-        """Read output; nothing at its end. Output that is not whole has an error there."""
+        """Read up to `size` bytes. At the end of the stream, return empty bytes, or raise an error as `status` does."""
         for other in self._pipes:
             if other is not pipe:
                 other.raise_limit(UNREAD_PIPE_LIMIT)
@@ -286,7 +286,7 @@ class RunningCommand:
         return data
 
     async def abandon_output(self, pipe: Pipe) -> None:
-        """Read no further. A command that writes on is ended by SIGPIPE, as in a pipeline."""
+        """Stop reading. As in a shell pipeline, the command gets SIGPIPE if it writes more."""
         pipe.is_abandoned = True
         pipe.close()
         await self._execution.deliver_signal(
@@ -294,13 +294,13 @@ class RunningCommand:
         )
 
     async def signal(self, number: int) -> None:
-        """Send a signal, unless the command has ended."""
+        """Send a signal, unless the command has exited."""
         await self._execution.deliver_signal(worker_number(number), self._reading)
 
     async def end(self, *, wait_for_agent: bool) -> None:
-        """End the command. Without `wait_for_agent`, give up soon if the agent is unreachable."""
+        """Stop the command with SIGTERM and then SIGKILL. Without `wait_for_agent`, give up soon on an unreachable agent."""
         for pipe in self._pipes:
-            # Nobody reads on, and a full pipe would hold the command up.
+            # Discard further output, because a full pipe would keep the command from exiting.
             pipe.is_abandoned = True
             pipe.close()
         for number in (SIGTERM, SIGKILL):
@@ -315,14 +315,14 @@ class RunningCommand:
 
 
 class Process:
-    """A command that runs on the worker, much like a `subprocess.Popen`.
+    """A command that is running on a worker, with an interface like `subprocess.Popen`.
 
-    Use it in a `with` block: at its end the command is ended if it still runs. Iterate over it to read its output by lines,
-    if it was started with `stdout=subprocess.PIPE`.
+    Leaving its `with` block stops the command if it is still running. If it was started with `stdout=subprocess.PIPE`,
+    iterating over it yields the lines of its output.
     """
 
     def __init__(self, running: RunningCommand, args: Args, text: TextCodec | None, bufsize: int | None) -> None:
-        """Made by `start` of a worker."""
+        """Use `Worker.start` to create one."""
         self.args = args
         self.running, self.text, self.bufsize = running, text, -1 if bufsize is None else bufsize
         self.stdout = Reader(running, running.out, text) if running.out else None
@@ -334,29 +334,29 @@ class Process:
 
     @property
     def returncode(self) -> int | None:
-        """The exit status, negative for a signal; None while the command runs, or if its end is not known."""
+        """The exit status, which is negative for a signal. None if the command is still running or its status is unknown."""
         return self.running.returncode
 
     @property
     def pid(self) -> int:
-        """Raise an error: a number of the worker's would mean another process here."""
+        """Raise `AttributeError`, because a remote process id would refer to an unrelated local process."""
         raise AttributeError("the process runs on the worker: signal it with `send_signal`")
 
     def poll(self) -> int | None:
-        """Give the exit status if the command has ended, else None."""
+        """Return the exit status, or None if the command is still running."""
         return self.running.poll()
 
     async def wait(self, timeout: float | None = None) -> int:
-        """Wait for the command's end, and give its exit status.
+        """Wait for the command to exit, and return its exit status.
 
-        `subprocess.TimeoutExpired` says that it still runs after so many seconds.
+        Raise `subprocess.TimeoutExpired` if it is still running after `timeout` seconds.
         """
         return await self.running.wait(timeout)
 
     async def communicate(self, input: str | bytes | None = None, timeout: float | None = None) -> tuple[Any, Any]:  # noqa: A002
-        """Write all input, wait for the end, and give what standard output and standard error have, where they are pipes.
+        """Send `input`, wait for the command to exit, and return `(stdout, stderr)`. A stream that is not a pipe is None.
 
-        After `subprocess.TimeoutExpired` call it again: no output is lost.
+        After `subprocess.TimeoutExpired`, you can call this again without losing output.
         """
         await self.running.finish_input_and_wait(to_bytes(input, self.text), timeout)
         return self.stdout and await self.stdout.read(), self.stderr and await self.stderr.read()
@@ -366,29 +366,29 @@ class Process:
         await self.running.write_input(to_bytes(data, self.text), end=False)
 
     async def close_input(self) -> None:
-        """End the command's standard input."""
+        """Close the command's standard input."""
         await self.running.write_input(b"", end=True)
 
     async def readline(self) -> str | bytes:
-        """Read the next line of standard output; an empty one at its end."""
+        """Read the next line of standard output. The result is empty at the end of the stream."""
         if self.stdout is None:
             raise ValueError("the command was not started with stdout=subprocess.PIPE")
         line: str | bytes = await self.stdout.readline()
         return line
 
     def send_signal(self, signal: int) -> "asyncio.Task[None]":
-        """Send a signal to the command and to what it started. One that has ended gets none.
+        """Send a signal to the command and the processes that it started. Do nothing if it has exited.
 
-        It is sent also where nobody awaits this, as with `asyncio.subprocess`.
+        As with `asyncio.subprocess`, the signal is sent even if you do not await the result.
         """
         return _run_in_background(self.running.loop.create_task(self.running.signal(signal)))
 
     def terminate(self) -> "asyncio.Task[None]":
-        """Ask the command to end."""
+        """Send SIGTERM to the command."""
         return self.send_signal(SIGTERM)
 
     def kill(self) -> "asyncio.Task[None]":
-        """End the command at once."""
+        """Send SIGKILL to the command."""
         return self.send_signal(SIGKILL)
 
     def __aiter__(self) -> "Process":
@@ -402,13 +402,13 @@ class Process:
         raise StopAsyncIteration
 
     async def __aenter__(self) -> "Process":
-        """Use the command until the end of the block."""
+        """Return the process, which is stopped at the end of the block."""
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """End the command."""
+        """Stop the command if it is still running."""
         if _fork.is_forked_child():
             return
         is_interrupted = isinstance(raised, KeyboardInterrupt | SystemExit | asyncio.CancelledError)

@@ -1,8 +1,8 @@
-"""Workers whose agents answer: where one does not, another worker is taken if there is one.
+"""Replaces newly leased workers whose agents do not respond.
 
-A lease is worth little to a program that runs commands, if nobody is there to start them. But a program may also reach the
-worker in its own way, such as over SSH, and by default agents listen on loopback. So where none answers, the first worker is
-kept.
+A worker with an unreachable agent cannot run commands. However, a program may reach the worker by other means, such as
+SSH, and agents listen on loopback by default. The original worker is therefore kept unless another one's agent does
+respond.
 """
 
 import asyncio
@@ -24,18 +24,18 @@ from remuda.errors import Error
 from remuda.v1 import lease_pb2
 from remuda.v1.worker_pb2 import Lease as GrantedLease
 
-# Seconds. An agent that has not answered by then is not waited for alone.
+# The seconds to wait for an agent before also looking for a replacement worker.
 AGENT_RESPONSE_TIMEOUT = 2.0
-# For the return of a worker that is not used; after it, its lease runs out.
+# The timeout in seconds for returning an unused worker. If the return fails, the lease expires.
 RETURN_TIMEOUT = 5.0
 
 
 async def replace_unreachable_workers(
     cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, deadline: float, held: list[tuple[Lease, GrantedLease]]
 ) -> None:
-    """Put other workers in the places of those whose agents do not answer, and return those.
+    """Replace the entries of `held` whose agents do not respond, and return their workers to the pool.
 
-    Fails if a lease has ended meanwhile, because an operator drains its worker, say.
+    Raise an error if a lease has ended meanwhile, for example because an operator has drained its worker.
     """
     started = time.monotonic()
     for index, (lease, _) in enumerate(held):
@@ -49,17 +49,17 @@ async def replace_unreachable_workers(
         finally:
             for task in tasks:
                 task.cancel()
-            # The one that seeks another worker gives it back.
+            # A cancelled search returns any worker that it has leased.
             await asyncio.wait(tasks)
         if other := None if replacement.cancelled() else replacement.result():
             held[index] = other
             log.warning("the agent of %s does not answer: using %s instead", lease.worker, other[0].worker)
             await return_unused(lease, "JOB_OUTCOME_FAILURE")
         elif probe.cancelled() or not probe.result():
-            # The way to the agents is at fault.
+            # No working replacement was found, and the network may be at fault, so do not probe the remaining workers.
             break
     if time.monotonic() - started >= AGENT_RESPONSE_TIMEOUT:
-        # The cluster says that a lease has ended only to those who renew it, and the next renewal may not be due for long.
+        # Only a renewal reveals that a lease has ended, and the next regular one may be a long time away.
         with suppress(Error):
             await asyncio.gather(*(lease.renew() for lease, _ in held))
     errors = [lease.error for lease, _ in held if lease.is_over and lease.error]
@@ -77,7 +77,7 @@ async def return_unused(lease: Lease, outcome: str = "JOB_OUTCOME_SUCCESS") -> N
 
 
 def _should_probe(cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, lease: Lease) -> bool:
-    """Whether the agent can be expected to answer here, and another worker would do."""
+    """Return whether the agent should be reachable from this machine, and the request allows a different worker."""
     if lease.commands_disabled or not lease.execution_endpoint or "/workers/" in request.pool:
         return False
     is_local = is_loopback(agent_address(lease.execution_endpoint))
@@ -85,7 +85,7 @@ def _should_probe(cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, lea
 
 
 async def _agent_responds(lease: Lease) -> bool:
-    """Wait for the agent, and say whether it answers."""
+    """Return whether the lease's agent responds before the retries run out."""
     discarded = Output(Sink(subprocess.DEVNULL, sys.stdout))
     return await Execution(lease, (discarded, discarded), None).is_agent_reachable()
 
@@ -93,7 +93,7 @@ async def _agent_responds(lease: Lease) -> bool:
 async def _acquire_replacement(
     cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, deadline: float
 ) -> tuple[Lease, GrantedLease] | None:
-    """Take another worker after a while, if its agent answers."""
+    """After a delay, lease another worker. Return None if there is none, or if its agent does not respond either."""
     await asyncio.sleep(AGENT_RESPONSE_TIMEOUT)
     single_request = lease_pb2.AcquireWorkerRequest()
     single_request.CopyFrom(request)
@@ -108,6 +108,6 @@ async def _acquire_replacement(
             responds = await asyncio.wait_for(_agent_responds(other[0]), AGENT_RESPONSE_TIMEOUT)
     finally:
         if not responds:
-            # The way to it may be at fault.
+            # The network may be at fault, so do not report a failure of this worker.
             await return_unused(other[0])
     return other if responds else None

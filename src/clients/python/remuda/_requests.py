@@ -1,7 +1,8 @@
-"""Request ids, which make every write safe to send again, and log time, the cluster's clock, which limits them.
+"""Request ids, which make writes safe to retry, and log time, the cluster's clock on which the ids expire.
 
-An id is `<client>/<number>`. The cluster keeps the answer to each until the client says, by `answered_below`, that it has
-all answers below a number. A request that waits for long has an id beside the sequence, so that it keeps no other's answer.
+An id has the form `<client>/<number>`. The cluster stores the response to each request until the client acknowledges it
+with `answered_below`. A request that may block for long gets an id outside that sequence, so that it does not hold back
+the acknowledgement of later ones.
 """
 
 import time
@@ -10,16 +11,17 @@ from functools import cached_property
 
 from remuda.v1.header_pb2 import RequestOptions
 
-# Seconds in which a request may be executed: longer than any call is tried, shorter than the ten minutes that are permitted.
+# The seconds for which a request id is valid. This outlasts the usual retries, and is below the cluster's limit of ten
+# minutes.
 REQUEST_WINDOW = 60.0
-# Numbers from the lowest open one on. The cluster keeps 4,096 answers for a client.
+# The maximum distance from the oldest unfinished request in the sequence. The cluster stores 4,096 responses per client.
 MAX_SEQUENCE_SPAN = 4_000
-# Log time that was heard longer ago is asked for again: until then the rates of two clocks make no difference.
+# The seconds after which log time is requested again. Until then, clock drift is negligible.
 MAX_LOG_TIME_AGE = 30.0
 
 
 def boot_time() -> float:
-    """Seconds on a clock that goes on while the machine sleeps, where there is one: leases do not sleep either."""
+    """Return seconds on a monotonic clock that, where possible, keeps running during suspend, as leases do."""
     if not hasattr(time, "clock_gettime"):
         return time.monotonic()
     # On macOS, CLOCK_MONOTONIC keeps running during sleep, unlike `time.monotonic`.
@@ -27,23 +29,23 @@ def boot_time() -> float:
 
 
 class LogClock:
-    """Log time, the clock of the cluster, as its answers tell it."""
+    """Estimates the cluster's log time from the most recent response."""
 
     def __init__(self) -> None:
-        """Nothing was heard yet."""
+        """Start without an estimate."""
         self._last_reading: tuple[int, float] | None = None
 
     def record(self, log_time_ms: int) -> None:
-        """Take note of an answer's log time; zero means that the replica does not know it."""
+        """Record the log time in a response. Zero means that the replica does not know it, and is ignored."""
         if log_time_ms:
             self._last_reading = log_time_ms, boot_time()
 
     def forget(self) -> None:
-        """Take note that what was heard is wrong."""
+        """Discard the estimate, because it has proved wrong."""
         self._last_reading = None
 
     def now_ms(self) -> int | None:
-        """Log time in milliseconds, if it was heard lately. It is never behind the cluster's."""
+        """Return the estimated log time in milliseconds, or None if there is no recent reading."""
         if self._last_reading is None:
             return None
         log_time_ms, recorded_at = self._last_reading
@@ -52,21 +54,21 @@ class LogClock:
 
 
 class Requests:
-    """The request ids of one client."""
+    """Allocates the request ids of one client."""
 
     def __init__(self) -> None:
-        """Nothing was asked yet."""
+        """Start a new sequence."""
         self._next = 1
         self._standalone_count = 0
         self._open: set[int] = set()
 
     @cached_property
     def _client(self) -> str:
-        """A random name. It is drawn for the first request, so that a process which was forked before has another."""
+        """The client's random name. It is generated on first use, so that children that are forked earlier get their own."""
         return uuid.uuid4().hex[:16]
 
     def open(self, now_ms: int, window: float = REQUEST_WINDOW, *, waits: bool = False) -> "Ticket":
-        """Make an id for a request that may be executed within `window` seconds of log time."""
+        """Create an id that is valid for `window` seconds of log time. With `waits`, it is outside the sequence."""
         not_after_ms = now_ms + int(window * 1000)
         if waits or self._next - self.lowest_open >= MAX_SEQUENCE_SPAN:
             self._standalone_count += 1
@@ -77,27 +79,27 @@ class Requests:
         return Ticket(self, f"{self._client}/{number}", not_after_ms, number)
 
     def close(self, number: int) -> None:
-        """Take note that a request was answered or given up."""
+        """Record that a request has finished or was abandoned."""
         self._open.discard(number)
 
     @property
     def lowest_open(self) -> int:
-        """The number below which every request has its answer."""
+        """The lowest sequence number that has not finished yet."""
         return min(self._open, default=self._next)
 
 
 class Ticket:
-    """One write, from before its first attempt until it is answered or given up."""
+    """The request id and deadline that all attempts of one write share."""
 
     def __init__(self, requests: Requests, request_id: str, not_after_ms: int, number: int | None) -> None:
-        """Without a number the request is not of the sequence."""
+        """Create a ticket. `number` is None for an id outside the sequence."""
         self.request_id = request_id
         self.not_after_ms = not_after_ms
         self._requests = requests
         self._number = number
 
     def options(self, attempt: int) -> RequestOptions:
-        """Give what the `attempt`-th message carries, counted from 1."""
+        """Return the request options for an attempt. The first attempt is 1."""
         below = 0 if self._number is None else self._requests.lowest_open
         return RequestOptions(
             request_id=self.request_id, not_after_ms=self.not_after_ms, attempt=attempt, answered_below=below
@@ -107,6 +109,6 @@ class Ticket:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Make no further attempt."""
+        """Mark the request as finished, so that the cluster can forget its response."""
         if self._number is not None:
             self._requests.close(self._number)

@@ -1,4 +1,4 @@
-"""One call over one connection: how it is encoded, and what its errors mean."""
+"""Makes a single gRPC call on one connection, without retries, and translates its errors."""
 
 import asyncio
 from collections.abc import Callable
@@ -53,10 +53,10 @@ async def send(  # noqa: PLR0913
 
 
 class Stream(Generic[M]):
-    """A call that is answered by many messages."""
+    """A server-streaming call."""
 
     def __init__(self, call: "grpc.aio.UnaryStreamCall[Message, M]", link: Link) -> None:
-        """Read from a call that was opened."""
+        """Wrap a call. Use `open` to create one."""
         self._call = call
         self._way = link
         self._loop = asyncio.get_running_loop()
@@ -65,7 +65,7 @@ class Stream(Generic[M]):
     async def open(
         cls, link: Link, request: Message, response_type: type[M], timeout: float, *, metadata: Metadata = ()
     ) -> "Stream[M]":
-        """Send the request, and wait until it is being served."""
+        """Send the request, and wait up to `timeout` seconds for the server to accept it."""
         with link.connection.count_call():
             await connect(link, timeout)
             method = link.channel.unary_stream(
@@ -86,7 +86,7 @@ class Stream(Generic[M]):
         return cls(call, link)
 
     async def read(self) -> M | None:
-        """Give the next message; none at the end."""
+        """Return the next message, or None at the end of the stream."""
         check_process()
         try:
             message = await self._call.read()
@@ -98,20 +98,20 @@ class Stream(Generic[M]):
         return None if message is grpc.aio.EOF else cast("M", message)
 
     def close(self) -> None:
-        """Read no further."""
+        """Cancel the call."""
         self._call.cancel()
 
     def __del__(self) -> None:
-        """Read no further, where nobody can. gRPC itself goes on: whoever counts calls until their ends keeps them alive."""
+        """Cancel an abandoned call. gRPC would not, because the callback that counts calls keeps it alive."""
         if _fork.is_forked_child():
             return
-        # This may be another thread than the loop's. One that is closed has ended the call.
+        # This may run in any thread. If the loop is closed, the call has already ended.
         with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._call.cancel)
 
 
 async def connect(link: Link, timeout: float) -> None:
-    """Wait for the connection, so that a call that was never sent is known from one that may have arrived."""
+    """Wait until the channel is connected. If this fails, the request was certainly not sent."""
     if link.channel.get_state(try_to_connect=True) is ChannelConnectivity.READY:
         return
     with suppress(asyncio.TimeoutError):
@@ -136,7 +136,7 @@ async def _wait_until_connected(channel: grpc.aio.Channel) -> bool:
 
 
 def _raise_if_closed(link: Link) -> None:
-    """Raise an error if it is the end of the connection that has cancelled a call, and not whoever waits for it."""
+    """Raise CLIENT_CLOSED if a call was cancelled because its channel was closed, rather than by the calling task."""
     # Python 3.10 does not know whether a task is being cancelled.
     is_cancelled = getattr(asyncio.current_task(), "cancelling", int)()
     if not is_cancelled and link.channel.get_state() is ChannelConnectivity.SHUTDOWN:

@@ -1,8 +1,8 @@
-"""Copies with agents of releases that copy no files by themselves: `tar` and a script do it, on both sides.
+"""Copies files with `copy.sh` and `tar`, for agents that are too old to copy files themselves.
 
-A copy is a stream: a line with `file` or `folder`, and an archive as `tar` writes and reads it. One side sends it and the other
-unpacks it beside the target, which is not touched before all has arrived. The end of a stream says nothing about that, so the
-stream to a worker is ended only after its sender has ended well.
+The stream consists of a line with `file` or `folder`, followed by a tar archive. The receiver unpacks it next to the
+target, and changes the target only after the stream has ended. The receiver cannot tell a truncated stream from a
+complete one, so an upload closes its stream only if the sender has succeeded.
 """
 
 import asyncio
@@ -22,20 +22,20 @@ from remuda._signals import SIGTERM
 from remuda._threads import run_in_thread
 from remuda.agent.v1.execution_pb2 import ExecuteRequest, ExitStatus
 
-# Bytes of what a program says about its failure.
+# The maximum bytes of a local program's standard error to include in an exception.
 MAX_ERROR_BYTES = 4096
 
-# For `sh` on both sides.
+# The shell script that runs both locally and on the worker.
 SCRIPT = files("remuda").joinpath("copy.sh").read_text()
 
 
 async def upload(execution: Execution, stderr: Sink, source: str, target: str) -> None:
-    """Copy to the worker. What the command there says on standard error is in `said`."""
+    """Copy to the worker. `stderr` must capture the standard error of `execution`."""
     command = ["sh", "-c", SCRIPT, "sh", "receive", _safe_path(target), _name(source), uuid.uuid4().hex]
     await execution.start(ExecuteRequest(command=command, input=True))
     receiving, sending = asyncio.create_task(execution.read()), asyncio.create_task(_send(execution, source))
     try:
-        # A command that ends before its input has failed.
+        # If the receiver exits before it has all input, it has failed.
         await asyncio.wait({receiving, sending}, return_when=asyncio.FIRST_COMPLETED)
         if sending.done():
             sending.result()
@@ -44,7 +44,7 @@ async def upload(execution: Execution, stderr: Sink, source: str, target: str) -
         sending.cancel()
         if not receiving.done():
             receiving.cancel()
-            # It removes what it has.
+            # SIGTERM makes the receiver remove its temporary files.
             await execution.signal(SIGTERM)
         await asyncio.wait({receiving, sending})
 
@@ -74,7 +74,7 @@ async def _send(execution: Execution, source: str) -> None:
 
 
 async def download(execution: Execution, stderr: Sink, incoming: "IncomingCopy", source: str) -> None:
-    """Copy from the worker. The command's output goes to `arrival`."""
+    """Copy from the worker. The standard output of `execution` must go to `incoming`."""
     has_ended = False
     try:
         await execution.start(ExecuteRequest(command=["sh", "-c", SCRIPT, "sh", "send", _safe_path(source)]))
@@ -90,24 +90,24 @@ async def download(execution: Execution, stderr: Sink, incoming: "IncomingCopy",
 
 
 class IncomingCopy:
-    """A copy that arrives here."""
+    """Unpacks a download into a staging directory, and then moves it into place."""
 
     def __init__(self, target: str, source: str) -> None:
-        """Touch nothing yet."""
+        """Choose the paths, without changing the target yet."""
         self._name = _name(source)
-        # Absolute, so that no program takes it for an option.
+        # Make the path absolute, so that no program mistakes it for an option.
         to = Path(target).absolute()
         is_directory = to.is_dir()
         self._target = to / self._name if is_directory else to
         self._into = "yes" if is_directory else ""
-        # Where only the content comes into a folder, the one above it may be somebody else's.
+        # Stage inside an existing target directory, because its parent may not be writable.
         self._staging = (to if is_directory else to.parent) / f".remuda-{uuid.uuid4().hex}"
         self._kind = b""
         self._tar: Process | None = None
         self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115
 
     async def write(self, data: bytes) -> None:
-        """Take a part of the stream."""
+        """Pass the next chunk of the stream to `tar`."""
         if self._tar is None:
             self._kind += data
             if b"\n" not in self._kind:
@@ -120,12 +120,12 @@ class IncomingCopy:
             stream.write(data)
             await stream.drain()
         except ConnectionError:
-            # It says why.
+            # `tar` has exited, so prefer its own error message.
             await _wait_for_success(self._tar, self._stderr)
             raise
 
     async def place(self) -> None:
-        """Put the copy in its place, once all has arrived."""
+        """Finish unpacking, and move the files into place."""
         if self._tar is None:
             raise OSError("nothing arrived from the worker")
         cast("asyncio.StreamWriter", self._tar.stdin).close()
@@ -133,7 +133,7 @@ class IncomingCopy:
         await _wait_for_success(await self._run("place"), self._stderr)
 
     async def close(self) -> None:
-        """Remove what has not come to its place."""
+        """Stop `tar` and remove the staging directory."""
         if self._tar:
             await _kill(self._tar)
             await (await self._run("remove")).wait()
@@ -148,7 +148,7 @@ class IncomingCopy:
 
 
 async def _wait_for_success(program: Process, stderr: IO[bytes]) -> None:
-    """Wait for a program of this machine, which must end well."""
+    """Wait for a local process, and raise `OSError` with its standard error if it fails."""
     if await program.wait():
         stderr.seek(0)
         raise OSError(stderr.read(MAX_ERROR_BYTES).decode(errors="replace").strip() or "the copy could not be written")
@@ -162,7 +162,7 @@ async def _kill(program: Process) -> None:
 
 
 def _check(exit_status: ExitStatus, stderr: Sink) -> None:
-    """Raise an error unless the command on the worker has ended well."""
+    """Raise `OSError` unless the command on the worker has succeeded."""
     if exit_status.failure or exit_status.signal or exit_status.code:
         message = (
             exit_status.failure or str(stderr.result(text=True)).strip() or f"ended with status {exit_status.code}"
@@ -171,11 +171,11 @@ def _check(exit_status: ExitStatus, stderr: Sink) -> None:
 
 
 def _safe_path(path: str) -> str:
-    """Write a path so that no program takes it for an option."""
+    """Prefix a relative path with `./`, so that no program mistakes it for an option."""
     return path if path.startswith("/") else f"./{path}"
 
 
 def _name(path: str) -> str:
-    """Say what a copy is called in a folder that it comes into; `.` where only the content is meant."""
+    """Return the name that `path` gets inside a target directory, or `.` if only its contents are copied."""
     name = path.rstrip("/").rpartition("/")[2]
     return "." if name in ("", ".", "..") else name

@@ -1,7 +1,7 @@
-"""Calls that may block, such as writing to a slow file, in threads of their own.
+"""Runs blocking calls, such as writes to a slow file, in separate threads.
 
-Python closes the executor of `asyncio.to_thread` when the main thread ends, though others may go on for hours. So these have
-none: each thread is for one call.
+Python shuts down the executor behind `asyncio.to_thread` when the main thread ends, even though other threads may keep
+using the client. This module therefore starts a new thread for each call.
 """
 
 import asyncio
@@ -17,17 +17,17 @@ T = TypeVar("T")
 
 
 class ThreadPerCallExecutor(ThreadPoolExecutor):
-    """An executor with a thread for each call. Event loops take only children of this class."""
+    """An executor that starts a thread for each call. asyncio requires a default executor to be a `ThreadPoolExecutor`."""
 
     def submit(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Begin a call."""
+        """Run `call` in a new daemon thread."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
         work = partial(_run_call, future, partial(call, *args, **kwargs))
         try:
             Thread(target=work, name="remuda-call", daemon=True).start()
         except RuntimeError:
-            # There are no more threads. To hold up others is better than to fail.
+            # No thread can be started. Blocking the caller is better than failing.
             work()
         return future
 
@@ -43,6 +43,6 @@ EXECUTOR = ThreadPerCallExecutor()
 
 
 async def run_in_thread(call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    """Make a call that may block without holding up others."""
+    """Run a blocking call in a new thread, and return its result."""
     work = partial(copy_context().run, call, *args, **kwargs)
     return await asyncio.get_running_loop().run_in_executor(EXECUTOR, work)

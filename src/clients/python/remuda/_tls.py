@@ -1,6 +1,6 @@
-"""TLS: with replicas, for which a CA vouches, and with agents, whose certificate the lease names.
+"""TLS for replicas, which a CA authenticates, and for agents, whose certificates are pinned by the lease.
 
-gRPC does not say why it made no connection. So where one fails, the other side is asked once more, by means that do.
+gRPC does not report why a connection failed, so this module diagnoses a failure by connecting again with Python's `ssl`.
 """
 
 import asyncio
@@ -17,23 +17,23 @@ from grpc import StatusCode
 
 from remuda.errors import TLS_FAILED, TLS_ONLY, UNREACHABLE, error, invalid
 
-# Seconds for an agent to show its certificate, and for the question why there is no connection: others wait to be tried.
+# The timeouts in seconds for fetching an agent's certificate, and for a diagnosis, which delays trying the next replica.
 HANDSHAKE_TIMEOUT = 2.0
 DIAGNOSIS_TIMEOUT = 0.5
 PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
 
 
 def read_text(path: Path) -> str:
-    """Read a file with certificates or a token. PowerShell writes UTF-16."""
+    """Read a certificate or token file as UTF-8, or as UTF-16, which PowerShell writes."""
     data = path.read_bytes()
     return data.decode("utf-16" if data.startswith(codecs.BOM_UTF16_LE) else "utf-8", "replace")
 
 
 class Trust:
-    """The CAs in a file, which is read again when it has changed."""
+    """The trusted CAs in a PEM file, which is reloaded when it changes."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Read them for the first time."""
+        """Load the file, and raise an error if it is unusable."""
         self._path = Path(path).expanduser()
         self._file_version: tuple[int, int] | None = None
         self._roots = b""
@@ -47,7 +47,7 @@ class Trust:
 
     @property
     def roots(self) -> bytes:
-        """The CAs as PEM; those before while the file cannot be used."""
+        """The CAs as PEM. While the file is unusable, these are the last ones that were loaded."""
         with suppress(OSError, ValueError):
             self._read()
         return self._roots
@@ -57,7 +57,7 @@ class Trust:
         file_version = (file_stat.st_mtime_ns, file_stat.st_size)
         if file_version == self._file_version:
             return
-        # Written anew, since OpenSSL takes none that is indented, as in a copy from YAML.
+        # Re-encode the certificates, because OpenSSL rejects indented PEM, such as text that was copied from YAML.
         certificates = map(base64.b64decode, PEM_CERTIFICATE.findall(read_text(self._path)))
         roots = "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode()
         if not roots:
@@ -97,9 +97,9 @@ class SystemTrust:
 
 
 async def fetch_certificate(peer: str, digest: str) -> bytes:
-    """Have an agent show its certificate, which must have this SHA-256."""
+    """Fetch an agent's certificate as PEM, and check that its SHA-256 is `digest`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # Whoever signed it, and whatever its names are: it is known by its digest.
+    # The digest authenticates the certificate, so its issuer and names do not matter.
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     try:
@@ -113,7 +113,7 @@ async def fetch_certificate(peer: str, digest: str) -> bytes:
 
 
 async def diagnose_tls_failure(peer: str, roots: bytes | None, *, check_hostname: bool) -> str | None:
-    """Say why there is no connection, if one side speaks no TLS or its certificate is not accepted."""
+    """Explain a failed connection if only one side uses TLS or the handshake fails. Otherwise return None."""
     try:
         if roots:
             context = _context_trusting(roots)
@@ -133,13 +133,13 @@ async def diagnose_tls_failure(peer: str, roots: bytes | None, *, check_hostname
 
 def _context_trusting(roots: bytes) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=roots.decode("ascii"))
-    # gRPC is not strict either.
+    # Match gRPC, which does not use strict X.509 verification.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 
 async def _peer_certificate(peer: str, context: ssl.SSLContext) -> bytes:
-    """Give the certificate that the other side shows."""
+    """Connect to `peer`, and return its certificate as DER."""
     host, _, port = peer.rpartition(":")
     _, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=context)
     try:
@@ -149,7 +149,7 @@ async def _peer_certificate(peer: str, context: ssl.SSLContext) -> bytes:
 
 
 async def _plain_text_response(peer: str) -> str:
-    """Give the answer to a greeting in plain text."""
+    """Send an unencrypted HTTP request to `peer`, and return the start of its response."""
     host, _, port = peer.rpartition(":")
     reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
     try:

@@ -1,7 +1,7 @@
-"""The access token of a client, and where it may go: nowhere where others on the way could read it.
+"""Loads and validates a client's access token.
 
-A token in a file is read again when the cluster refuses the one that was sent. So an account can be replaced while its clients
-run, and no call fails.
+A token file is read again when the cluster rejects the token, so tokens can be rotated without failing the calls of
+running clients.
 """
 
 import ipaddress
@@ -19,26 +19,26 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 class Token:
-    """What the calls of a client carry, if anything."""
+    """A client's access token, which may be empty."""
 
     def __init__(self, text: str | bytes | None = None, file: str | os.PathLike[str] | None = None) -> None:
-        """Take a token, or the file that has it."""
+        """Use the token in `file` if one is given, or else `text`."""
         if isinstance(text, bytes):
             text = text.decode(errors="replace")
         self._file = Path(file).expanduser() if file else None
         self._text = self._read() if self._file else _validate(text, "the token") if text else ""
 
     def __bool__(self) -> bool:
-        """Whether there is one."""
+        """Return whether the client has a token."""
         return bool(self._text)
 
     @property
     def metadata(self) -> Metadata:
-        """What calls carry."""
+        """The gRPC metadata that authenticates a call."""
         return (("authorization", f"Bearer {self._text}"),) if self._text else ()
 
     def refresh(self, refused: Metadata) -> bool:
-        """Whether calls carry another token from now on than this one, which was refused."""
+        """Reload the file after the metadata `refused` was rejected. Return whether there is now a different token to try."""
         if self._file and refused == self.metadata:
             with suppress(Error):
                 self._text = self._read()
@@ -48,14 +48,14 @@ class Token:
         try:
             return _validate(read_text(Path(self._file or "")), str(self._file))
         except OSError as exc:
-            # It must not get into a message: that may go to a log.
+            # If the path is really a token, keep it out of the message, which may be logged.
             if TOKEN_FORMAT.search(str(self._file)):
                 raise invalid("expected the path of a token file, but got an access token") from None
             raise invalid(f"{self._file}: {exc}") from None
 
 
 def _validate(text: str, source: str) -> str:
-    # Quotes are part of a variable where `docker run --env-file` sets it.
+    # Strip a byte order mark, and the quotes that `docker run --env-file` leaves in values.
     text = text.strip().strip("\ufeff\"'")
     if not TOKEN_FORMAT.fullmatch(text):
         message = f"{source} is not an access token: expected remuda_NAME_ and 64 hexadecimal digits"
@@ -64,7 +64,7 @@ def _validate(text: str, source: str) -> str:
 
 
 def is_loopback(endpoint: str) -> bool:
-    """Whether nobody on the way to an endpoint, `host:port`, can read what is sent there."""
+    """Return whether `endpoint`, given as `host:port`, is a loopback address."""
     host = endpoint.rpartition(":")[0].strip("[]")
     with suppress(ValueError):
         return ipaddress.ip_address(host).is_loopback

@@ -1,4 +1,4 @@
-"""A leased worker as its holder sees it."""
+"""The asyncio interface to a leased worker."""
 
 import asyncio
 import subprocess
@@ -21,34 +21,34 @@ from remuda._requests import boot_time
 from remuda.errors import DEADLINE_PASSED, Error, LeaseLost, Unavailable
 
 if TYPE_CHECKING:
-    # It comes with gRPC.
+    # grpcio depends on this package, so it is always installed.
     from typing_extensions import Unpack
 
-# pytest then shows the caller's line, not those of this module.
+# Hide this module's frames in pytest's tracebacks.
 __tracebackhide__ = True
 
 Outcome = Literal["success", "failure", "broken", "do_not_reuse"]
 
 
 class Worker:
-    """A worker under a lease, which is renewed in the background until the worker is returned.
+    """A leased worker. Its lease is renewed in the background until the worker is returned.
 
-    Use it in a `with` block: at its end the worker is returned, whatever happened. An exception, or a command that failed,
-    is reported as the failure of the job.
+    Leaving its `with` block always returns the worker. The job is reported as failed if the block raises an exception or
+    the last command fails.
     """
 
     def __init__(self, lease: Lease, labels: Mapping[str, str], annotations: Mapping[str, str]) -> None:
-        """Made by `lease` of a client."""
+        """Use `Client.lease` to create one."""
         self.name = lease.worker
-        """`pools/{pool}/workers/{worker}`."""
+        """The worker's full name, in the form `pools/{pool}/workers/{worker}`."""
         self.job = lease.job
         """The id of the job that holds the worker."""
         self.epoch = lease.epoch
-        """The fencing token: it grows with each lease of the worker, so that other systems can reject a former holder."""
+        """A fencing token. It increases with each lease of the worker, so that other systems can reject a former holder."""
         self.labels = dict(labels)
         self.annotations = dict(annotations)
         self.returned: str | None = None
-        """The name of the return, once it has begun."""
+        """The name to pass to `Client.wait_return`, or None until the worker has been returned."""
         self._lease = lease
         self._has_failed = False
         self._exit_code: int | None = None
@@ -58,14 +58,14 @@ class Worker:
         return f"<worker {self.name}>"
 
     def __reduce__(self) -> NoReturn:
-        """Refuse to be passed to another process, which could not renew the lease."""
+        """Refuse to be pickled, because another process could not renew the lease."""
         raise TypeError("a worker can only be used in the process that leased it: pass the client and lease one there")
 
     def check(self) -> None:
-        """Raise an error unless the worker is certainly held. Call it before changes outside the worker.
+        """Raise an error unless the lease is certainly still held. Call this before changing anything outside the worker.
 
-        `LeaseLost` and `Interrupted` are final, and a worker that was returned raises `LeaseLost` too. `Unavailable` means that
-        the lease could not be renewed in time, but may still be valid.
+        `LeaseLost` and `Interrupted` are final, and a worker that was returned raises `LeaseLost` too. `Unavailable`
+        means that the lease could not be renewed in time, but may still be valid.
         """
         if self._lease.error:
             raise self._lease.error
@@ -77,7 +77,7 @@ class Worker:
             raise Unavailable(DEADLINE_PASSED, message, StatusCode.DEADLINE_EXCEEDED)
 
     def fail(self) -> None:
-        """Report the job as failed when the worker is returned."""
+        """Mark the job as failed. This is reported when the worker is returned."""
         self._has_failed = True
 
     async def run(  # noqa: PLR0913
@@ -103,11 +103,12 @@ class Worker:
         errors: str | None = None,
         **local: "Unpack[LocalOptions]",
     ) -> subprocess.CompletedProcess[Any]:
-        """Run a command on the worker, as `subprocess.run` runs one here, with the same arguments, result and exceptions.
+        """Run a command on the worker, with the same arguments, result and exceptions as `subprocess.run`.
 
-        Commands run one after another or beside each other, in the same folder, which is empty at first; `cwd` is one in it.
-        `env` is in addition to the worker's own variables. Without `input` or `stdin` standard input is empty. What means
-        something only on this machine, such as `preexec_fn`, is refused. `LeaseLost` and `Interrupted` end the wait.
+        Commands can run in sequence or concurrently. They share a working directory, which starts out empty, and `cwd` is
+        relative to it. `env` adds to the worker's environment. Standard input is empty unless you pass `input` or
+        `stdin`. Arguments that only work locally, such as `preexec_fn`, are rejected. If the lease is lost or the job is
+        interrupted, this raises `LeaseLost` or `Interrupted`.
         """
         command = Command(args, shell=shell, executable=executable, cwd=cwd, env=env, umask=umask, local=local)
         codec = text_codec(text=text, universal_newlines=universal_newlines, encoding=encoding, errors=errors)
@@ -152,10 +153,11 @@ class Worker:
         errors: str | None = None,
         **local: "Unpack[LocalOptions]",
     ) -> Process:
-        """Start a command on the worker, much as `subprocess.Popen` starts one here, and do other things while it runs.
+        """Start a command on the worker without waiting for it, like `subprocess.Popen`.
 
-        The arguments are as with `run`. With `subprocess.PIPE` you write its input, which else is empty, and read its output.
-        Who waits or reads is told of a program that does not exist. The end does not count for the outcome of the job.
+        The arguments are the same as for `run`. Pass `subprocess.PIPE` to write its input or read its output. If the
+        program does not exist, the error is raised when you wait or read. The exit status does not affect the job's
+        outcome.
         """
         command = Command(args, shell=shell, executable=executable, cwd=cwd, env=env, umask=umask, local=local)
         codec = text_codec(text=text, universal_newlines=universal_newlines, encoding=encoding, errors=errors)
@@ -171,38 +173,38 @@ class Worker:
         return Process(running, args, codec, local.get("bufsize"))
 
     async def upload(self, source: str | PathLike[str], target: str = ".") -> None:
-        """Copy a file or folder of this machine to the worker, as `remuda cp` does.
+        """Copy a local file or directory to the worker, as `remuda cp` does.
 
-        The target begins in the folder of the worker's commands. If it is a folder, the copy comes into it. Nothing is changed
-        before all has arrived.
+        `target` is relative to the job's working directory. If it is an existing directory, the copy is placed inside it.
+        The target is not changed until the whole copy has arrived.
         """
         await _copy.upload(self._copy_execution, fspath(source), target)
 
     async def download(self, source: str, target: str | PathLike[str] = ".") -> None:
-        """Copy a file or folder of the worker to this machine, in the same way."""
+        """Copy a file or directory from the worker to this machine, following the same rules as `upload`."""
         await _copy.download(self._copy_execution, source, fspath(target))
 
     def _copy_execution(self, out: OutputWriter, err: OutputWriter) -> Execution:
         return self._execution(out, err, is_job=False)
 
     def _prepare_command(self, command: Command, out: OutputWriter, err: OutputWriter) -> Execution:
-        """Prepare a command, and say where its output goes."""
+        """Create the execution for `command`, with its output going to `out` and `err`."""
         command.request.merge_output = err is out
         filtered = command.wrap_stderr(err)
         return self._execution(filtered if err is out else out, filtered)
 
     def _execution(self, out: OutputWriter, err: OutputWriter, *, is_job: bool = True) -> Execution:
-        """Name a command, unless it is the first one of the job: agents of release 0.1.0 run only that."""
+        """Create an execution. The job's first command gets no id, because agents of release 0.1.0 support only that one."""
         name = uuid.uuid4().hex if self._has_run or not is_job else None
         self._has_run = self._has_run or is_job
         return Execution(self._lease, (Output(out), Output(err)), name)
 
     async def give_back(self, outcome: Outcome | None = None) -> str:
-        """Return the worker without waiting until it is clean, and give the name of the return.
+        """Return the worker without waiting for its cleaning. The result is the name to pass to `Client.wait_return`.
 
-        `broken` sends the worker to Maintenance, `do_not_reuse` retires it after cleaning. By default the outcome is `failure`
-        after `fail` or a command that failed, else `success`. If no command could start because the agent was unreachable, the
-        job is by default listed as stopped instead.
+        `broken` sends the worker to Maintenance, and `do_not_reuse` retires it after cleaning. The default is `failure`
+        if `fail` was called or the last command failed, and otherwise `success`. If no command could start because the
+        agent was unreachable, the job is by default listed as stopped instead.
         """
         if self.returned is None:
             not_started = outcome is None and self._lease.never_reached_agent
@@ -219,10 +221,10 @@ class Worker:
     async def __aexit__(
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Return the worker. Only the loss of the lease is an error, and only if there is no other."""
+        """Return the worker. Raise an error only if the lease was lost and no other exception is active."""
         if _fork.is_forked_child():
             return
-        # A program that ends well has not failed, nor has a generator whose reader has enough.
+        # `sys.exit(0)` and closing a generator early raise exceptions, but are not failures.
         is_success = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)
         self._has_failed = self._has_failed or not is_success
         try:
@@ -232,12 +234,12 @@ class Worker:
                 raise
             log.warning("%s could not be returned and will be freed when its lease expires: %s", self.name, exc)
         finally:
-            # Also after an interruption: the lease would be renewed for as long as somebody keeps this object.
+            # Stop renewing even if the return failed or was cancelled. Otherwise the lease would last as long as this object.
             self._lease.is_over = True
 
 
 class Workers(list[Worker]):
-    """Workers that were leased together. At the end of a `with` block all are returned."""
+    """Workers that were leased together. Leaving the `with` block returns all of them."""
 
     async def __aenter__(self) -> "Workers":
         """Hold the workers until the end of the block."""
@@ -246,7 +248,7 @@ class Workers(list[Worker]):
     async def __aexit__(
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Return the workers, as each does at the end of its own block."""
+        """Return every worker, in the same way as at the end of its own `with` block."""
         if _fork.is_forked_child():
             return
         result = await asyncio.gather(*(each.__aexit__(kind, raised, trace) for each in self), return_exceptions=True)
@@ -256,7 +258,7 @@ class Workers(list[Worker]):
 
 
 def _source(stdin: Redirect, text: TextCodec | None) -> Source | None:
-    """Give the file that a command reads, if it is one."""
+    """Return a source for the command's input, or None if `stdin` is not a file."""
     return None if stdin in (None, subprocess.PIPE, subprocess.DEVNULL) else Source(stdin, text or TextCodec())
 
 

@@ -1,7 +1,7 @@
-"""The client for asyncio. `remuda.connect` gives the same to programs without it.
+"""The asyncio API. `remuda.connect` provides the same features as blocking calls.
 
-A client is used in one event loop at a time, and a worker in the one in which it was leased. That loop also renews the
-lease, so code that blocks it for too long lets the lease expire.
+A client can be used in one event loop at a time, and a worker only in the loop in which it was leased. That loop also
+renews the lease, so code that blocks it for too long lets the lease expire.
 """
 
 import math
@@ -40,17 +40,17 @@ A = TypeVar("A", bound=Message)
 H = TypeVar("H", bound=Worker | Workers)
 Selector = str | Mapping[str, str]
 
-# Where `remuda dev` serves, as for the command line.
+# The default endpoints, which are those of `remuda dev`. The command line has the same default.
 ENDPOINTS = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420"
-# How often a list is begun anew because its pages expired.
+# The maximum number of attempts to list workers. A listing starts over if its page token expires.
 LISTS = 3
 
 
 class Leasing(Generic[H]):
-    """Workers on their way: await them, or use them in an `async with` block."""
+    """A pending `lease` or `lease_all` call. Await it, or use it in an `async with` block."""
 
     def __init__(self, leased: Coroutine[Any, Any, H]) -> None:
-        """Take what gives the workers."""
+        """Wrap the coroutine that leases the workers."""
         self._leased = leased
         self._held: H | None = None
 
@@ -59,7 +59,7 @@ class Leasing(Generic[H]):
         return self._leased.__await__()
 
     def close(self) -> None:
-        """Lease nothing, where nobody can wait for it."""
+        """Discard the call without leasing anything."""
         self._leased.close()
 
     async def __aenter__(self) -> H:
@@ -97,22 +97,22 @@ class Client:
         token_file: str | os.PathLike[str] | None = None,
         holder: str = "",
     ) -> None:
-        """Take client endpoints of the replicas, `host:port`.
+        """Create a client.
 
-        One that can be reached is enough, since the client learns the others; with `fixed` it uses only these. By default they
-        are those of the variable REMUDA_ENDPOINTS, or else of `remuda dev`.
+        `endpoints` lists replicas as `host:port`. One reachable replica is enough, because the client learns about
+        others, unless `fixed` is set. The default is REMUDA_ENDPOINTS, or else the endpoints of `remuda dev`.
 
-        With `ca`, a PEM file with the CAs that sign replicas, all connections use TLS. By default it is that of the variable
-        REMUDA_CACERT. It is read again when it has changed. Without a CA, an endpoint written as `https://host[:port]` enables
+        `ca` is a PEM file with the CAs that sign the replicas' certificates, and enables TLS. It defaults to
+        REMUDA_CACERT, and is reloaded when it changes. Without a CA, an endpoint written as `https://host[:port]` enables
         TLS with the system's CAs. Its port defaults to 443.
 
-        Clusters with accounts want an access token: as a text, or in a file, which is read again when the token is refused. By
-        default it is that of the file that REMUDA_TOKEN_FILE names, or of REMUDA_TOKEN.
+        A cluster with accounts requires an access token. Pass it as `token`, or as `token_file`, which is read again if
+        the token is rejected. The default is REMUDA_TOKEN_FILE, or else REMUDA_TOKEN.
 
         `cluster` names a login saved by `remuda login`, which replaces `endpoints`, `ca` and the token. It defaults to
         REMUDA_CLUSTER unless you pass `endpoints`.
 
-        `holder` is shown to people with each lease. By default it is `user@host`, as for the command line.
+        `holder` is the name that is displayed with each lease. It defaults to `user@host`, as on the command line.
         """
         self._holder = holder or _default_holder()
         if login := select_login(
@@ -124,7 +124,7 @@ class Client:
         if not (token or token_file):
             token, token_file = os.environ.get("REMUDA_TOKEN", "").strip(), os.environ.get("REMUDA_TOKEN_FILE")
         from_environment = os.environ.get("REMUDA_ENDPOINTS", "")
-        # One without an endpoint counts as unset, such as `$A,$B` where neither is set.
+        # A variable that lists no endpoint counts as unset, such as `$A,$B` when both are empty.
         value = endpoints or (from_environment if split(from_environment) else ENDPOINTS)
         ca = ca or os.environ.get("REMUDA_CACERT")
         endpoint_list = [value] if isinstance(value, str) else list(value)
@@ -134,7 +134,7 @@ class Client:
         )
 
     def __reduce__(self) -> tuple[Callable[[], "Client"], tuple[()]]:
-        """Have another process make a client of its own, where this one is passed to it."""
+        """Pickle only the settings, so that another process opens its own connections."""
         return self._recreate, ()
 
     @_leasing
@@ -152,16 +152,18 @@ class Client:
         registry_auth: RegistryAuth = False,
         network: Literal["none"] | None = None,
     ) -> Worker:
-        """Lease a worker of a pool to a job, and renew the lease until the worker is returned.
+        """Lease a worker from a pool, and renew the lease until the worker is returned.
 
-        `wait` is how many seconds to wait for a free worker, at most a day; by default the call fails at once with
-        `NoAvailableWorker`. `selector` names labels that the worker must have, as in `os=linux,!gpu` or `{"os": "linux"}`; the
-        pool `ci/w-1` stands for this very worker. `ttl` is how many seconds the lease lasts without renewal. `job` is an id of
-        your choice. Both times may be a `timedelta`.
+        `pool` is a pool's name, or a specific worker such as `ci/w-1`. `selector` restricts the workers by their labels,
+        as in `os=linux,!gpu` or `{"os": "linux"}`. `job` sets the job's id, which is random by default.
 
-        In a pool with fresh roots, `image` runs the commands in that container image, and the call returns once it has been
-        pulled. `registry_auth` is a user name and password for its registry, or True for those that `docker login` has stored.
-        `network="none"` gives the commands only a loopback interface.
+        `wait` is how long to wait for a free worker, up to a day. By default, the call raises `NoAvailableWorker`
+        immediately if none is free. `ttl` is how long the lease lasts without a renewal. Both accept seconds or a
+        `timedelta`.
+
+        In a pool with fresh roots, `image` runs the commands in that container image, and the call returns once it has
+        been pulled. `registry_auth` is a user name and password for its registry, or True for those that `docker login`
+        has stored. `network="none"` gives the commands only a loopback interface.
         """
         root = await root_request(image, registry_auth, network)
         request = self._acquire_request(pool, selector, ttl, job, job_labels, priority)
@@ -183,9 +185,9 @@ class Client:
         registry_auth: RegistryAuth = False,
         network: Literal["none"] | None = None,
     ) -> Workers:
-        """Lease several workers, at most 64: all at once, or none. The rest is as with `lease`."""
+        """Lease `count` workers atomically, up to 64. The other arguments are the same as for `lease`."""
         if not count:
-            # In a request it stands for one.
+            # The cluster would treat a count of zero as one.
             return Workers()
         root = await root_request(image, registry_auth, network)
         request = self._acquire_request(pool, selector, ttl, job, job_labels, priority)
@@ -233,7 +235,7 @@ class Client:
     async def _worker(self, lease: Lease, granted: worker_pb2.Lease) -> Worker:
         if granted.worker_labels or granted.worker_annotations:
             return Worker(lease, granted.worker_labels, granted.worker_annotations)
-        # Replicas of release 0.1.0 do not say it with the grant.
+        # Replicas of release 0.1.0 do not include labels and annotations in the lease.
         request = worker_pb2.GetWorkerRequest(name=lease.worker)
         worker = (await self._cluster.call(request, worker_pb2.GetWorkerResponse)).response.worker
         return Worker(lease, worker.labels, worker.annotations)
@@ -247,7 +249,7 @@ class Client:
             try:
                 return await self._list_all_pages(request)
             except Error as exc:
-                # The replica that kept the pages is gone.
+                # The replica that issued the page token is gone, so start over.
                 if exc.reason != "PAGE_EXPIRED":
                     raise
         return await self._list_all_pages(request)
@@ -262,16 +264,16 @@ class Client:
             request.page_token = page.response.next_page_token
             if not request.page_token:
                 return workers
-            # A page token belongs to the replica that made it.
+            # A page token is valid only at the replica that issued it.
             options = CallOptions(first_endpoint=page.endpoint)
 
     def events(
         self, parent: str = "", *, selector: Selector = "", since: str | int | None = None, follow: bool = True
     ) -> Events:
-        """Watch events of a pool, of a worker by its whole name, or of all.
+        """Watch the events of a pool, of a worker given by its full name, or by default of the whole cluster.
 
-        `since` is a revision, or the `token` of an earlier watch; by default only new events are sent. Without `follow` the
-        watch ends after the events that there are.
+        `since` is a revision or the `token` of an earlier watch. By default, only new events are delivered. With
+        `follow=False`, the watch ends once it has caught up.
         """
         request = WatchEventsRequest(
             parent=parent and _pool_name(parent), selector=_format_selector(selector), no_follow=not follow
@@ -283,14 +285,15 @@ class Client:
         return Events(self._cluster, request)
 
     async def wait_return(self, name: str, timeout: float = 300) -> lease_pb2.Return:
-        """Wait until the worker of a return is clean or out of service, and say which, with what the agent observed.
+        """Wait until a returned worker is clean or out of service, and return the record of its return.
 
-        `result` is RESULT_UNSPECIFIED if the return goes on after this time.
+        `name` comes from `Worker.give_back` or `Worker.returned`. The record's `result` is RESULT_UNSPECIFIED if cleaning
+        has not finished after `timeout` seconds.
         """
         deadline = time.monotonic() + timeout
         request = lease_pb2.GetReturnRequest(name=name)
         while True:
-            # Short questions, so that a replica that lost its leader is left soon.
+            # Use short polls, so that the client soon leaves a replica that has lost its leader.
             wait = min(max(deadline - time.monotonic(), 0), 20)
             request.wait.FromNanoseconds(int(wait * 1e9))
             response = (
@@ -301,16 +304,17 @@ class Client:
             request.read.min_revision = max(request.read.min_revision, response.header.revision)
 
     async def call(self, request: Message, answer: type[A]) -> A:
-        """Send any request of the gRPC API that has one answer, and retry it for up to 10 s.
+        """Send a unary request of the gRPC API, and return its response of type `answer`.
 
-        One that changes something gets a request id, so that it takes effect once.
+        Transient errors are retried for up to 10 seconds. A write gets a request id, so that it takes effect at most
+        once.
         """
         if "request" in request.DESCRIPTOR.fields_by_name:
             return await self._cluster.write(request, answer)
         return (await self._cluster.call(request, answer)).response
 
     async def close(self) -> None:
-        """Close all connections, for good. Leases that are still held run out, and calls that go on elsewhere fail."""
+        """Close all connections permanently. Leases that are still held expire, and pending calls fail."""
         await self._cluster.channels.close()
 
     async def __aenter__(self) -> "Client":
@@ -336,7 +340,7 @@ connect = Client
 
 
 def _to_seconds(name: str, value: float | timedelta) -> float:
-    """Check a time that a lease is asked with."""
+    """Convert the argument `name` to seconds, and reject values that are not finite numbers."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     try:
@@ -349,19 +353,19 @@ def _to_seconds(name: str, value: float | timedelta) -> float:
 
 
 def _format_selector(selector: Selector) -> str:
-    """Write labels as the selector that wants all of them."""
+    """Convert a mapping of labels to a selector that requires all of them. Return a string unchanged."""
     if not isinstance(selector, Mapping):
         return selector
     terms = [f"{key}={value}" for key, value in selector.items()]
     for term in terms:
-        # It would be read as other labels than the given ones.
+        # These characters would change the meaning of the selector.
         if term.count("=") > 1 or any(character in term for character in ",!"):
             raise invalid(f"selector: `{term}` is not a valid label")
     return ",".join(terms)
 
 
 def _acquire_source(name: str) -> str:
-    """`ci/w-1` is a worker, everything else a pool."""
+    """Expand a pool such as `ci`, or a worker such as `ci/w-1`, to its full name."""
     pool, is_worker, worker = name.removeprefix("pools/").partition("/")
     return f"pools/{pool}/workers/{worker.removeprefix('workers/')}" if is_worker else f"pools/{pool}"
 

@@ -1,7 +1,7 @@
-"""What a call that did not succeed says: a reason, words for people, and whether it may have had an effect.
+"""The client's exceptions. Each has a reason code, a message, and an outcome that says whether the call took effect.
 
-Replicas and agents name a reason with every error, and programs decide by it or by the class that goes with it. An error
-without one was made on the way, by the network or a proxy, and gets a reason of this package.
+Replicas and agents include a reason in every error. An error without one comes from the network or a proxy, and this
+module assigns it a reason.
 """
 
 from collections.abc import Mapping
@@ -14,18 +14,18 @@ from grpc import StatusCode
 from remuda.status_pb2 import BadRequest, ErrorInfo, RetryInfo, Status
 
 Outcome = Literal["absent", "unknown"]
-"""`absent`: the call changed nothing and will not. `unknown`: it may have changed something, or may still do so."""
+"""`absent` means that the call had no effect and never will. `unknown` means that it may have had one, or still may."""
 
 DOMAIN = "remuda"
 UNREACHABLE = "UNREACHABLE"
 DEADLINE_PASSED = "DEADLINE_PASSED"
 TLS_FAILED = "TLS_FAILED"
-# What a port says to those who speak plain text to it.
+# The message with which a TLS port responds to an unencrypted request.
 TLS_ONLY = "this port takes TLS only"
 
 
 class Error(Exception):
-    """A call failed. Decide by the class or by `reason`; the message may change between versions."""
+    """A failed call. Handle it by its class or its `reason`, because the message may change between versions."""
 
     def __init__(  # noqa: PLR0913
         self,
@@ -37,7 +37,7 @@ class Error(Exception):
         facts: Mapping[str, str] | None = None,
         retry_after: float | None = None,
     ) -> None:
-        """`facts` are the cluster's details of the reason. Without any the cluster has not said this."""
+        """Create an error. `facts` holds the details that a replica or agent sent, and is empty for a local error."""
         super().__init__(reason, message, code, outcome)
         self.reason = reason
         self.message = message
@@ -47,17 +47,17 @@ class Error(Exception):
         self.retry_after = retry_after
 
     def __str__(self) -> str:
-        """Say the message with its reason and the effect of the call."""
+        """Return the message, followed by the reason and the outcome."""
         return f"{self.message} ({self.reason}, effect {self.outcome})"
 
     @property
     def from_cluster(self) -> bool:
-        """Whether a replica or an agent said so, and not the network or this package."""
+        """Whether the error came from a replica or an agent, rather than from the network or this package."""
         return bool(self.facts)
 
     @property
     def is_passing(self) -> bool:
-        """Whether another attempt can bring another answer."""
+        """Whether the error is transient, so that a retry may succeed."""
         if self.code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED):
             return True
         transport_codes = (StatusCode.CANCELLED, StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.RESOURCE_EXHAUSTED)
@@ -65,7 +65,7 @@ class Error(Exception):
 
     @property
     def was_too_old(self) -> bool:
-        """Whether the request was not executed because this client was wrong about log time, or sent it late."""
+        """Whether the request was rejected unexecuted as too old, because it was delayed or the client's log time was wrong."""
         return self.reason == "REQUEST_TOO_OLD" and self.outcome == "absent"
 
 
@@ -74,19 +74,19 @@ class NoAvailableWorker(Error):
 
 
 class JobKeyFenced(Error):
-    """The job's key is blocked, since its jobs left too many workers dirty. An operator must unblock it."""
+    """The job's key is blocked, because its jobs left too many workers dirty. An operator must unblock it."""
 
 
 class LeaseLost(Error):
-    """The worker is not ours any more: the lease ended, and another job may have it."""
+    """The lease has ended, and another job may now have the worker."""
 
 
 class Interrupted(Error):
-    """The job is gone, for example because its host restarted. Return the worker and run the job again."""
+    """The job was interrupted, for example because its host restarted. Return the worker and run the job again."""
 
 
 class Unavailable(Error):
-    """No replica or agent answered in time, or the cluster has no leader. It was tried again and again."""
+    """No replica or agent responded in time, or the cluster has no leader. The client has already retried the call."""
 
 
 CLASSES: dict[str, type[Error]] = {
@@ -110,25 +110,25 @@ def error(  # noqa: PLR0913
     facts: Mapping[str, str] | None = None,
     retry_after: float | None = None,
 ) -> Error:
-    """Make an error of the class that goes with its reason."""
+    """Create an error of the subclass that matches `reason` or `code`."""
     is_passing = code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
     error_class = CLASSES.get(reason, Unavailable if is_passing else Error)
     return error_class(reason, message, code, outcome, facts=facts, retry_after=retry_after)
 
 
 def invalid(message: str) -> Error:
-    """Make an error for something that was not sent because it has the wrong form."""
+    """Create the error for an invalid argument or setting that the client rejects without sending it."""
     return Error("INVALID_FIELD", message, StatusCode.INVALID_ARGUMENT)
 
 
 def from_rpc(failed: grpc.aio.AioRpcError, peer: str) -> Error:
-    """Read an error of gRPC."""
+    """Convert a gRPC error from `peer` to an `Error`."""
     info, retry, bad_request = _parse_details(failed)
     code, message = failed.code(), failed.details() or failed.code().name
     if TLS_ONLY in message:
         return error(TLS_FAILED, f"{peer}: {message}", StatusCode.UNAVAILABLE)
     if info.domain != DOMAIN:
-        # Only with these codes has no replica seen the call.
+        # Only these codes show that no replica executed the call.
         was_not_executed = code in (StatusCode.UNIMPLEMENTED, StatusCode.UNAUTHENTICATED)
         timed_out = code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
         reason = DEADLINE_PASSED if timed_out else UNREACHABLE if code is StatusCode.UNAVAILABLE else "TRANSPORT"
@@ -148,7 +148,7 @@ def _parse_details(exc: grpc.aio.AioRpcError) -> tuple[ErrorInfo, RetryInfo, Bad
             try:
                 found = {any_.type_url.rpartition(".")[2]: any_.value for any_ in Status.FromString(value).details}
             except DecodeError:
-                # A proxy may put anything there.
+                # A proxy may have put something else in this trailer.
                 break
     info = ErrorInfo.FromString(found.get("ErrorInfo", b""))
     return info, RetryInfo.FromString(found.get("RetryInfo", b"")), BadRequest.FromString(found.get("BadRequest", b""))

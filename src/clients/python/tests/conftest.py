@@ -43,7 +43,7 @@ def dev_cluster(executable, port="0"):
         try:
             process.wait(60)
         finally:
-            # It has ended, or does not end.
+            # This has an effect only if the wait timed out.
             process.kill()
             process.wait()
             shutil.rmtree(directory, ignore_errors=True)
@@ -51,7 +51,7 @@ def dev_cluster(executable, port="0"):
 
 def pytest_configure(config):
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
-    # Processes of pytest-xdist find the cluster of the first one in their environment, and tests of the plugin that of theirs.
+    # xdist processes and the nested pytest runs of the plugin's tests inherit the cluster through the environment.
     if not executable or DIRECTORY_VARIABLE in os.environ:
         return
     cleanup = ExitStack()

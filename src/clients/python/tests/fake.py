@@ -1,4 +1,4 @@
-"""Replicas that answer from a script, and keep what they were asked."""
+"""A fake replica and agent that responds from a script and records its requests."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ HEADER = ResponseHeader(cluster_id="test", log_time_ms=1_000_000, revision=9)
 
 
 class Refusal(Exception):
-    """What a replica or agent refuses a call with. Without a reason it was made on the way."""
+    """An error for the fake to respond with. Without a reason, it looks like an error from the network or a proxy."""
 
     def __init__(self, code, reason="", outcome="absent", field="", retry_ms=0, **facts):
         super().__init__(code, reason)
@@ -53,19 +53,20 @@ def renew(request, _):
 
 
 def grant(request, _, **more):
-    """Lease a worker."""
+    """Grant a lease of the worker WORKER."""
     lease = worker_pb2.Lease(worker=WORKER, epoch=7, job_id=request.job_id, granted_revision=2)
     return lease_pb2.AcquireWorkerResponse(header=HEADER, lease=lease, **more)
 
 
 class Replica(grpc.GenericRpcHandler):
-    """Answers each method by a function of the request and the number of calls before, or by a list, whose last goes on.
+    """A gRPC server that responds from a script for each method.
 
-    A stream has one message, or those of an iterator.
+    A script is either a list of responses, of which the last one repeats, or a function of the request and the number of
+    earlier calls. For a streaming method, a response can also be an iterator of messages.
     """
 
     def __init__(self, *, streams=None, port=0, **scripts):
-        """`streams` calls are taken at once on a connection; by default any number."""
+        """Create the server. `streams` limits the concurrent calls on each connection, which are unlimited by default."""
         self.requests = defaultdict(list)
         self.tokens = []
         self.scripts = {
@@ -76,12 +77,12 @@ class Replica(grpc.GenericRpcHandler):
             "GetWorker": [worker_pb2.GetWorkerResponse(header=HEADER)],
             "ReturnWorker": [lease_pb2.ReturnWorkerResponse(header=HEADER, return_name=f"{WORKER}/returns/8")],
             "GetLease": [Refusal("NOT_FOUND", "LEASE_NOT_FOUND")],
-            # Agents answer from the same scripts.
+            # The same server also plays the agent.
             "GetExecution": [Refusal("NOT_FOUND", "EXECUTION_NOT_FOUND")],
             "CancelAcquire": [lease_pb2.CancelAcquireResponse(header=HEADER, met="WAITER")],
             **scripts,
         }
-        # Replicas answer every ping. gRPC ends a connection that has three within five minutes.
+        # Real replicas accept any number of pings, whereas gRPC by default closes a connection that pings too often.
         options = [("grpc.http2.max_ping_strikes", 0)]
         if streams:
             options.append(("grpc.max_concurrent_streams", streams))

@@ -1,4 +1,4 @@
-"""Workers of a real cluster, while its leader and its agents die."""
+"""Tests leases, commands and events on a real cluster, including crashes of its leader and agents."""
 
 import asyncio
 import signal
@@ -157,7 +157,7 @@ def test_events_resume_from_a_token_without_duplicates(killable_cluster):
         pass
     events = cluster.client.events(worker.name, since=1)
     seen = [next(event for event in events if event.epoch == worker.epoch)]
-    # The agent claims the lease if it hears of it before the end.
+    # LEASE_CLAIMED appears only if the agent learns of the lease before it ends.
     seen.append(next(event for event in events if event.kind != "LEASE_CLAIMED"))
     assert [event.kind for event in seen] == ["WORKER_LEASED", "WORKER_RETURNING"]
     cluster.kill_leader()
@@ -201,7 +201,7 @@ def test_command_survives_crashes_of_the_leader_and_its_agent(killable_cluster, 
         until(log.read_text)
         cluster.kill_leader()
         assert cluster.kill("agent", worker.name.rpartition("-")[2])
-        # The next agent starts this, while the command goes on.
+        # The restarted agent runs this while the first command is still running.
         worker.run(["touch", "go"], check=True)
         running.result()
     lines = log.read_text().split()
@@ -251,7 +251,7 @@ def test_concurrent_tasks_wait_for_workers():
 
 
 def test_an_interrupted_program_returns_its_worker(cluster):
-    # Programs that a shell starts in the background, as tests may be, ignore the signal.
+    # Restore the SIGINT handler, because the signal is ignored if a shell started the tests in the background.
     program = """
 import remuda, signal
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -1,4 +1,4 @@
-"""Many calls at once: those that stay open hold up no others."""
+"""Tests the connection pool, which keeps long-running calls from blocking others."""
 
 import asyncio
 import threading
@@ -12,13 +12,13 @@ from remuda import _connections, aio
 from remuda._connections import Channels
 from remuda.v1.worker_pb2 import ListWorkersResponse
 
-# Calls that a replica takes at once on one connection of these tests.
+# The number of concurrent calls that the fake replica allows on one connection.
 STREAMS = 4
 
 
 @pytest.fixture
 def small_limits(monkeypatch):
-    """Open another connection after fewer calls."""
+    """Lower the pool's limits, so that a few calls reach them."""
     monkeypatch.setattr(_connections, "CALLS_PER_CONNECTION", STREAMS)
     monkeypatch.setattr(_connections, "MAX_CONNECTIONS", 3)
 
@@ -37,7 +37,7 @@ def test_waiting_acquires_can_exceed_the_stream_limit_of_one_connection():
 
         waiting = [asyncio.create_task(lease()) for _ in range(wanted)]
         await asyncio.to_thread(until, lambda: len(replica.requests["AcquireWorker"]) == wanted)
-        # Nor do they hold up other calls.
+        # The waiting acquires must not block other calls either.
         await client.workers()
         free.set()
         await asyncio.gather(*waiting)

@@ -1,4 +1,4 @@
-"""How a watch goes on and ends, against a replica that answers from a script."""
+"""Tests how a watch resumes and ends, using a fake replica."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +15,7 @@ from remuda.v1.pool_pb2 import ListPoolsResponse
 
 
 def event_response(revision):
-    """Tell of one event, and end the stream."""
+    """Return a response with one event, after which the fake ends the stream."""
     header = ResponseHeader(log_time_ms=HEADER.log_time_ms, revision=revision)
     return WatchEventsResponse(header=header, events=[Event(revision=revision)], resume_token=f"after {revision}")
 

@@ -1,4 +1,4 @@
-"""What is read on one side is in its place on the other, and nothing else has changed."""
+"""Tests that a copy arrives intact and changes nothing outside its target."""
 
 import asyncio
 import io
@@ -14,7 +14,7 @@ from remuda.agent.v1 import copy_pb2
 
 
 def copy(source, target):
-    """Copy without a worker between the two."""
+    """Copy locally, by passing the sender's stream straight to a receiver."""
     stream, report = io.BytesIO(), Report()
     Sender(stream.write, report).send(str(source))
     stream.seek(0)
@@ -150,7 +150,7 @@ def test_a_malformed_stream_changes_nothing_outside_the_destination(case, tmp_pa
 
 
 def download_with_script(source, target):
-    """Copy as from an agent of an earlier release."""
+    """Download with the script that is used for old agents."""
     sent = subprocess.check_output(["/bin/sh", "-c", _script.SCRIPT, "sh", "send", source])
 
     async def download():
@@ -165,7 +165,7 @@ def download_with_script(source, target):
 
 
 def upload_with_script(source, target):
-    """Copy as to an agent of an earlier release."""
+    """Upload with the script that is used for old agents."""
     script = ["/bin/sh", "-c", _script.SCRIPT, "sh"]
     sent = subprocess.check_output([*script, "send", source])
     command = [*script, "receive", target, _script._name(source), "id"]

@@ -1,4 +1,4 @@
-"""Endpoints as people write them, errors by reason, and the two faces of the client."""
+"""Tests the parsing of endpoints, tokens and durations, the error classes, and the consistency of the package."""
 
 import asyncio
 import inspect

@@ -49,7 +49,7 @@ def start_registry(stack: ExitStack, directory: Path, name: str, settings: dict[
 
 @pytest.fixture
 def images(tmp_path: Path) -> Iterator[tuple[remuda.Client, str, str]]:
-    """Give a client of a cluster with fresh roots, and the names of a public and a private image."""
+    """Provide a client of a cluster with fresh roots, and the names of a public and a private image."""
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
     if not executable or os.geteuid() != 0:
         pytest.skip("images need root and REMUDA_TEST_EXECUTABLE")

@@ -1,4 +1,4 @@
-"""How leases are taken, kept and given back, against a replica that answers from a script."""
+"""Tests acquiring, renewing and returning leases, using a fake replica."""
 
 import asyncio
 import gc
@@ -26,13 +26,13 @@ from remuda.v1 import lease_pb2
 
 @pytest.fixture
 def new_renewal_tasks():
-    """Say which leases are renewed that were taken since."""
+    """Provide a function that returns the running renewal tasks that this test has started."""
     before = set(_lease._RENEWAL_TASKS)
     return lambda: _lease._RENEWAL_TASKS - before
 
 
 def serve_agent_too(replica):
-    """Lease workers whose agent answers from the same script."""
+    """Make the fake replica grant leases that name itself as the agent."""
 
     def acquire(request, before):
         response = grant(request, before)
@@ -97,7 +97,7 @@ def test_durations_accept_seconds_or_a_timedelta():
 
 @pytest.fixture
 def dead_endpoints():
-    """Give endpoints at which nobody listens, and nobody else can."""
+    """Provide two endpoints that refuse connections. Their ports stay bound, so no other process can take them."""
     with socket.socket() as one, socket.socket() as other:
         for each in (one, other):
             each.bind(("127.0.0.1", 0))
@@ -105,7 +105,10 @@ def dead_endpoints():
 
 
 def lease_with_agents_at(endpoints, monkeypatch, pool="ci", **scripts):
-    """Lease a worker where the n-th to be granted has its agent at the n-th endpoint, and give its name and the returns."""
+    """Lease a worker from a fake that grants one worker for each agent endpoint in turn. "" means a working agent.
+
+    Return the name of the leased worker, the workers that were returned with their outcomes, and the number of acquires.
+    """
     monkeypatch.setattr(_reach, "AGENT_RESPONSE_TIMEOUT", 0.3)
 
     def acquire(request, before):
@@ -129,10 +132,10 @@ def lease_with_agents_at(endpoints, monkeypatch, pool="ci", **scripts):
 def test_worker_with_an_unreachable_agent_is_replaced(dead_endpoints, monkeypatch):
     failure, success = lease_pb2.JOB_OUTCOME_FAILURE, lease_pb2.JOB_OUTCOME_SUCCESS
     assert lease_with_agents_at([dead_endpoints[0], ""], monkeypatch) == ("w-1", [("w-0", failure)], 2)
-    # Where no agent answers the way to them is at fault, and the first worker as good as any.
+    # If no agent responds, the network is probably at fault, so the first worker is kept.
     assert lease_with_agents_at(list(dead_endpoints), monkeypatch) == ("w-0", [("w-1", success)], 2)
     assert lease_with_agents_at([dead_endpoints[0]], monkeypatch) == ("w-0", [], 2)
-    # This very worker was wanted.
+    # A worker that was requested by name is never replaced.
     assert lease_with_agents_at([dead_endpoints[0], ""], monkeypatch, pool="ci/w-0") == ("w-0", [], 1)
 
 
@@ -193,7 +196,7 @@ def test_a_lease_only_worker_is_not_probed_and_refuses_commands(dead_endpoints, 
 def test_lease_fails_if_it_ends_while_waiting_for_the_agent(dead_endpoints, monkeypatch):
     def end(request, before):
         response = renew(request, before)
-        # The first one claims the lease.
+        # The first renewal claims the lease, and must succeed.
         response.results[0].refused = "LEASE_ENDED" if before else ""
         return response
 
@@ -465,7 +468,7 @@ def test_several_workers_are_leased_together_or_not_at_all():
             assert workers[1].labels == {"os": "linux"}
         returned = replica.requests["ReturnWorker"]
         assert {each.worker for each in returned} == {WORKER, f"{WORKER}0"}
-        # Replicas of an earlier release do not know the field, and lease one.
+        # Replicas of an earlier release ignore `count`, and lease only one worker.
         with pytest.raises(remuda.Error, match="UPGRADE_UNFINISHED"):
             client.lease_all(2, "old/w-1")
     first, last = replica.requests["AcquireWorker"]

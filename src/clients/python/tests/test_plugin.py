@@ -1,4 +1,4 @@
-"""Test suites that lease workers, as their users run them."""
+"""Tests the pytest plugin, mostly by running small test suites in subprocesses."""
 
 import re
 import threading
@@ -139,7 +139,7 @@ def test_large_suite_survives_crashes_of_the_leader_and_an_agent(pytester, killa
     """)
 
     since = cluster.client.events(follow=False)
-    # At its end it has the token of this moment.
+    # After the watch has caught up, its token marks the current revision.
     list(since)
 
     def kill():

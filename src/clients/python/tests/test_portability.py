@@ -1,4 +1,4 @@
-"""Tests that the package does without the names that Python lacks on Windows. They run on Linux, with those names removed."""
+"""Tests that the package works without the functions that Python lacks on Windows, by removing them on Linux."""
 
 import subprocess
 import sys

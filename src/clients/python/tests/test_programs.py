@@ -1,4 +1,4 @@
-"""Programs around the client: how they begin, fork and end."""
+"""Tests the client in whole programs that use threads, fork or exit."""
 
 import asyncio
 import subprocess
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 
 def run_program(program, *args, status=0):
-    """Run a program to its end, and give what it prints."""
+    """Run a Python program, check its exit status, and return its standard output followed by its standard error."""
     done = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, *args],
         capture_output=True,
@@ -131,7 +131,7 @@ try:
     from gevent import monkey
     monkey.patch_all()
 except ImportError:
-    # What it does to threads.
+    # Imitate how gevent patches the threading module.
     get_ident = threading.get_ident
     threading.get_ident = lambda: get_ident()
 

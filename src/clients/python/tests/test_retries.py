@@ -1,4 +1,4 @@
-"""What is sent again, to whom, and what is said in the end: the rules that all clients share."""
+"""Tests which calls are retried, at which replica, and with what final error. `retries.json` has the shared rules."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ RULES = json.loads((Path(__file__).parents[2] / "retries.json").read_text())
 
 @pytest.fixture
 def expire_after_four_responses(monkeypatch):
-    """Have the time of a call be over after four answers. By the clock its last attempt could be cut off."""
+    """Make a call's deadline pass after four responses. A real clock could cut off the last attempt."""
 
     def count_responses_of(*replicas):
         def now():
@@ -32,7 +32,7 @@ def expire_after_four_responses(monkeypatch):
 
 
 def write(*replicas, seconds=20.0, token=None, epoch=0, first=None):
-    """Return a worker, and give the error if there is one."""
+    """Send a ReturnWorker request, and return its error, or None if it succeeds."""
 
     async def run():
         cluster = Cluster(
@@ -90,7 +90,7 @@ def test_retry_goes_to_another_replica_with_the_same_request_id(expire_after_fou
 
 def test_request_that_was_never_sent_has_outcome_absent():
     with socket.socket() as taken:
-        # Nobody listens there, and nobody else can.
+        # The port is bound but not listening, so it refuses connections and no other process can take it.
         taken.bind(("127.0.0.1", 0))
         error = write(f"127.0.0.1:{taken.getsockname()[1]}", seconds=1.0)
     assert (error.reason, error.outcome) == ("UNREACHABLE", "absent")

@@ -1,6 +1,6 @@
-"""What holders of leases do, step by step: the scenarios that all clients share.
+"""Runs the scenarios in `scenarios.json`, which all client libraries share.
 
-`tests/cluster/failover/scenarios.rs` plays them with the Rust library and with these tests, while leaders are killed.
+`tests/cluster/failover/scenarios.rs` runs them with both the Rust library and these tests while it kills leaders.
 """
 
 import json

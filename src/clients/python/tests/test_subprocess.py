@@ -1,4 +1,4 @@
-"""Commands on a worker beside the same ones here: `subprocess` says what is right."""
+"""Runs the same commands on a worker and with `subprocess`, and compares the results."""
 
 import asyncio
 import gzip
@@ -27,7 +27,7 @@ CAPTURED = {"capture_output": True, "text": True}
 
 @pytest.fixture(scope="module")
 def worker():
-    """Share a worker: leases are tested elsewhere."""
+    """Share one worker among this module's tests, since leasing is tested elsewhere."""
     if "REMUDA_TEST_FOLDER" not in os.environ:
         pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
     with remuda.connect() as client, client.lease(wait=60) as worker:
@@ -35,7 +35,7 @@ def worker():
 
 
 def outcome(call, *args, **options):
-    """Say what came of a call, so that two can be compared."""
+    """Call `call`, and return its result or exception in a form that can be compared."""
     try:
         done = call(*args, **options)
     except subprocess.TimeoutExpired as timed_out:
@@ -52,7 +52,7 @@ def outcome(call, *args, **options):
 @pytest.mark.parametrize(
     ("args", "options"),
     [
-        # Text
+        # Text mode
         (["printf", r"a\r\nb\rc\n"], {"text": True}),
         (["printf", r"a\r\nb\rc\n"], {"universal_newlines": True}),
         (["printf", r"a\r\n"], {}),
@@ -62,7 +62,7 @@ def outcome(call, *args, **options):
         (["cat"], {"input": "ä\r\n", "encoding": "utf-16"}),
         (["true"], {"encoding": "none"}),
         (["true"], {"text": True, "universal_newlines": False}),
-        # The command
+        # Program, arguments and environment
         (Path("/bin/echo"), {}),
         ([b"echo", Path("a b")], {}),
         (["echo", 1], {}),
@@ -76,7 +76,7 @@ def outcome(call, *args, **options):
         (["true"], {"env": {"A": 1}}),
         (["true"], {"env": {"A=B": "1"}}),
         ("exit 127", {"shell": True, "check": True}),
-        # The folder
+        # Working directory and umask
         (["pwd"], {"cwd": "/usr/./share"}),
         (["pwd"], {"cwd": b"/usr", "shell": True}),
         ("echo $PWD; echo e >&2; exit 127", {"cwd": Path("/usr"), "shell": True}),
@@ -100,7 +100,7 @@ def outcome(call, *args, **options):
         (["cat"], {"stdin": DEVNULL, "input": b""}),
         (["cat"], {"stdin": 999}),
         (["cat"], {"input": bytearray(b"a")}),
-        # What changes nothing
+        # Arguments that have no effect, and invalid ones
         (["echo", "a"], {"bufsize": 4096, "close_fds": False, "start_new_session": True, "pass_fds": (), "umask": -1}),
         (["echo", "a"], {"bufsize": "a"}),
         (["echo", "a"], {"colour": "red"}),
@@ -200,7 +200,7 @@ def test_async_file_wrapper_works_as_stdin_and_stdout(worker, tmp_path):
 
 
 class Tee:
-    """What programs put in place of `sys.stdout` to have a log as well."""
+    """A minimal replacement for `sys.stdout`, like those that programs use to copy their output to a log."""
 
     def __init__(self):
         self.text = ""

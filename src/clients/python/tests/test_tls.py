@@ -1,4 +1,4 @@
-"""TLS by gRPC's own library, with a real cluster that takes nothing else."""
+"""Tests TLS against a real cluster that requires it."""
 
 import itertools
 import os
@@ -36,7 +36,7 @@ def test_tls_cluster_requires_a_trusted_ca(tmp_path, monkeypatch):
 def use_cluster_ca(endpoints, cluster, directory):
     ca, token = cluster / "certs/ca.pem", cluster / "admin.token"
     with remuda.connect(endpoints, ca=ca, token_file=token) as client:
-        # The agent is known by the certificate that the lease names.
+        # The client authenticates the agent by the certificate digest in the lease.
         with client.lease(wait=20) as worker:
             assert worker.run(["echo", "hello"], capture_output=True, text=True).stdout == "hello\n"
         assert client.workers()

@@ -1,10 +1,10 @@
-"""Waiting for conditions."""
+"""A helper that polls for a condition."""
 
 import time
 
 
 def until(condition):
-    """Wait for a condition, and give what it said."""
+    """Poll `condition` for up to a minute, and return its first truthy result."""
     deadline = time.monotonic() + 60
     while not (result := condition()):
         assert time.monotonic() < deadline, "it did not come"
