@@ -133,10 +133,10 @@ class Leases:
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self) -> None:
         """Wait for the results of cleaning. This runs last, after all fixtures have been torn down."""
-        until = time.monotonic() + CLEAN
+        deadline = time.monotonic() + CLEAN
         for lease in self._all:
             name = lease.worker.returned or ""
-            verdict = self._cleaning_result(name, until - time.monotonic()) if name else "not returned"
+            verdict = self._cleaning_result(name, deadline - time.monotonic()) if name else "not returned"
             self.rows.append((lease.worker.name, name, verdict, lease.tests))
         if hasattr(self._config, "workeroutput"):
             self._config.workeroutput["remuda"] = self.rows

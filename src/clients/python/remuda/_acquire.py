@@ -85,7 +85,7 @@ async def _acquire_once(
         if len(granted) < request.count:
             message = "the replicas run an earlier release, which leases one worker at a time"
             raise Error("UPGRADE_UNFINISHED", message, StatusCode.FAILED_PRECONDITION)
-        leases = [Lease(cluster, each, secret) for each in granted]
+        leases = [Lease(cluster, grant, secret) for grant in granted]
         # The first renewal claims a lease that was granted to a waiter, and tells us how long it is valid.
         await asyncio.gather(*(lease.renew() for lease in leases))
         is_settled = True

@@ -218,7 +218,7 @@ def _check_local_options(options: Mapping[str, object]) -> None:
 
 def _argv(args: Args, *, shell: bool, executable: Argument | None) -> list[str]:
     """Return the program and its arguments, wrapped in a shell if `shell` is set."""
-    argv = [_to_str(args)] if isinstance(args, str | bytes | os.PathLike) else [_to_str(each) for each in args]
+    argv = [_to_str(args)] if isinstance(args, str | bytes | os.PathLike) else [_to_str(argument) for argument in args]
     if not argv:
         raise ValueError("the command is empty")
     # `sh -c` would treat the rest of a list as its own arguments, so a program name with arguments runs without a shell.

@@ -137,7 +137,7 @@ def check_process() -> None:
     """Raise `RuntimeError` if gRPC would hang in this process, because it was forked or gevent has patched it."""
     if _fork.is_forked_child():
         raise RuntimeError("this process was forked from one that used remuda: use the `spawn` start method")
-    if not all(isinstance(each, BuiltinFunctionType) for each in (threading.get_ident, select.select)):
+    if not all(isinstance(function, BuiltinFunctionType) for function in (threading.get_ident, select.select)):
         remedy = "`gevent.monkey.patch_all(thread=False, select=False)`"
         raise RuntimeError(f"gRPC needs Python's own threads and `select`, which gevent has replaced: call {remedy}")
 
@@ -215,9 +215,11 @@ class Channels:
     ) -> Link:
         self._check_usable()
         connections = self._open.setdefault((peer, purpose, roots), [])
-        if len(connections) < MAX_CONNECTIONS and all(each.calls >= CALLS_PER_CONNECTION for each in connections):
+        if len(connections) < MAX_CONNECTIONS and all(
+            connection.calls >= CALLS_PER_CONNECTION for connection in connections
+        ):
             connections.append(_open_connection(peer, roots, options))
-        return Link(min(connections, key=lambda each: each.calls), peer, roots, is_agent)
+        return Link(min(connections, key=lambda connection: connection.calls), peer, roots, is_agent)
 
     def _check_usable(self) -> None:
         check_process()
@@ -243,8 +245,8 @@ class Channels:
         if _fork.is_forked_child():
             return
         while self._open:
-            for each in self._open.popitem()[1]:
-                await each.channel.close()
+            for connection in self._open.popitem()[1]:
+                await connection.channel.close()
         tasks = [task for task in self._tasks if task.get_loop() is asyncio.get_running_loop()]
         for task in tasks:
             task.cancel()

@@ -339,7 +339,7 @@ class Execution:
             return LeaseLost("STALE_LEASE", message, grpc.StatusCode.FAILED_PRECONDITION, facts=exc.facts)
         # An agent without support for ids reports a missing lease, because the lease is nested in a field that it ignores.
         violations = exc.message.split("; ") if exc.reason == "INVALID_FIELD" else []
-        if "execution" in self._identifier and any(each.startswith("lease: ") for each in violations):
+        if "execution" in self._identifier and any(violation.startswith("lease: ") for violation in violations):
             message = (
                 f"the agent of {self._lease.worker} runs an earlier release, which supports only one command per lease"
             )

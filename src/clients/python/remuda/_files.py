@@ -482,8 +482,8 @@ class _Installer:
             # An earlier copy may have made the directory read-only. It gets its final mode below.
             with suppress(OSError):
                 target.chmod(stat.S_IMODE(target.stat().st_mode) | 0o700)
-        for each in list(new.iterdir()):
-            self.put(each, target / each.name)
+        for child in list(new.iterdir()):
+            self.put(child, target / child.name)
         if metadata:
             _copy_metadata(target, metadata)
 

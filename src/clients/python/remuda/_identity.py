@@ -79,6 +79,6 @@ class Identity:
     def _may_take_over(self, endpoint: str) -> bool:
         if endpoint not in self.configured:
             return False
-        if self._served_at is None or all(self._shows_another(each) for each in self.configured):
+        if self._served_at is None or all(self._shows_another(other) for other in self.configured):
             return True
         return not self._has_served_since(endpoint) and self._clock() >= self._shown[endpoint].since + TAKEOVER_DELAY

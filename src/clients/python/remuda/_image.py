@@ -102,14 +102,14 @@ def _login_in(config: dict[str, Any], registry: str) -> tuple[str, str] | None:
 
 def _ask_helper(helper: str, key: str) -> tuple[str, str] | None:
     command = [f"docker-credential-{helper}", "get"]
-    asked = subprocess.run(command, input=key, capture_output=True, text=True, check=False)  # noqa: S603
-    if asked.returncode == 0:
-        found = json.loads(asked.stdout)
+    result = subprocess.run(command, input=key, capture_output=True, text=True, check=False)  # noqa: S603
+    if result.returncode == 0:
+        found = json.loads(result.stdout)
         return found["Username"], found["Secret"]
-    if "not found" in asked.stdout:
+    if "not found" in result.stdout:
         return None
     # The helper's standard output could contain a secret.
-    message = f"its credential helper `{helper}` failed: {asked.stderr.strip()}"
+    message = f"its credential helper `{helper}` failed: {result.stderr.strip()}"
     raise ValueError(message)
 
 
@@ -129,10 +129,10 @@ async def root_request(image: str | None, auth: RegistryAuth, network: str | Non
     return request
 
 
-async def prepare_root(lease: Lease, wanted: PrepareRootRequest) -> None:
+async def prepare_root(lease: Lease, template: PrepareRootRequest) -> None:
     """Wait until the worker's agent has pulled the image and created the root."""
     request = PrepareRootRequest(lease=lease.proof)
-    request.MergeFrom(wanted)
+    request.MergeFrom(template)
     unused = Output(Sink(subprocess.DEVNULL, sys.stdout))
     execution = Execution(lease, (unused, unused), None)
     is_announced = False
@@ -153,9 +153,9 @@ async def prepare_root(lease: Lease, wanted: PrepareRootRequest) -> None:
             return
 
 
-async def prepare_roots(leases: list[Lease], wanted: PrepareRootRequest) -> None:
+async def prepare_roots(leases: list[Lease], template: PrepareRootRequest) -> None:
     """Prepare the roots of several leases concurrently. If one fails, stop waiting for the others."""
-    tasks = [asyncio.create_task(prepare_root(lease, wanted)) for lease in leases]
+    tasks = [asyncio.create_task(prepare_root(lease, template)) for lease in leases]
     try:
         await asyncio.gather(*tasks)
     finally:

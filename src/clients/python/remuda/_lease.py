@@ -134,8 +134,8 @@ class Lease:
 
     def _was_returned(self, exc: Error) -> bool:
         """Return whether the error shows that an earlier attempt returned the worker, and only its response was forgotten."""
-        ended = (exc.reason, exc.facts.get("cause"), exc.facts.get("job_id"))
-        return "return" in exc.facts and ended == ("LEASE_ENDED", "RETURNED", self.job)
+        details = (exc.reason, exc.facts.get("cause"), exc.facts.get("job_id"))
+        return "return" in exc.facts and details == ("LEASE_ENDED", "RETURNED", self.job)
 
 
 # asyncio holds only weak references to tasks, so this set keeps them alive.

@@ -22,7 +22,7 @@ class Outage:
 
     def __init__(self, timeout: float) -> None:
         """Start a series that may last for `timeout` seconds."""
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._timeout = timeout
         self._has_warned = False
         self._is_agent_fine = False
@@ -30,11 +30,11 @@ class Outage:
     def observe(self, lease: worker_pb2.Lease | None) -> None:
         """Record the cluster's view of the job's lease. `None` means that the lease has ended."""
         is_silent = lease is not None and (lease.agent_silent or not lease.execution_endpoint)
-        self._is_agent_fine = not is_silent and time.monotonic() - self._began >= FAILURE_DETECTION_DELAY
+        self._is_agent_fine = not is_silent and time.monotonic() - self._started_at >= FAILURE_DETECTION_DELAY
 
     def should_retry(self, exc: Error, *, has_responded: bool) -> bool:
         """Record a failure, and return whether another attempt is worthwhile."""
-        elapsed = time.monotonic() - self._began
+        elapsed = time.monotonic() - self._started_at
         if not exc.is_passing or elapsed > self._timeout:
             return False
         if has_responded or exc.from_cluster or exc.outcome != "absent":

@@ -58,7 +58,7 @@ class Stream(Generic[M]):
     def __init__(self, call: "grpc.aio.UnaryStreamCall[Message, M]", link: Link) -> None:
         """Wrap a call. Use `open` to create one."""
         self._call = call
-        self._way = link
+        self._link = link
         self._loop = asyncio.get_running_loop()
 
     @classmethod
@@ -91,9 +91,9 @@ class Stream(Generic[M]):
         try:
             message = await self._call.read()
         except grpc.aio.AioRpcError as exc:
-            raise from_rpc(exc, self._way.peer) from None
+            raise from_rpc(exc, self._link.peer) from None
         except asyncio.CancelledError:
-            _raise_if_closed(self._way)
+            _raise_if_closed(self._link)
             raise
         return None if message is grpc.aio.EOF else cast("M", message)
 

@@ -96,12 +96,12 @@ class IncomingCopy:
         """Choose the paths, without changing the target yet."""
         self._name = _name(source)
         # Make the path absolute, so that no program mistakes it for an option.
-        to = Path(target).absolute()
-        is_directory = to.is_dir()
-        self._target = to / self._name if is_directory else to
+        destination = Path(target).absolute()
+        is_directory = destination.is_dir()
+        self._target = destination / self._name if is_directory else destination
         self._into = "yes" if is_directory else ""
         # Stage inside an existing target directory, because its parent may not be writable.
-        self._staging = (to if is_directory else to.parent) / f".remuda-{uuid.uuid4().hex}"
+        self._staging = (destination if is_directory else destination.parent) / f".remuda-{uuid.uuid4().hex}"
         self._kind = b""
         self._tar: Process | None = None
         self._stderr: IO[bytes] = tempfile.TemporaryFile()  # noqa: SIM115

@@ -251,7 +251,9 @@ class Workers(list[Worker]):
         """Return every worker, in the same way as at the end of its own `with` block."""
         if _fork.is_forked_child():
             return
-        result = await asyncio.gather(*(each.__aexit__(kind, raised, trace) for each in self), return_exceptions=True)
+        result = await asyncio.gather(
+            *(worker.__aexit__(kind, raised, trace) for worker in self), return_exceptions=True
+        )
         for exc in result:
             if exc is not None:
                 raise exc

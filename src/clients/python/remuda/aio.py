@@ -226,7 +226,7 @@ class Client:
             await replace_unreachable_workers(self._cluster, request, deadline, granted)
             if root is not None:
                 await prepare_roots([lease for lease, _ in granted], root)
-            return [await self._worker(*each) for each in granted]
+            return [await self._worker(*grant) for grant in granted]
         except BaseException:
             for lease, _ in granted:
                 await return_unused(lease)

@@ -134,7 +134,7 @@ def from_rpc(failed: grpc.aio.AioRpcError, peer: str) -> Error:
         reason = DEADLINE_PASSED if timed_out else UNREACHABLE if code is StatusCode.UNAVAILABLE else "TRANSPORT"
         return error(reason, f"{peer}: {message}", code, "absent" if was_not_executed else "unknown")
     if bad_request.field_violations:
-        message = "; ".join(f"{each.field}: {each.description}" for each in bad_request.field_violations)
+        message = "; ".join(f"{violation.field}: {violation.description}" for violation in bad_request.field_violations)
     facts = {"outcome": "unknown", **info.metadata}
     delay = retry.retry_delay.ToTimedelta().total_seconds() if retry.HasField("retry_delay") else None
     outcome: Outcome = "absent" if facts["outcome"] == "absent" else "unknown"
