@@ -265,7 +265,7 @@ class _RetriedCall(Generic[A]):
         if header.cluster_id:
             self._cluster.observe(endpoint, header, is_serving=True, outcome="unknown")
         if isinstance(response, GetTimeResponse) and not header.log_time_ms:
-            raise Unavailable("NO_LEADER", f"{endpoint} does not know log time", StatusCode.UNAVAILABLE)
+            raise Unavailable("NO_LEADER", f"{endpoint} does not know the cluster's time yet", StatusCode.UNAVAILABLE)
         self._cluster.clock.record(header.log_time_ms)
         return response
 

@@ -23,9 +23,9 @@ Args = Argument | Sequence[Argument]
 LAUNCH_SCRIPT = """
 cannot() { printf %s "$0$1" >&2; exit 127; }
 [ -n "$1" ] && CDPATH= cd -P "$1" 2> /dev/null || {
-  if [ -d "$1" ]; then cannot 'EACCES folder: not permitted'; fi
-  if [ -e "$1" ]; then cannot 'ENOTDIR folder: not a folder'; fi
-  cannot 'ENOENT folder: no such folder'
+  if [ -d "$1" ]; then cannot 'EACCES directory: permission denied'; fi
+  if [ -e "$1" ]; then cannot 'ENOTDIR directory: not a directory'; fi
+  cannot 'ENOENT directory: no such directory'
 }
 unset OLDPWD
 if [ -n "$2" ]; then umask "$2"; fi
@@ -160,7 +160,7 @@ class Command:
             errno_name, subject, message = report.split(" ", 2)
             if subject == "interpreter:":
                 raise FileNotFoundError(errno.ENOENT, _missing_interpreter(self._program, message), self._program)
-            file = self._directory if subject == "folder:" else self._program
+            file = self._directory if subject == "directory:" else self._program
             raise OSError(getattr(errno, errno_name), f"{message} on the worker", file)
         if exit_status.failure.startswith(f"NOT_FOUND: {self._executable} needs "):
             raise FileNotFoundError(errno.ENOENT, exit_status.failure.removeprefix("NOT_FOUND: "), self._executable)

@@ -121,7 +121,7 @@ def address(endpoint: str, *, secure: bool = False) -> str:
     except ValueError:
         port = 0
     if parts.scheme == "https" and not secure:
-        message = f"{endpoint!r} needs the cluster's CA"
+        message = f"{endpoint!r} uses TLS: pass the cluster's CA as `ca`, or set REMUDA_CACERT"
         raise invalid(message)
     if parts.scheme not in ("http", "https") or not parts.hostname or not port or parts.path not in ("", "/"):
         message = f"{endpoint!r} is not an endpoint: it must be host:port, http://host:port or https://host[:port]"

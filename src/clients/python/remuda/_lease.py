@@ -93,7 +93,7 @@ class Lease:
         if result.interrupted:
             self.renew_at = boot_time() + INTERRUPTED_RENEWAL_INTERVAL
             self.valid_until = 0.0
-            self._fail(Interrupted("INTERRUPTED", f"the job on {self.worker} is gone: {result.detail}"))
+            self._fail(Interrupted("INTERRUPTED", f"the job on {self.worker} was interrupted: {result.detail}"))
         elif result.refused:
             self.is_over = True
             self._fail(LeaseLost(result.refused, f"the lease of {self.worker} has ended: {result.detail}"))

@@ -73,7 +73,7 @@ def text_codec(
 ) -> TextCodec | None:
     """Return the codec that these arguments of `subprocess` select, or None for binary mode."""
     if None not in (text, universal_newlines) and bool(text) != bool(universal_newlines):
-        raise SubprocessError("text and universal_newlines have the same meaning, and contradict each other")
+        raise SubprocessError("text and universal_newlines must not have different values")
     return TextCodec(encoding, errors) if text or universal_newlines or encoding or errors else None
 
 
@@ -149,7 +149,7 @@ class Sink:
             self._file = None if isinstance(target, int) else target
             self._descriptor = _descriptor(target)
             if not self._descriptor and (not hasattr(self._file, "write") or _is_async(self._file, "write")):
-                raise TypeError(f"output can go to a file, its descriptor, or PIPE or DEVNULL, not to {target!r}")
+                raise TypeError(f"output must be a file object, a descriptor, PIPE or DEVNULL, not {target!r}")
         # An object that replaces `sys.stdout` expects text, because that is what `print` writes.
         is_binary = isinstance(self._file, io.RawIOBase | io.BufferedIOBase)
         self._takes_text = isinstance(self._file, io.TextIOBase) or (target is None and not is_binary)
@@ -228,7 +228,7 @@ class Source:
         self._file: Any = _unwrap_async_file(file)
         self._descriptor = _descriptor(self._file)
         if not self._descriptor and not hasattr(file, "read"):
-            raise TypeError(f"input can come from a file, its descriptor, or PIPE or DEVNULL, not from {file!r}")
+            raise TypeError(f"stdin must be a file object, a descriptor, PIPE or DEVNULL, not {file!r}")
         self._text = text
         self._is_closed = False
 

@@ -340,7 +340,7 @@ class Process:
     @property
     def pid(self) -> int:
         """Raise `AttributeError`, because a remote process id would refer to an unrelated local process."""
-        raise AttributeError("the process runs on the worker: signal it with `send_signal`")
+        raise AttributeError("a remote process has no local pid: use `send_signal` to signal it")
 
     def poll(self) -> int | None:
         """Return the exit status, or None if the command is still running."""

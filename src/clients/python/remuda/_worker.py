@@ -70,7 +70,7 @@ class Worker:
         if self._lease.error:
             raise self._lease.error
         if self._lease.is_over:
-            message = f"the lease of {self.name} is no longer held: the worker was returned or given up"
+            message = f"the lease of {self.name} is no longer held: the worker was returned, or its return failed"
             raise LeaseLost("LEASE_ENDED", message, StatusCode.FAILED_PRECONDITION)
         if boot_time() > self._lease.valid_until:
             message = f"the lease of {self.name} could not be renewed in time, and may have ended"

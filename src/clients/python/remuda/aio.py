@@ -348,7 +348,7 @@ def _to_seconds(name: str, value: float | timedelta) -> float:
     except TypeError:
         raise TypeError(f"`{name}` must be a number of seconds or a timedelta, not {value!r}") from None
     if not is_finite:
-        raise invalid(f"`{name}` can be a day at most, not {value}")
+        raise invalid(f"`{name}` must be finite and at most a day, not {value}")
     return value
 
 

@@ -103,7 +103,7 @@ class KillableCluster(Cluster):
 @pytest.fixture
 def cluster():
     if DIRECTORY_VARIABLE not in os.environ:
-        pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
+        pytest.skip("REMUDA_TEST_EXECUTABLE is not set")
     with remuda.connect() as client:
         yield Cluster(client)
 
@@ -113,7 +113,7 @@ def killable_cluster(monkeypatch):
     """Start a cluster for one test and its subprocesses. Kills in the shared one would make other tests log warnings."""
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
     if not executable:
-        pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
+        pytest.skip("REMUDA_TEST_EXECUTABLE is not set")
     with dev_cluster(executable) as variables:
         for name, value in variables.items():
             monkeypatch.setenv(name, value)

@@ -53,7 +53,7 @@ def test_waiting_acquires_can_exceed_the_stream_limit_of_one_connection():
     with Replica(streams=STREAMS, AcquireWorker=acquire, ListWorkers=[ListWorkersResponse()]) as replica:
         calls = asyncio.run(run())
     assert len(calls) > 3
-    assert not any(calls), "each call was counted to its end"
+    assert not any(calls), "a finished call is still counted as in flight"
 
 
 def test_connections_with_bulk_data_have_a_longer_ping_timeout(monkeypatch):

@@ -74,7 +74,7 @@ def test_a_learned_address_is_checked_once_per_connection():
         connections = client._inner._cluster.channels._open[leader.endpoint, "others", None]
         deadline = time.monotonic() + 20
         while connections[0].channel.get_state() is ChannelConnectivity.READY:
-            assert time.monotonic() < deadline, "the connection stays open"
+            assert time.monotonic() < deadline, "the connection was not closed"
             time.sleep(0.01)
         with Replica(port=leader.endpoint.rpartition(":")[2], **scripts("local")) as local:
             delete(client)
@@ -105,7 +105,7 @@ def test_another_configured_cluster_takes_over_only_if_it_can_be_a_successor(was
     now = 100.0
     assert not identity.record("b:1", "new", is_serving=True)
     now = 101.0
-    assert not identity.record("b:1", "new", is_serving=True), "this could be an election"
+    assert not identity.record("b:1", "new", is_serving=True), "the old cluster may only be holding an election"
     if was_seen_alongside:
         assert identity.record("a:1", "old", is_serving=True)
     now = 104.0

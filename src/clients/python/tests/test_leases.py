@@ -85,7 +85,7 @@ def test_successful_exit_and_closed_generator_do_not_fail_the_job():
 def test_durations_accept_seconds_or_a_timedelta():
     with Replica() as replica, remuda.connect(replica.endpoint) as client:
         client.lease("ci", wait=timedelta(minutes=5), ttl=timedelta(hours=1)).give_back()
-        with pytest.raises(remuda.Error, match="`wait` can be a day at most"):
+        with pytest.raises(remuda.Error, match="`wait` must be finite and at most a day"):
             client.lease("ci", wait=float("inf"))
         for wrong in (None, "60"):
             with pytest.raises(TypeError, match="`wait` must be a number of seconds"):
@@ -228,7 +228,7 @@ def test_return_of_a_replaced_worker_times_out(dead_endpoints, monkeypatch):
         leased = lease_with_agents_at([dead_endpoints[0], ""], monkeypatch, ReturnWorker=hang)
     finally:
         finished.set()
-    assert leased == ("w-1", [("w-0", lease_pb2.JOB_OUTCOME_FAILURE)], 2), "it was sent once"
+    assert leased == ("w-1", [("w-0", lease_pb2.JOB_OUTCOME_FAILURE)], 2), "the return must not be retried"
 
 
 def test_a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed():

@@ -31,7 +31,7 @@ def endpoint() -> Iterator[str]:
     """Start a secure cluster, save the login `prod` for its account `alice`, and yield its endpoint."""
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
     if not executable:
-        pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
+        pytest.skip("REMUDA_TEST_EXECUTABLE is not set")
     with tempfile.TemporaryDirectory(prefix="remuda-login-") as data:
         dev = [executable, "dev", "--secure", "--base-port=0", "--replicas=1", "--workers=1", "--data-dir", data]
         with subprocess.Popen(dev, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:

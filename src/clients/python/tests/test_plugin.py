@@ -157,7 +157,7 @@ def test_large_suite_survives_crashes_of_the_leader_and_an_agent(pytester, killa
     result.assert_outcomes(passed=50)
     result.stdout.fnmatch_lines(["50 leases of [1-4] workers, 50 returned clean"])
     killing.join(30)
-    assert not killing.is_alive(), "nobody was killed"
+    assert not killing.is_alive(), "the leader and the agent were not both killed"
     holders = defaultdict(list)
     for event in cluster.client.events(since=since.token, follow=False):
         if event.kind in ("WORKER_LEASED", "WORKER_RETURNING"):

@@ -29,7 +29,7 @@ CAPTURED = {"capture_output": True, "text": True}
 def worker():
     """Share one worker among this module's tests, since leasing is tested elsewhere."""
     if "REMUDA_TEST_FOLDER" not in os.environ:
-        pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
+        pytest.skip("REMUDA_TEST_EXECUTABLE is not set")
     with remuda.connect() as client, client.lease(wait=60) as worker:
         yield worker
 
@@ -118,7 +118,7 @@ def test_output_arguments_are_validated_and_stderr_can_be_merged(worker, tmp_pat
                 worker.run(["true"], capture_output=True, **options)
     with pytest.raises(ValueError, match="only be used for stderr"):
         worker.run(["true"], stdout=STDOUT)
-    with pytest.raises(TypeError, match=r"not to 'log\.txt'"):
+    with pytest.raises(TypeError, match=r"must be a file object.*not 'log\.txt'"):
         worker.run(["true"], stdout="log.txt")
     merged = worker.run("echo out; echo err >&2", shell=True, stdout=PIPE, stderr=STDOUT, text=True)
     assert (merged.stdout, merged.stderr) == ("out\nerr\n", None)
@@ -195,7 +195,7 @@ def test_async_file_wrapper_works_as_stdin_and_stdout(worker, tmp_path):
         worker.run(["echo", "out"], stdout=AsyncFile(file))
         file.seek(0)
         assert worker.run(["cat"], stdin=AsyncFile(file), **CAPTURED).stdout == "head\nout\n"
-        with pytest.raises(TypeError, match="not to"):
+        with pytest.raises(TypeError, match="must be a file object"):
             worker.run(["true"], stdout=AsyncFile(None))
 
 
@@ -486,8 +486,8 @@ def test_asyncio_process_matches_asyncio_subprocess():
     ("directory", "program", "output"),
     [
         ("/usr", "pwd", "/usr\n"),
-        ("./-", "pwd", "M ENOENT folder: no such folder"),
-        ("/etc/passwd", "pwd", "M ENOTDIR folder: not a folder"),
+        ("./-", "pwd", "M ENOENT directory: no such directory"),
+        ("/etc/passwd", "pwd", "M ENOTDIR directory: not a directory"),
         ("/", "none", "M ENOENT program: no such program"),
         ("/", "usr/none", "M ENOENT program: no such program"),
         ("/", "etc/passwd", "M EACCES program: not executable"),
@@ -501,7 +501,7 @@ def test_launch_script_changes_directory_in_any_shell(shell, directory, program,
             command, stdout=PIPE, stderr=STDOUT, text=True, check=False, env={**os.environ, "CDPATH": "/"}
         )
     except FileNotFoundError:
-        pytest.skip(f"there is no {shell}")
+        pytest.skip(f"{shell} is not installed")
     assert (done.stdout, done.returncode) == (output, 127 if output.startswith("M") else 0)
 
 
@@ -512,7 +512,7 @@ def test_launch_script_changes_directory_in_any_shell(shell, directory, program,
 )
 def test_launch_script_names_a_missing_interpreter_in_any_shell(shell, program, line, output, tmp_path):
     if not shutil.which(shell.split()[0]):
-        pytest.skip(f"there is no {shell}")
+        pytest.skip(f"{shell} is not installed")
     (tmp_path / "tool").write_text(f"{line}\necho ran\n")
     (tmp_path / "tool").chmod(0o755)
     command = [*shell.split(), "-c", _command.LAUNCH_SCRIPT, "M ", tmp_path, "", program, program]

@@ -15,7 +15,7 @@ from remuda._endpoints import Endpoints
 def test_tls_cluster_requires_a_trusted_ca(tmp_path, monkeypatch):
     executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
     if not executable:
-        pytest.skip("REMUDA_TEST_EXECUTABLE names no executable")
+        pytest.skip("REMUDA_TEST_EXECUTABLE is not set")
     with tempfile.TemporaryDirectory(prefix="remuda-secure-") as directory:
         command = [executable, "dev", "--secure", "--base-port", "0", "--replicas", "1", "--workers", "1"]
         with subprocess.Popen(
