@@ -51,7 +51,7 @@ def test_report_names_the_broken_worker_of_a_custom_fixture(pytester, cluster):
             assert False
     """)
     result = pytester.runpytest_subprocess()
-    result.assert_outcomes(exc=2)
+    result.assert_outcomes(failed=2)
     result.stdout.fnmatch_lines(["*Remuda worker*", "pools/default/workers/w-*", "*test_without*"])
     result.stdout.fnmatch_lines(["1 leases of 1 workers, 0 returned clean", "*maintenance DECLARED_BROKEN*::test_with"])
     assert result.stdout.str().count("- Remuda worker -") == 1
