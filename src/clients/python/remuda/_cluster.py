@@ -281,7 +281,11 @@ class _RetriedCall(Generic[A]):
         elif not exc.is_passing:
             if not exc.from_cluster or (exc.reason in INCONCLUSIVE_REASONS and was_unknown):
                 exc.outcome = "unknown" if self._is_outcome_unknown else "absent"
-            raise exc
+            try:
+                raise exc
+            finally:
+                # Break the reference cycle through this frame, which would keep a discarded worker's lease renewed.
+                del exc
         elif exc.from_cluster:
             self._busy_error = exc
         # A replica of an earlier release is still a good choice for other calls.
