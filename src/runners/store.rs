@@ -54,7 +54,7 @@ impl StateStore {
         }
     }
 
-    /// Loads the runners of the previous run, oldest first, so that a worker's newer lease replaces its older one.
+    /// Loads the runners of the previous run, oldest first.
     pub(crate) fn load<F: Frontend>(&self) -> Vec<(LeaseKey, RunnerRegistration)> {
         let read = |path: &Path| {
             let kept: RunnerFile<F::StoredLease> = serde_json::from_str(&files::read(path).ok()?).ok()?;

@@ -344,16 +344,28 @@ pub(crate) struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Adds a newly granted lease. If the table has an older lease of the same worker, marks that one as ended.
+    /// Adds a lease and returns its handle. Of two leases of one worker, the table keeps the newer and marks the other as
+    /// ended. A lease that the table already has is shared by both handles.
     pub(crate) fn add(&self, key: LeaseKey) -> Lease {
-        let held = HeldLease::new(key);
-        let lease =
-            Lease { status_receiver: held.standing.subscribe(), held: Arc::clone(&held), metadata: Arc::default() };
-        let older = self.table.lock().insert(held.key.worker.clone(), held);
-        if let Some(older) = older {
-            older.mark_ended("STALE_LEASE", "this client has since acquired a newer lease of the worker");
-        }
-        lease
+        let mut table = self.table.lock();
+        let known = table.get(&key.worker).cloned();
+        let held = match known {
+            Some(known) if known.key.epoch == key.epoch && known.key.secret == key.secret => known,
+            Some(known) if known.key.epoch >= key.epoch => {
+                let outdated = HeldLease::new(key);
+                outdated.mark_ended("STALE_LEASE", "this client holds another lease of the worker, which is not older");
+                outdated
+            }
+            older => {
+                if let Some(older) = older {
+                    older.mark_ended("STALE_LEASE", "this client has since acquired a newer lease of the worker");
+                }
+                let held = HeldLease::new(key);
+                table.insert(held.key.worker.clone(), Arc::clone(&held));
+                held
+            }
+        };
+        Lease { status_receiver: held.standing.subscribe(), held, metadata: Arc::default() }
     }
 
     /// Returns the lease that `job` holds on `worker`, if any.
@@ -439,6 +451,26 @@ mod tests {
         leases.remove(newer.worker(), 2, "RETURNED", "");
         leases.remove(newer.worker(), 2, "LEASE_ENDED", "");
         assert_eq!(newer.standing().ended.map(|e| e.reason).as_deref(), Some("RETURNED"));
+    }
+
+    #[test]
+    fn older_key_does_not_replace_a_live_lease() {
+        let leases = LeaseTable::default();
+        let live = leases.add(key(9));
+        let older = leases.add(key(5));
+        assert_eq!(older.standing().ended.map(|ended| ended.reason).as_deref(), Some("STALE_LEASE"));
+        assert_eq!(live.standing().ended, None);
+        assert_eq!(leases.snapshot().iter().map(|held| held.key.epoch).collect::<Vec<_>>(), [9]);
+    }
+
+    #[test]
+    fn same_key_shares_the_lease() {
+        let leases = LeaseTable::default();
+        let first = leases.add(key(9));
+        let second = leases.add(first.key().clone());
+        assert_eq!([first.standing().ended, second.standing().ended], [None, None]);
+        leases.remove(first.worker(), 9, "RETURNED", "");
+        assert!(first.standing().ended.is_some() && second.standing().ended.is_some());
     }
 
     #[test]

@@ -45,6 +45,8 @@ impl Client {
     /// Renews a lease in the background until the worker is returned or the lease is lost.
     ///
     /// [`Client::acquire`] already does this. Use this method to take over a lease that another process acquired.
+    /// Holding the same key again returns another handle to the same lease. If the client holds a newer lease of the
+    /// worker, the returned handle has already ended.
     pub fn hold(&self, key: LeaseKey) -> Lease {
         let lease = self.inner.leases.add(key);
         self.renew_in_background();
