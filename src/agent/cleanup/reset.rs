@@ -70,13 +70,9 @@ pub(super) async fn run_step_command(
         Ok(directories) => directories.iter().map(|path| path.display().to_string()).collect(),
         Err(error) => return (Err(error.into()), tally),
     };
-    let lease = match last_lease_epoch(target) {
-        Ok(lease) => lease,
-        Err(error) => return (Err(error.into()), tally),
-    };
     let run = [
         ("REMUDA_RUN", target.run.to_string()),
-        ("REMUDA_LEASE", lease.to_string()),
+        ("REMUDA_LEASE", target.epoch.to_string()),
         ("REMUDA_JOB", target.job.clone()),
         ("REMUDA_FOLDERS", directories.join(":")),
     ];
@@ -108,11 +104,6 @@ pub(super) async fn run_step_command(
     (result, tally)
 }
 
-/// Returns the epoch of the newest lease that this run cleans up, or zero if no lease directory remains.
-fn last_lease_epoch(target: &Target) -> io::Result<u64> {
-    Ok(target.roots.epochs()?.into_iter().rfind(|epoch| *epoch <= target.run).unwrap_or(0))
-}
-
 /// Sends a POST request to the webhook. Returns whether the response status was 2xx, and the status line.
 async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> {
     let invalid_url = |message: &str| io::Error::new(io::ErrorKind::InvalidInput, message.to_owned());
@@ -121,7 +112,7 @@ async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> 
     let host = host.ok_or_else(|| invalid_url("the webhook URL is not of the form http://host"))?;
     let worker = target.roots.worker();
     let run = target.run;
-    let body = serde_json::to_string(&WebhookRequest { worker, run, lease: last_lease_epoch(target)? })?;
+    let body = serde_json::to_string(&WebhookRequest { worker, run, lease: target.epoch })?;
     let headers = format!(
         "Idempotency-Key: \"{worker}/{run}\"\r\nContent-Type: application/json\r\nContent-Length: {}\r\n",
         body.len()

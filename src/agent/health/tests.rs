@@ -23,7 +23,7 @@ async fn probe(bench: &TestHost, action: Action) -> ProbeResult {
 }
 
 async fn run(bench: &TestHost, probe: &Probe) -> ProbeResult {
-    let target = Target { roots: bench.roots.clone(), run: 3, job: String::new() };
+    let target = Target { roots: bench.roots.clone(), run: 3, job: String::new(), epoch: 0 };
     let begun = Instant::now();
     let result = super::probe::run_probe(probe, &target, &CancellationToken::new()).await;
     assert!(begun.elapsed() < TEST_TIMEOUT);
@@ -239,7 +239,7 @@ async fn check_timeout_kills_and_names_the_running_probe() {
         let hangs = format!("trap '' TERM; (trap '' TERM; setsid sleep 1000) & echo $! > {}; wait", pid.display());
         let probes = vec![("well", "true".to_owned()), ("hangs", hangs), ("late", "true".to_owned())];
         let plan = plan(Duration::from_secs(2), probes);
-        let target = Target { roots: bench.roots.clone(), run: 3, job: String::new() };
+        let target = Target { roots: bench.roots.clone(), run: 3, job: String::new(), epoch: 0 };
         let begun = Instant::now();
         let check = Check::begin(&plan, &target);
         let results = check.probes(&CancellationToken::new()).await;
@@ -260,7 +260,7 @@ async fn check_timeout_kills_and_names_the_running_probe() {
 async fn check_is_cancelled_with_its_run() {
     let bench = TestHost::without(&["cgroup"]);
     let plan = plan(TEST_TIMEOUT, vec![("hangs", "sleep 1000".to_owned())]);
-    let target = Target { roots: bench.roots.clone(), run: 3, job: String::new() };
+    let target = Target { roots: bench.roots.clone(), run: 3, job: String::new(), epoch: 0 };
     let cancel = CancellationToken::new();
     let begun = Instant::now();
     let cancelled = cancel.clone();

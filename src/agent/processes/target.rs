@@ -13,6 +13,8 @@ pub struct Target {
     pub run: u64,
     /// The ID of the job to clean up after, or an empty string if there was none.
     pub job: String,
+    /// The epoch of that job's lease, or zero if there was none.
+    pub epoch: u64,
 }
 
 /// Converts a protobuf duration, returning `default` if it is missing or negative.

@@ -244,8 +244,12 @@ impl TemplateBuilder {
         env: &BTreeMap<String, String>,
         control: &StepControl,
     ) -> Result<(), StepError> {
-        let target =
-            Target { roots: self.roots.clone(), run: self.new_build_lease().await?.epoch(), job: String::new() };
+        let target = Target {
+            roots: self.roots.clone(),
+            run: self.new_build_lease().await?.epoch(),
+            job: String::new(),
+            epoch: 0,
+        };
         let result =
             processes::command::run_pool_command(command, env, &target, control.time_left(), &self.cancel).await?;
         match result.status {

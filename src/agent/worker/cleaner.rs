@@ -110,6 +110,7 @@ impl Cleaner for HostCleaner {
         let run = assigned.run;
         let resumed = assigned.cause == OPERATOR_RESUMED_CAUSE;
         let job = assigned.job_id.clone();
+        let epoch = assigned.epoch;
         let deletion_wakeup = Arc::clone(&self.deletion_wakeup);
         let caches = Arc::clone(&self.caches);
         let templates = Arc::clone(&self.templates);
@@ -149,7 +150,7 @@ impl Cleaner for HostCleaner {
             if let Err(error) = prepared.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
-            let target = Target { roots: roots.clone(), run, job };
+            let target = Target { roots: roots.clone(), run, job, epoch };
             let receipt = cleanup::run_plan_with_templates(&plan, &target, Some(&templates), cancel.clone()).await;
             if let Ok(receipt) = &receipt
                 && let Err(error) = oom::report(&roots, run, oom_kills_in(receipt))

@@ -375,9 +375,10 @@ async fn keeps_an_operator_mount_on_the_worker_directory() {
     }
     let roots = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
     fs::create_dir_all(roots.lease(7).work()).unwrap();
-    let receipt = run(&plan(&BASIC_STEPS), &Target { roots, run: 8, job: String::new() }, CancellationToken::new())
-        .await
-        .unwrap();
+    let receipt =
+        run(&plan(&BASIC_STEPS), &Target { roots, run: 8, job: String::new(), epoch: 0 }, CancellationToken::new())
+            .await
+            .unwrap();
     let kept = volume.join("leases").exists();
     rustix::mount::unmount(&point, rustix::mount::UnmountFlags::empty()).unwrap();
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done), "{receipt:#?}");

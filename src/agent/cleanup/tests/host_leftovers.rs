@@ -240,7 +240,7 @@ async fn shared_leftovers_are_blamed_on_the_last_worker_cleaned() {
     let receipt = clean(&bench, 8, &default_plan("shared")).await;
     assert_clean(&bench, &receipt);
     assert!(receipt.shared_residue && step(&receipt, "baseline").evidence.contains("unattributed=2"), "{receipt:#?}");
-    let target = Target { roots: other, run: 9, job: String::new() };
+    let target = Target { roots: other, run: 9, job: String::new(), epoch: 0 };
     let receipt = run(&default_plan("shared"), &target, CancellationToken::new()).await.unwrap();
     assert!(receipt.shared_residue && step(&receipt, "baseline").left == 2, "{receipt:#?}");
 }

@@ -55,7 +55,12 @@ fn hook(name: &str, script: &str, timeout: Duration) -> Step {
 }
 
 async fn clean(bench: &TestHost, run_token: u64, plan: &CleaningPlan) -> CleaningReceipt {
-    let target = Target { roots: bench.roots.clone(), run: run_token, job: "build".to_owned() };
+    let target = Target {
+        roots: bench.roots.clone(),
+        run: run_token,
+        job: "build".to_owned(),
+        epoch: run_token.saturating_sub(1),
+    };
     run(plan, &target, CancellationToken::new()).await.unwrap()
 }
 
@@ -102,7 +107,7 @@ pub(crate) async fn clean_with_directories_for_test(
     token: u64,
     directories: Vec<String>,
 ) -> CleaningReceipt {
-    let target = Target { roots: roots.clone(), run: token, job: "build".to_owned() };
+    let target = Target { roots: roots.clone(), run: token, job: "build".to_owned(), epoch: token.saturating_sub(1) };
     let plan = CleaningPlan { folders: directories, ..plan(&BASIC_STEPS) };
     let receipt = run(&plan, &target, CancellationToken::new()).await.unwrap();
     // Run the deferred deletion, as the agent would. The next run reports anything that cannot be deleted.

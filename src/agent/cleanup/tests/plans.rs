@@ -114,7 +114,7 @@ async fn cancellation_waits_for_running_hooks_to_end() {
         let pid = bench.outside.join("pid");
         let mut plan = plan(&BASIC_STEPS);
         plan.steps.push(hook("hangs", &format!("echo $$ > {}; sleep 1000", pid.display()), Duration::from_secs(60)));
-        let target = Target { roots: bench.roots.clone(), run: 1, job: String::new() };
+        let target = Target { roots: bench.roots.clone(), run: 1, job: String::new(), epoch: 0 };
         let cancel = CancellationToken::new();
         let running = tokio::spawn({
             let cancel = cancel.clone();
@@ -137,7 +137,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
         fs::create_dir_all(&directory).unwrap();
         (0..50).for_each(|file| fs::write(directory.join(format!("{file}")), "").unwrap());
     }
-    let target = Target { roots: bench.roots.clone(), run: 8, job: String::new() };
+    let target = Target { roots: bench.roots.clone(), run: 8, job: String::new(), epoch: 0 };
     let cancel = CancellationToken::new();
     let running = tokio::spawn({
         let cancel = cancel.clone();

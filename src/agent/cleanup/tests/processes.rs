@@ -281,7 +281,7 @@ async fn a_newer_lease_is_not_touched() {
     let bench = TestHost::without(&[]);
     let old = bench.start(7, "sleep 1000").await;
     let new = bench.start(9, "sleep 1000").await;
-    let target = Target { roots: bench.roots.clone(), run: 8, job: String::new() };
+    let target = Target { roots: bench.roots.clone(), run: 8, job: String::new(), epoch: 0 };
     let ran = run(&plan(&BASIC_STEPS), &target, CancellationToken::new()).await;
     assert_eq!(ran.unwrap_err(), CleaningError::Superseded { epoch: 9 });
     for lease in [&old, &new] {

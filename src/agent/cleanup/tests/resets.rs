@@ -29,7 +29,7 @@ async fn hook_runs_at_its_position_in_the_plan() {
     let mut plan = plan(&BASIC_STEPS);
     plan.steps.insert(0, hook("pre-clean", &format!("{lives} && test -e {}", file.display()), HOOK_TIMEOUT));
     plan.steps.insert(3, hook("clean", &format!("! {lives} && test -e {}", file.display()), HOOK_TIMEOUT));
-    let told = "test $REMUDA_LEASE = 0 && test $REMUDA_JOB = build && test $REMUDA_UID -ge 0";
+    let told = "test $REMUDA_LEASE = 7 && test $REMUDA_JOB = build && test $REMUDA_UID -ge 0";
     plan.steps.push(hook("post-clean", &format!("! test -e {} && {told}", file.display()), HOOK_TIMEOUT));
     assert_clean(&bench, &clean(&bench, 8, &plan).await);
 }
@@ -168,7 +168,7 @@ async fn cancelling_a_webhook_that_hangs_is_quick() {
         ..Step::default()
     });
     let plan = CleaningPlan { steps: plan.steps[3..].to_vec(), ..plan };
-    let target = Target { roots: bench.roots.clone(), run: 8, job: String::new() };
+    let target = Target { roots: bench.roots.clone(), run: 8, job: String::new(), epoch: 0 };
     let cancel = CancellationToken::new();
     let running = tokio::spawn({
         let cancel = cancel.clone();
