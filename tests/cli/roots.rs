@@ -48,6 +48,12 @@ fn job_is_root_in_its_own_isolated_system() -> Result<()> {
             "e\nx\n",
         ),
         (
+            "the project's files do not keep the owner that the last job gave them",
+            "mkdir src; touch src/main; ln -s main src/link; commit; remuda run . --wait-clean -- chown -Rh 1000:1000 /work
+            remuda run . -- stat -c %u:%g . README src src/main src/link | uniq",
+            "0:0\n",
+        ),
+        (
             "an archive with the owners of a large company",
             "mkdir big; touch big/f; tar --owner=806984 --group=89939 -cf big.tar big; commit
             remuda run . -- sh -c 'tar -xf big.tar -C /tmp && stat -c %u:%g /tmp/big/f'",

@@ -8,10 +8,12 @@ use std::io::{self, ErrorKind, Read as _, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectFile, ProjectFileEnd};
 use rustix::fs::{FileType, OFlags};
+use rustix::process::{getegid, geteuid};
 
 use super::index::{ContentHash, finalize_content_hash};
 use super::stream::SyncStreamWriter;
@@ -242,6 +244,15 @@ impl SparseFileWriter {
     pub(super) fn end(&self) -> io::Result<()> {
         if self.ends_in_hole { self.file.set_len(self.length) } else { Ok(()) }
     }
+}
+
+/// Gives a file, symlink or directory back to this process's user and group if a job changed its owner, as root can in a fresh
+/// root. Returns `true` if it did so.
+pub(super) fn restore_owner(path: &Path, metadata: &Metadata) -> bool {
+    static OWNER: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
+    let (user, group) = *OWNER;
+    (metadata.uid(), metadata.gid()) != (user, group)
+        && std::os::unix::fs::lchown(path, Some(user), Some(group)).is_ok()
 }
 
 /// Gives a directory's owner full access to it.

@@ -47,9 +47,13 @@ pub(crate) fn receive(
             "a different project was already uploaded under this lease: return the worker, or lease a second one",
         ));
     }
-    let mut incoming =
-        IncomingProject { tree: ProjectTree::new(&location.folder), files: HashMap::new(), time: SystemTime::now() };
     let is_first_sync = !index.is_authentic || index.lease != location.lease;
+    let mut incoming = IncomingProject {
+        tree: ProjectTree::new(&location.folder),
+        files: HashMap::new(),
+        time: SystemTime::now(),
+        restores_owners: is_first_sync && !offer.summary_only,
+    };
     let (existing, modified) = incoming.existing_files(index);
     let count = groups::group_count_for(existing.len());
     let digests = groups::group_digests(&existing, count);
@@ -101,6 +105,8 @@ struct IncomingProject {
     files: HashMap<Vec<u8>, FileHashEntry>,
     /// The modification time to give to received files of rank 0.
     time: SystemTime,
+    /// Whether files that an earlier job gave to another user are taken back.
+    restores_owners: bool,
 }
 
 impl IncomingProject {
@@ -125,7 +131,10 @@ impl IncomingProject {
 
     /// Returns the mode and hash that a file of the previous sync has now, or `None` if it cannot be read.
     fn current_state(&mut self, path: &[u8], sent: &FileHashEntry) -> Option<(u32, FileHashEntry)> {
-        let found = self.tree.metadata(path).ok()??;
+        let mut found = self.tree.metadata(path).ok()??;
+        if self.restores_owners && files::restore_owner(&self.tree.path(path), &found) {
+            found = self.tree.metadata(path).ok()??;
+        }
         let mode = files::portable_file_mode(&found)?;
         Some((mode, FileHashEntry::cached_or_hashed(Some(sent), &self.tree.path(path), &found, self.time).ok()?))
     }

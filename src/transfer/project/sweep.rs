@@ -84,6 +84,11 @@ impl StrayFileSweep<'_> {
     fn sweep_directory(&mut self, directory: &[u8], depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(directory));
         let within = |name: &[u8]| if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() };
+        if depth == 0
+            && let Ok(found) = fs::symlink_metadata(&place)
+        {
+            files::restore_owner(&place, &found);
+        }
         files::grant_owner_access(&place);
         let entries = fs::read_dir(&place).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let entries = entries.map_err(|error| with_path(as_path(directory), &error))?;
