@@ -19,6 +19,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use remuda_wire::v1;
+use remuda_wire::waiting::WHY_FACT;
 use tonic::Code;
 
 use crate::client::Client;
@@ -137,8 +138,8 @@ impl Client {
     /// Dropping the future cancels the request, even if the cluster has just granted it.
     ///
     /// # Errors
-    /// Returns `NO_AVAILABLE_WORKER` if no worker became free in time. Also fails if the cluster refuses the request,
-    /// or with a reason such as `UNREACHABLE` if no replica responds.
+    /// Returns `NO_AVAILABLE_WORKER` if no worker became free in time, usually with an explanation in the
+    /// [fact](Error::fact) `why`. Also fails if the cluster refuses the request, or with a reason such as `UNREACHABLE` if no replica responds.
     pub async fn acquire(&self, acquire: &Acquire) -> Result<Lease, Error> {
         let (lease, _) = self.acquire_one(acquire).await?;
         self.renew_in_background();
@@ -296,7 +297,7 @@ impl Client {
             cancel.ticket = None;
             return match error.reason() {
                 "WAITER_DROPPED" => AfterFailedAcquire::RetryAfter(Duration::ZERO),
-                "WAITER_EXPIRED" => AfterFailedAcquire::Failed(no_worker_error(acquire)),
+                "WAITER_EXPIRED" => AfterFailedAcquire::Failed(no_worker_error(acquire).with_fact_of(&error, WHY_FACT)),
                 // The cluster executed none of the attempts, so it is safe to start over.
                 "REQUEST_TOO_OLD" if !wait.is_zero() => AfterFailedAcquire::RetryAfter(Duration::ZERO),
                 "QUEUE_FULL" if !wait.is_zero() => {

@@ -276,6 +276,12 @@ impl Error {
         self.0.outcome = outcome;
         self
     }
+
+    /// Copies one entry of another error's metadata, if it has that entry.
+    pub(crate) fn with_fact_of(mut self, other: &Self, key: &str) -> Self {
+        self.0.metadata.extend(other.fact(key).map(|value| (key.to_owned(), value.to_owned())));
+        self
+    }
 }
 
 /// Returns `true` if the connection could not be established, which means that nothing was sent.

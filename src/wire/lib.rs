@@ -22,6 +22,8 @@ pub mod share;
 pub mod state_reasons;
 pub mod token;
 pub mod variables;
+#[doc(hidden)]
+pub mod waiting;
 
 /// The public API, `remuda.v1`.
 #[allow(missing_docs, clippy::all, unreachable_pub)]

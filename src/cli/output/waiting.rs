@@ -17,6 +17,8 @@ use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{
     GetPoolRequest, GetWorkerRequest, ListWaitersRequest, ListWorkersRequest, Waiter, Worker, WorkerCounts,
 };
+pub(crate) use remuda_wire::waiting::explain_wait;
+use remuda_wire::waiting::{WHY_FACT, total_workers};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
@@ -112,49 +114,6 @@ fn requested_pool(request: &Acquire) -> &str {
     request.pool.split_once("/workers/").map_or(&request.pool, |(pool, _)| pool)
 }
 
-/// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any delay
-/// that comes from sharing the pool with other teams.
-pub(crate) fn explain_wait(waiter: &Waiter) -> String {
-    let fits = waiter.fits.unwrap_or_default();
-    let all = total_workers(&fits);
-    let count = waiter.count.max(1);
-    match all {
-        0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
-        0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
-        0 => "the pool has no workers".to_owned(),
-        _ if all < count => format!("the job needs {count} workers at once, but only {all} can match"),
-        _ if waiter.stuck && count == 1 => format!("no matching worker is in service: {}", format_state_counts(&fits)),
-        _ if waiter.stuck => {
-            format!("fewer than {count} matching workers are in service: {}", format_state_counts(&fits))
-        }
-        _ if waiter.place == 0 => format_state_counts(&fits),
-        _ if waiter.held_back_by.is_some() => waiter.reason.clone(),
-        _ => {
-            let expected = waiter
-                .expected_wait
-                .and_then(|wait| format_expected_wait(wait.seconds))
-                .map(|wait| format!(", {wait}"));
-            let reason = if waiter.reason.is_empty() { String::new() } else { format!("; {}", waiter.reason) };
-            format!(
-                "place {}{}. {}{reason}",
-                waiter.ahead + 1,
-                expected.unwrap_or_default(),
-                format_state_counts(&fits)
-            )
-        }
-    }
-}
-
-/// Formats an expected wait, rounded to reflect its uncertainty. Returns `None` for less than five seconds.
-fn format_expected_wait(seconds: i64) -> Option<String> {
-    match seconds {
-        ..5 => None,
-        5..55 => Some(format!("about {} s", (seconds + 5) / 10 * 10)),
-        55..5400 => Some(format!("about {} min", (seconds + 30) / 60)),
-        _ => Some(format!("about {} h", (seconds + 1800) / 3600)),
-    }
-}
-
 /// Returns the key that sorts waiting jobs into the order in which they will get workers. Jobs in a pool that is not
 /// shared between teams keep their listed order.
 pub(crate) fn queue_sort_key(waiter: &Waiter) -> (String, bool, u32) {
@@ -181,23 +140,6 @@ pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -
         named if named.is_empty() => why,
         named => format!("{why}. Labels there: {named}"),
     }
-}
-
-fn total_workers(counts: &WorkerCounts) -> u32 {
-    counts.available + counts.busy + counts.cleaning + counts.ready + counts.maintenance + counts.lost
-}
-
-fn format_state_counts(counts: &WorkerCounts) -> String {
-    let named = [
-        (counts.available, "free"),
-        (counts.busy, "in use"),
-        (counts.cleaning, "being cleaned"),
-        (counts.ready, "cordoned"),
-        (counts.maintenance, "in Maintenance"),
-        (counts.lost, "lost"),
-    ];
-    let some = named.iter().filter(|(count, _)| *count > 0).map(|(count, state)| format!("{count} {state}"));
-    some.collect::<Vec<_>>().join(", ")
 }
 
 /// Fetches one field of the first page of workers that match a selector. Also returns whether that page is the whole
@@ -244,6 +186,10 @@ async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u3
         lost: count_in(State::Lost),
         retired: 0,
     };
+    // Only the cluster knows whether free workers are reserved for another job.
+    if let Some(why) = error.fact(WHY_FACT).filter(|_| fits.available > 0) {
+        return Some(why.to_owned());
+    }
     let pool = request.pool.clone();
     let selector = request.selector.clone();
     let stuck = fits.available + fits.busy + fits.cleaning < count;
@@ -282,32 +228,5 @@ fn explain_unavailable_worker(worker: &Worker) -> Option<String> {
         // The worker has become free in the meantime.
         (State::Available | State::Ready, _) => None,
         (state, _) => Some(format!("it is {}", formatting::format_worker_state(state))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn explains_each_cause_of_waiting() {
-        let fits = |busy, maintenance| Some(WorkerCounts { busy, maintenance, retired: 9, ..Default::default() });
-        let waiter = |fits| Waiter { place: 7, ahead: 2, fits, ..Default::default() };
-        let expected = |seconds| prost_types::Duration { seconds, nanos: 0 };
-        for (waiter, sentence) in [
-            (waiter(fits(44, 2)), "place 3. 44 in use, 2 in Maintenance"),
-            (Waiter { expected_wait: Some(expected(149)), ..waiter(fits(4, 0)) }, "place 3, about 2 min. 4 in use"),
-            (Waiter { expected_wait: Some(expected(4)), ..waiter(fits(4, 0)) }, "place 3. 4 in use"),
-            (waiter(fits(0, 0)), "the pool has no workers"),
-            (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
-            (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),
-            (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "no matching worker is in service: 2 in Maintenance"),
-            (
-                Waiter { count: 3, stuck: true, ..waiter(fits(1, 1)) },
-                "the job needs 3 workers at once, but only 2 can match",
-            ),
-        ] {
-            assert_eq!(explain_wait(&waiter), sentence);
-        }
     }
 }

@@ -18,7 +18,7 @@ use crate::model::request::{ClientRow, OutcomeRow, Record};
 use crate::model::statistics::Statistics;
 use crate::model::worker::Worker;
 use crate::outcome::Grant;
-use crate::scheduling::selector::Labels;
+use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::Waiter;
 use crate::store::digest::Digest;
 use crate::store::job_index::EndedJobFilter;
@@ -244,6 +244,36 @@ impl State {
     /// Returns the queued requests of all pools.
     pub fn waiters(&self) -> impl Iterator<Item = &Waiter> {
         self.waiters.iter().map(|(_, waiter)| waiter)
+    }
+
+    /// Counts the workers of a pool that an acquire could get, by state in the order of
+    /// [`StateKind::ALL`](crate::worker::StateKind::ALL).
+    #[doc(hidden)]
+    pub fn count_matching_workers(&self, pool: &PoolId, name: Option<&Arc<str>>, selector: &Selector) -> [u64; 7] {
+        let mut counts = [0; 7];
+        if let Some(name) = name {
+            let worker = self.workers.get(&WorkerId { pool: pool.clone(), name: name.clone() });
+            if let Some(worker) = worker.filter(|worker| selector.matches(self.labels(worker))) {
+                counts[worker.state.kind() as usize] = 1;
+            }
+            return counts;
+        }
+        let Some(index) = self.index.pools.get(pool) else { return counts };
+        if selector.requirements.is_empty() {
+            return index.counts;
+        }
+        for (number, class) in &index.classes {
+            if self.classes.get(&(pool.clone(), *number)).is_some_and(|labels| selector.matches(labels)) {
+                counts.iter_mut().zip(class.counts).for_each(|(sum, count)| *sum += count);
+            }
+        }
+        counts
+    }
+
+    /// Returns `true` if a request for several workers is waiting in the pool. Free workers may be reserved for it.
+    #[doc(hidden)]
+    pub fn has_multi_worker_waiter(&self, pool: &PoolId) -> bool {
+        self.index.pools.get(pool).is_some_and(|index| index.wait_queues.keys().any(|(_, count)| *count > 1))
     }
 
     /// Returns the waiter of a request, if the request is still waiting.

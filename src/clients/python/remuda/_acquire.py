@@ -132,7 +132,16 @@ async def _resolve_failure(
         return _Requeue()
     if waits and exc.reason == "QUEUE_FULL":
         return _Requeue(exc.retry_after or QUEUE_FULL_RETRY_DELAY)
-    return _no_worker_error(request) if exc.reason == "WAITER_EXPIRED" else exc
+    return _with_explanation(_no_worker_error(request) if exc.reason == "WAITER_EXPIRED" else exc, exc)
+
+
+def _with_explanation(error: Error, refusal: Error) -> Error:
+    """Add the cluster's explanation of why no worker was free to an error, if `refusal` has one."""
+    why = refusal.facts.get("why")
+    if not why:
+        return error
+    message = f"{error.message}: {why}"
+    return NoAvailableWorker(error.reason, message, error.code, facts=refusal.facts, retry_after=error.retry_after)
 
 
 async def _cancel(cluster: Cluster, ticket: Ticket, options: CallOptions) -> str:

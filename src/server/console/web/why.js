@@ -51,7 +51,8 @@ export function explainWait(waiter) {
   const next = count > 1 ? `Free workers are reserved for it until it has ${count}.` : "It gets the next free worker.";
   const shared = waiter.reason ? ` ${capitalize(waiter.reason)}.` : "";
   if (heldBackBy) return `${would}: ${formatCounts(counts)}.${shared}`;
-  const place = ahead ? ` ${plural(ahead, "job")} before it.` : shared ? "" : ` ${next}`;
+  const reserved = counts.AVAILABLE >= count ? " The free workers are reserved for a job that needs several." : "";
+  const place = ahead ? ` ${plural(ahead, "job")} before it.${reserved}` : shared ? "" : ` ${next}`;
   return `${would}: ${formatCounts(counts)}.${place}${shared}${formatExpectedWait(seconds(expectedWait))}`;
 }
 

@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 
 use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
-use remuda_registry::selector::Labels;
+use remuda_registry::selector::{Labels, Selector};
 use remuda_registry::{Command, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, Revision};
 use remuda_wire::convert::lease::{acquire_in, grant_out, with_worker_and_agent};
+use remuda_wire::convert::pool::counts_out;
 use remuda_wire::convert::request::{id_out, marked};
+use remuda_wire::waiting::{WHY_FACT, explain_wait};
 use remuda_wire::{reasons, v1};
 
 use crate::access::{self, About, Share};
@@ -29,6 +31,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A validated acquire call.
 pub(super) struct AcquireCall {
     pool: PoolId,
+    wanted: WantedWorkers,
     labels: Labels,
     holder: Arc<str>,
     started_at: Instant,
@@ -38,6 +41,13 @@ pub(super) struct AcquireCall {
     retry: Option<Box<Proposal>>,
     /// This call's share of the account's quota of waiting acquires on this replica.
     _share: Option<Share>,
+}
+
+/// The workers that an acquire asks for, which are kept to explain a failure.
+struct WantedWorkers {
+    name: Option<Arc<str>>,
+    selector: Selector,
+    count: u32,
 }
 
 /// The cluster's current logical time and the lease renewal interval, which are read once for all leases in a batch of
@@ -79,14 +89,16 @@ impl AcquireCall {
         let acquire = acquire_in(request);
         let facts = acquire.as_ref().ok().map(|acquire| {
             let may_wait = acquire.wait > Millis(0);
-            (acquire.pool.clone(), acquire.job_labels.clone(), acquire.holder.clone(), may_wait)
+            let count = request.count.max(1);
+            let wanted = WantedWorkers { name: acquire.name.clone(), selector: acquire.selector.clone(), count };
+            (acquire.pool.clone(), wanted, acquire.job_labels.clone(), acquire.holder.clone(), may_wait)
         });
         let command = acquire.map(Box::new).map(|acquire| match request.count {
             0 | 1 => Command::AcquireWorker(acquire),
             count => Command::AcquireWorkers { acquire, count },
         });
         let proposal = marked("AcquireWorker", request.request.as_ref(), command)?;
-        let (pool, mut labels, holder, may_wait) = facts.expect("the acquire is valid if its proposal is");
+        let (pool, wanted, mut labels, holder, may_wait) = facts.expect("the acquire is valid if its proposal is");
         let caller = access::caller();
         let holder = caller.signed(&holder);
         if caller.account().is_some() {
@@ -96,7 +108,7 @@ impl AcquireCall {
         check_disk_space(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
         let share = if may_wait { replica.access.take_wait()? } else { None };
-        Ok((proposal, Self { pool, labels, holder, started_at, waited: false, retry, _share: share }))
+        Ok((proposal, Self { pool, wanted, labels, holder, started_at, waited: false, retry, _share: share }))
     }
 
     /// Returns `true` if the call may wait for a free worker.
@@ -175,7 +187,7 @@ impl AcquireCall {
         });
         let label = granted.as_ref().map_or_else(|failure| failure.reason.name, |_| "GRANTED");
         replica.metrics.count_acquire(&self.pool, label, self.started_at.elapsed());
-        let (revision, grants) = granted?;
+        let (revision, grants) = granted.map_err(|failure| self.explain_shortage(replica, failure))?;
         let mut leases = replica.node.read(|state| {
             let lease = |grant: &Grant| {
                 let renew_in = |remaining| renewals::renew_in(remaining, times.fair_interval);
@@ -190,6 +202,31 @@ impl AcquireCall {
         // A single lease is omitted from `leases`, which avoids copying it.
         let lease = if leases.len() == 1 { leases.pop() } else { leases.first().cloned() };
         Ok((revision, v1::AcquireWorkerResponse { header: None, lease, waited: self.waited, leases }))
+    }
+
+    /// Describes the matching workers in a failure that means that none of them was free. Other failures are unchanged.
+    fn explain_shortage(&self, replica: &Replica, failure: Failure) -> Failure {
+        if failure.reason != reasons::NO_AVAILABLE_WORKER && failure.reason != reasons::WAITER_EXPIRED {
+            return failure;
+        }
+        let WantedWorkers { name, selector, count } = &self.wanted;
+        let (workers, may_be_reserved) = replica.node.read(|state| {
+            (
+                state.count_matching_workers(&self.pool, name.as_ref(), selector),
+                state.has_multi_worker_waiter(&self.pool),
+            )
+        });
+        let fits = counts_out(workers.map(|count| u32::try_from(count).unwrap_or(u32::MAX)));
+        let waiter = v1::Waiter {
+            worker: name.as_deref().unwrap_or_default().to_owned(),
+            selector: selector.typed(),
+            count: *count,
+            stuck: fits.available + fits.busy + fits.cleaning < *count,
+            fits: Some(fits),
+            ahead: may_be_reserved.into(),
+            ..Default::default()
+        };
+        failure.with(WHY_FACT, explain_wait(&waiter))
     }
 }
 

@@ -50,6 +50,9 @@ function headline(needs, all) {
   const who = short.length > 3 ? `${number(short.length)} pools` : short.join(" and ");
   const served = short.length < state.pools.size && short.length === pools(waits).length;
   const others = served ? " All other pools are served." : "";
+  // A pool can be short although workers are free, while they are reserved for a job that needs several.
+  const hasFree = short.every((id) => state.pools.get(`pools/${id}`)?.workers?.available);
+  if (hasFree) return `${who} ${short.length > 1 ? "have" : "has"} too few workers for the waiting jobs.${others}`;
   return `${who} ${short.length > 1 ? "are" : "is"} out of workers.${others}`;
 }
 
