@@ -149,6 +149,12 @@ pub const DEPARTURES_LEVEL: u32 = 4;
 /// The feature level from which the access token of a removed or expired account cannot be used to create it again, and from
 /// which creating an existing account with other settings is refused.
 pub(crate) const REVOKED_TOKENS_LEVEL: u32 = 5;
+/// The feature level from which a lease-only worker is not cleaned while a former holder may still be using it, and from which a
+/// free worker is cleaned again when it is resumed or when its labels, annotations or hooks change.
+pub(crate) const HANDOVER_LEVEL: u32 = 5;
+/// The shortest time that the holder of a lease-only worker gets to stop after its lease was taken away. Holders renew after a
+/// third of their granted time, so at least two thirds of this remain once they know, and `remuda acquire` needs six seconds.
+pub(crate) const HOLDER_STOP_TIME_MIN: Millis = Millis::secs(10);
 /// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
 /// after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);

@@ -309,7 +309,7 @@ reasons! {
         "Check the name with `remuda worker list`."
     WRONG_STATE(WrongState) FailedPrecondition Absent 0
         "The worker's current state does not allow this operation."
-        "The error names the state: wait until the worker leaves it, or change it first, for example with `remuda worker resume`."
+        "The error names the state: wait until the worker leaves it, or change it first. `remuda worker --help` lists the actions."
     STALE_TOKEN(StaleToken) Aborted Absent 0
         "The worker has changed since the caller read it."
         "Read the worker again."

@@ -157,7 +157,9 @@ state_reasons! {
         Drained DRAINED "The job was stopped at the deadline of `remuda worker drain`." ""
         Revoked REVOKED "An operator stopped the job at once." ""
         Rebooted REBOOTED "The worker's host was restarted." ""
-        StaleReceipt STALE_RECEIPT "The worker's last health check was too old for it to be leased." ""
+        StaleReceipt STALE_RECEIPT
+            "The worker's last cleaning was too old or outdated, because the worker or its pool changed or an operator resumed it."
+            ""
         IdleCheck IDLE_CHECK "The worker had been idle for the pool's idle_check interval." ""
         SharedResidue SHARED_RESIDUE
             "A job on another worker of the same host left something behind that may also affect this worker."

@@ -81,6 +81,7 @@ impl Entry<'_> {
     ) -> Cleaning {
         let run = self.state.issue_fencing_token();
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
+        let not_before = self.earliest_cleaning_time(id);
         let cleaning = Cleaning {
             return_id: run,
             run,
@@ -91,8 +92,8 @@ impl Entry<'_> {
             generation: pool.generation,
             stop_only: self.state.workers.get(id).and_then(Worker::stop_only),
             stage: RunStage::Assigned,
-            deadline: self.now() + pool.spec.cleaning.start_within,
-            not_before: self.now(),
+            deadline: not_before + pool.spec.cleaning.start_within,
+            not_before,
             assigned: self.moment,
             queued: None,
             started: None,
@@ -268,6 +269,14 @@ impl Entry<'_> {
         }
     }
 
+    /// Replaces a delayed cleaning run with one that starts immediately. The old run does not count as an attempt.
+    pub(super) fn restart_run_without_delay(&mut self, id: &WorkerId) {
+        let spec = self.spec(id).clone();
+        let now = self.now();
+        let run_result = CleaningRunResult::without_report(Verdict::Overtaken);
+        self.new_cleaning_run(id, &spec, Step::Replace, run_result, |cleaning| cleaning.not_before = now);
+    }
+
     fn new_cleaning_run(
         &mut self,
         id: &WorkerId,
@@ -280,6 +289,9 @@ impl Entry<'_> {
         let mut cleaning = cleaning.clone();
         self.state.cold.add_closed_run(id, cleaning.return_id, run);
         change(&mut cleaning);
+        if let Some(holder) = self.state.former_holders.get(id) {
+            cleaning.not_before = cleaning.not_before.max(holder.stops_by);
+        }
         // Declarations made during the previous run may limit the new run to the stop step.
         cleaning.stop_only = self.state.workers.get(id).and_then(Worker::stop_only);
         cleaning.run = self.state.issue_fencing_token();

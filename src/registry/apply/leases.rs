@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! * However a lease ends, its worker moves to Cleaning. A later request for that lease is refused and told what
-//!   superseded it.
+//!   superseded it. The exception is a return that a lease-only worker waits for (see `handover.rs`).
 //! * A renewal never extends a lease past `lease.max` or a drain's deadline, and never shortens it.
 
 use crate::event::Note;
@@ -90,11 +90,13 @@ impl Entry<'_> {
         let lease = worker.lease();
         let is_its_job = |lease: &Lease| lease.job == *job || self.state.acquired_as(lease) == *job;
         let held = lease.is_some_and(|lease| lease.epoch == epoch && is_its_job(lease) && lease.secret == *secret);
-        if !held {
-            return Err(stale_lease_refusal(worker, epoch, secret));
-        }
         let spec = self.spec(id);
         let outcome = outcome.and(exit_code.and_then(|code| spec.faults.exit_codes.get(&code)).copied());
+        if !held {
+            let refusal = stale_lease_refusal(worker, epoch, secret);
+            let return_id = self.accept_late_return(id, epoch, secret, outcome).ok_or(refusal)?;
+            return Ok(Outcome::ReturnBegun { worker: id.clone(), return_id });
+        }
         let return_id =
             self.end_lease(id, Cause::Returned, LeaseEndDetails { outcome: Some(outcome), exit_code, audit: None });
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
@@ -119,6 +121,7 @@ impl Entry<'_> {
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEndDetails) -> Token {
         let now = self.now();
         let ended_job = self.ended_job(id, cause, &end);
+        self.begin_handover(id, cause);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("only a lease is ended");
         let epoch = lease.epoch;

@@ -26,6 +26,7 @@ mod entry;
 mod evaluate_receipt;
 mod failures;
 mod grants;
+mod handover;
 mod jobs;
 mod leases;
 mod new_cluster;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use crate::command::Operation;
 use crate::event::Note;
 use crate::id::WorkerId;
+use crate::limits;
 use crate::model::worker::{
     AuditInfo, Cause, Drain, MaintenanceReason, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, Then, Worker,
     WorkerState,
@@ -29,6 +30,7 @@ use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
 use super::leases::LeaseEndDetails;
 use super::pools::check_etag;
+use super::roots::is_free;
 
 impl Entry<'_> {
     pub(super) fn operate(
@@ -176,8 +178,8 @@ impl Entry<'_> {
         );
     }
 
-    /// Brings a worker back from Maintenance by resetting its failures and cleaning it. For a worker in another state,
-    /// cancels any state change that an operator has scheduled for it.
+    /// Brings a worker back from Maintenance by resetting its failures and cleaning it, or cleans a free worker again.
+    /// For a worker in another state, cancels any state change that an operator has scheduled for it.
     fn resume_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.state.kind() == StateKind::Maintenance {
@@ -188,6 +190,11 @@ impl Entry<'_> {
                 Cause::Resumed,
                 CleaningStartDetails { audit: Some(audit), ..CleaningStartDetails::default() },
             );
+            return;
+        }
+        if is_free(worker) {
+            let details = CleaningStartDetails { audit: Some(audit), ..CleaningStartDetails::default() };
+            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, details);
             return;
         }
         self.state.change_worker(id, |worker| worker.pending_move = None);
@@ -226,7 +233,9 @@ fn is_operation_allowed(state: &State, worker: &Worker, operation: &Operation) -
         }
         Operation::Resume => {
             let pending = matches!(kind, StateKind::Busy | StateKind::Cleaning) && worker.pending_move.is_some();
-            kind == StateKind::Maintenance || pending
+            kind == StateKind::Maintenance
+                || pending
+                || (is_free(worker) && state.feature_level() >= limits::HANDOVER_LEVEL)
         }
         Operation::Release => state.may_release(worker),
         Operation::OfLease { operation, .. } => is_operation_allowed(state, worker, operation),

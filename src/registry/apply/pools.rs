@@ -126,6 +126,9 @@ impl Entry<'_> {
         if before.plan.root() != spec.plan.root() {
             self.recheck_after_root_change(id, &before);
         }
+        if before.plan != spec.plan {
+            self.recheck_after_plan_change(id);
+        }
         if old_sharing != new_sharing {
             self.release_reserved_workers(id);
         }

@@ -81,6 +81,16 @@ impl Entry<'_> {
         labels.len() <= limits::LABELS_MAX && (room || index.get_or_create_label_class.contains_key(labels))
     }
 
+    /// Returns `true` if the agent reports other labels or annotations than the worker has. Hooks and probes receive both, so
+    /// the worker's last cleaning may have been of something else.
+    pub(super) fn is_redefined(&self, presence: &WorkerPresence) -> bool {
+        let differs = |worker: &Worker| {
+            *worker.annotations != presence.annotations || **self.state.labels(worker) != presence.labels
+        };
+        self.state.feature_level() >= limits::HANDOVER_LEVEL
+            && self.state.workers.get(&presence.worker).is_some_and(differs)
+    }
+
     /// Adds a reported worker to the session and returns its resulting state.
     pub(super) fn attach_worker(
         &mut self,
@@ -94,14 +104,19 @@ impl Entry<'_> {
             Ok(registration) => registration,
             Err(refusal) => {
                 self.attach_retired_worker(open, id, session);
+                if self.state.workers.get(id).is_none() {
+                    // The pool ran out of label sets after this worker had been chosen to take over a resource.
+                    self.state.former_holders.remove(id);
+                }
                 return Err(refusal);
             }
         };
         match registration {
             RegistrationKind::New => self.register_worker(id, open, presence, session),
             RegistrationKind::Existing => {
+                let redefined = self.is_redefined(presence).then_some(Cause::StaleReceipt);
                 self.update_worker_labels(id, presence);
-                self.reattach(id, presence, session, rebooted);
+                self.reattach(id, presence, session, rebooted.then_some(Cause::Rebooted).or(redefined));
             }
             RegistrationKind::Revived | RegistrationKind::Takeover => {
                 let moment = self.moment;
@@ -179,11 +194,12 @@ impl Entry<'_> {
 
     /// Updates a worker's labels and annotations to those that its agent reported.
     fn update_worker_labels(&mut self, id: &WorkerId, presence: &WorkerPresence) {
+        let is_postponed = self.postpone_annotations(id, &presence.annotations);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let old = worker.class;
         let before = self.state.labels(worker).clone();
         let same = *before == presence.labels;
-        let annotated = *worker.annotations != presence.annotations;
+        let annotated = !is_postponed && *worker.annotations != presence.annotations;
         if annotated {
             let annotations = labels_to_arc(&presence.annotations);
             self.state.change_worker(id, |worker| worker.annotations = annotations);
@@ -202,8 +218,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Attaches a known worker to its agent's new session and resumes it from its current state.
-    fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, rebooted: bool) {
+    /// Attaches a known worker to its agent's new session and resumes it from its current state. If there is a reason to
+    /// `recheck`, a free worker is cleaned again.
+    fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, recheck: Option<Cause>) {
         let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.released = None);
             worker.pending_move.take_if(|next| next.by == MoveOrigin::Agent);
@@ -212,8 +229,8 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
             StateKind::Cleaning => self.restart_run_for_new_session(id),
-            StateKind::Ready | StateKind::Available if rebooted => {
-                self.begin_cleaning(id, Step::Recheck, Cause::Rebooted, CleaningStartDetails::default());
+            StateKind::Ready | StateKind::Available if let Some(cause) = recheck => {
+                self.begin_cleaning(id, Step::Recheck, cause, CleaningStartDetails::default());
             }
             StateKind::Available => self.serve_waiter(id),
             StateKind::Ready | StateKind::Retired => {}

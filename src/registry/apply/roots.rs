@@ -63,6 +63,7 @@ impl Entry<'_> {
     }
 }
 
-fn is_free(worker: &Worker) -> bool {
+/// Returns `true` if the worker is Ready or Available.
+pub(super) fn is_free(worker: &Worker) -> bool {
     matches!(worker.state, WorkerState::Ready { .. } | WorkerState::Available { .. })
 }

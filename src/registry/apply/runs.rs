@@ -95,7 +95,10 @@ impl Entry<'_> {
         let open = cleaning.clone();
         let ReceiptEvaluation { verdict, evidence, culprit, missed } =
             evaluate_receipt(receipt, self.receipt_criteria(worker, cleaning));
-        let outdated = self.receipt_criteria(worker, cleaning).spec.plan.root() != self.spec(id).plan.root();
+        let used_plan = &self.receipt_criteria(worker, cleaning).spec.plan;
+        let current_plan = &self.spec(id).plan;
+        let outdated =
+            used_plan.root() != current_plan.root() || (self.needs_handover(worker) && used_plan != current_plan);
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").record_receipt(&verdict);
         let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {

@@ -8,7 +8,7 @@
 //!   row. A delayed open then registers its workers again, through Cleaning, and there is no older session or row that
 //!   it could harm.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::OpenSession;
 use crate::event::{Fact, Note};
@@ -44,6 +44,7 @@ impl Entry<'_> {
         let awaited: Vec<WorkerId> = awaited.map(|worker| worker.id.clone()).collect();
         let replaced = known.and_then(|agent| agent.session);
         let rebooted = known.is_some_and(|agent| agent.boot != request.boot);
+        self.hand_over_moved_resources(request);
         let session = SessionId(self.state.issue_fencing_token().0);
         if let Some(replaced) = replaced {
             self.state.index.sessions.remove(&replaced);
@@ -60,11 +61,15 @@ impl Entry<'_> {
                 }
             }
         }
-        let register = |presence| {
+        // Attaching a free worker can grant it together with others, so the redefined ones must have left the pool by then.
+        let mut order: Vec<_> = request.workers.iter().enumerate().collect();
+        order.sort_by_cached_key(|(_, presence)| !self.is_redefined(presence));
+        let mut registrations = BTreeMap::new();
+        for (position, presence) in order {
             let result = self.attach_worker(request, presence, session, rebooted);
-            Registration { worker: presence.worker.clone(), result }
-        };
-        let workers = request.workers.iter().map(register).collect();
+            registrations.insert(position, Registration { worker: presence.worker.clone(), result });
+        }
+        let workers = registrations.into_values().collect();
         self.end_unreported_leases(&awaited);
         Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
     }

@@ -7,6 +7,7 @@ mod accounts;
 mod bounds;
 mod edge_cases;
 mod failures;
+mod handover;
 mod jobs;
 mod multi_acquire;
 mod needs;

@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AgentId, SecretHash, SessionId};
 use crate::time::Moment;
 
+/// The capability that an agent with `commands = false` reports as missing. Its workers are lease-only.
+#[doc(hidden)]
+pub const COMMANDS_CAPABILITY: &str = "commands";
+
 /// An agent, the daemon that serves the workers on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Agent {
@@ -40,4 +44,12 @@ pub struct Agent {
     pub session: Option<SessionId>,
     /// The moment at which the latest session was opened.
     pub opened: Moment,
+}
+
+impl Agent {
+    /// Returns `true` if the agent's workers can be leased but run no commands.
+    #[doc(hidden)]
+    pub fn is_lease_only(&self) -> bool {
+        self.missing_capabilities.iter().any(|name| &**name == COMMANDS_CAPABILITY)
+    }
 }

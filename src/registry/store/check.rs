@@ -42,6 +42,7 @@ impl State {
             let fits = self.workers.get(id).is_some() && visits.len() <= limits::VISITS_PER_WORKER_MAX;
             ensure(fits, || format!("{id} has too many visits or is not a worker"))?;
         }
+        self.check_handovers()?;
         self.check_tokens_unique()?;
         self.check_agents()?;
         self.check_accounts()?;
@@ -54,6 +55,20 @@ impl State {
         self.check_failure_records()?;
         self.check_outcomes()?;
         self.check_digest_marks()
+    }
+
+    /// Checks that no cleaning may start while a former holder has time to stop, and that only leases postpone annotations.
+    fn check_handovers(&self) -> CheckResult {
+        for (id, holder) in self.former_holders.iter() {
+            let worker = self.workers.get(id).ok_or_else(|| format!("{id} has a former holder but is not a worker"))?;
+            let is_delayed = worker.cleaning().is_none_or(|cleaning| cleaning.not_before >= holder.stops_by);
+            ensure(is_delayed, || format!("{id} may be cleaned before its former holder has stopped"))?;
+        }
+        for (id, _) in self.next_annotations.iter() {
+            let is_leased = self.workers.get(id).is_some_and(|worker| worker.lease().is_some());
+            ensure(is_leased, || format!("{id} has postponed annotations but no lease"))?;
+        }
+        Ok(())
     }
 
     fn check_cluster_state(&self) -> CheckResult {

@@ -112,6 +112,10 @@ impl StateLoader {
             load_table_row(&mut state.warm, parts.worker(), row)
         } else if is(Tag::Visit) {
             load_table_row(&mut state.visits, parts.worker(), row)
+        } else if is(Tag::FormerHolder) {
+            load_table_row(&mut state.former_holders, parts.worker(), row)
+        } else if is(Tag::NextAnnotations) {
+            load_table_row(&mut state.next_annotations, parts.worker(), row)
         } else if is(Tag::Since) {
             load_table_row(&mut state.since, parts.number().map(WaiterId), row)
         } else if is(Tag::Asked) {

@@ -90,6 +90,10 @@ pub enum Table {
     JobResults = 25,
     /// The hashes of the access tokens that each account name had before its account was deleted.
     RevokedTokens = 26,
+    /// The former holder that may still be using a lease-only worker, by worker.
+    FormerHolder = 27,
+    /// The annotations that a leased lease-only worker gets when its lease ends.
+    NextAnnotations = 28,
     /// The events of each log entry, by revision. This table is kept only on disk.
     Event = 32,
     /// The history of worker returns, by worker and return ID. This table is kept only on disk.

@@ -23,6 +23,7 @@ use crate::model::agent::Agent;
 use crate::model::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
 use crate::model::group::{Group, Mark};
 use crate::model::job::Visit;
+use crate::model::lease::FormerHolder;
 use crate::model::lineage::Lineage;
 use crate::model::pool::{Pool, PoolSpec};
 use crate::model::request::{ClientRow, OutcomeRow};
@@ -49,7 +50,7 @@ macro_rules! each_table {
     ($state:ident, $method:ident $arguments:tt) => {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
-            visits since asked usage failed_checks pool_checks job_results revoked_tokens)
+            visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders next_annotations)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -87,6 +88,10 @@ pub struct State {
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
     /// The most recent visits (temporary access without the lease) to each worker's jobs, oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
+    /// The former holder that may still be using each lease-only worker. An expired row is removed when the worker's next lease ends.
+    pub(crate) former_holders: Table<WorkerId, FormerHolder>,
+    /// The annotations that the agent of a lease-only worker reported during a lease, which apply once that lease ends.
+    pub(crate) next_annotations: Table<WorkerId, Labels>,
     /// The effective arrival time of each team's queued requests in a pool with fair sharing, keyed by the first of
     /// those requests.
     pub(crate) since: Table<WaiterId, LogTime>,
@@ -160,6 +165,8 @@ impl Default for State {
             revoked_tokens: Table::new(Tag::RevokedTokens),
             warm: Table::new(Tag::Warm),
             visits: Table::new(Tag::Visit),
+            former_holders: Table::new(Tag::FormerHolder),
+            next_annotations: Table::new(Tag::NextAnnotations),
             since: Table::new(Tag::Since),
             asked: Table::new(Tag::Asked),
             usage: Table::new(Tag::Usage),
@@ -320,6 +327,7 @@ impl State {
         self.reindex_worker(id, Some(WorkerIndexKeys::from_worker(&worker)), None);
         self.warm.remove(id);
         self.visits.remove(id);
+        self.former_holders.remove(id);
         self.remove_agent_if_unused(&worker.agent);
     }
 

@@ -16,7 +16,7 @@ use crate::name::limits::{AGENT_BYTES_MAX, AGENT_BYTES_MIN};
 use crate::{name, reasons, v1};
 
 /// The capability that an agent with the setting `commands = false` reports as missing.
-pub const COMMANDS_CAPABILITY: &str = "commands";
+pub const COMMANDS_CAPABILITY: &str = remuda_registry::agent::COMMANDS_CAPABILITY;
 
 /// Parses an agent ID.
 ///

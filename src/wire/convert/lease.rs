@@ -210,8 +210,7 @@ pub fn with_worker(lease: v1::Lease, labels: &Labels, worker: &Worker) -> v1::Le
 
 /// Adds the worker's labels and annotations to `lease`, and whether its agent runs commands.
 pub fn with_worker_and_agent(lease: v1::Lease, state: &remuda_registry::State, worker: &Worker) -> v1::Lease {
-    let mut missing = state.agent(&worker.agent).into_iter().flat_map(|agent| &agent.missing_capabilities);
-    let commands_disabled = missing.any(|name| &**name == super::agent::COMMANDS_CAPABILITY);
+    let commands_disabled = state.agent(&worker.agent).is_some_and(remuda_registry::agent::Agent::is_lease_only);
     v1::Lease { commands_disabled, ..with_worker(lease, state.labels(worker), worker) }
 }
 

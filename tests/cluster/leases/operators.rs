@@ -120,7 +120,9 @@ async fn check_maintenance(cluster: &Cluster, terminal: &Terminal) -> Result<()>
 
 /// Checks that invalid commands exit with the documented status codes.
 async fn check_error_statuses(terminal: &Terminal) -> Result<()> {
-    terminal.fails(4, "WRONG_STATE", &["worker", "resume", "w-1"]).await?;
+    let (leased, _) = acquire(terminal, "sixth").await?;
+    terminal.fails(4, "WRONG_STATE", &["worker", "resume", &leased]).await?;
+    terminal.ok(&["return", "--worker", &leased, "--job", "sixth"]).await?;
     terminal.fails(4, "WRONG_STATE", &["worker", "release", "w-1"]).await?;
     terminal.fails(3, "w-9", &["worker", "get", "w-9"]).await?;
     terminal.fails(3, "WORKER_NOT_FOUND", &["worker", "cordon", "pools/default/workers/w-9"]).await?;

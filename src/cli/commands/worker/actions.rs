@@ -51,6 +51,9 @@ impl WorkerAction {
             (Self::Uncordon, State::Retired) => worker.retired_reason == "DEPARTED" && worker.cordon.is_some(),
             (_, State::Retired) => false,
             (Self::Uncordon, _) => worker.cordon.is_some(),
+            (Self::Resume, State::Available | State::Ready) => {
+                worker.missing_capabilities.iter().any(|name| name == remuda_wire::convert::agent::COMMANDS_CAPABILITY)
+            }
             (Self::Resume, state) => state == State::Maintenance || is_pending,
             _ => true,
         }

@@ -227,12 +227,17 @@ class Worker:
         # `sys.exit(0)` and closing a generator early raise exceptions, but are not failures.
         is_success = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)
         self._has_failed = self._has_failed or not is_success
+        is_first_return = self.returned is None
         try:
             await self.give_back()
         except Error as exc:
             if raised is None and isinstance(exc, LeaseLost):
                 raise
             log.warning("%s could not be returned and will be freed when its lease expires: %s", self.name, exc)
+        else:
+            # The cluster accepts the return of a lease-only worker after the lease has ended, to start its cleaning.
+            if raised is None and is_first_return and isinstance(self._lease.error, LeaseLost):
+                raise self._lease.error
         finally:
             # Stop renewing even if the return failed or was cancelled. Otherwise the lease would last as long as this object.
             self._lease.is_over = True

@@ -21,8 +21,8 @@ pub enum Cause {
     Revoked,
     /// The worker's host rebooted.
     Rebooted,
-    /// The worker's last cleaning receipt was too old when it was to become Available, or was for a different root file
-    /// system.
+    /// The worker's last cleaning receipt was too old when it was to become Available, or is outdated because the
+    /// worker or its pool has changed or because an operator asked for a new one.
     StaleReceipt,
     /// The worker was idle for the pool's `idle_check` time.
     IdleCheck,

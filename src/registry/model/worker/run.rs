@@ -54,7 +54,7 @@ pub struct Cleaning {
     pub stage: RunStage,
     /// The time at which the cleaning run times out.
     pub deadline: LogTime,
-    /// The earliest time at which the agent may start the run, which implements the backoff.
+    /// The earliest time at which the agent may start the run, after a backoff or the wait for a former holder.
     pub not_before: LogTime,
     /// The moment at which the cleaning run was assigned.
     pub assigned: Moment,
@@ -99,8 +99,8 @@ pub enum Verdict {
     Replaced,
     /// The worker was lost while the cleaning run was open.
     Lost,
-    /// An operator action restarted the cleaning run: a hold replaces it with one that only stops the job, and a resume
-    /// with a full one.
+    /// The cleaning run was replaced: by one that only stops the job after a hold, by a full one after a resume, or by an
+    /// immediate one after the return of the holder that it waited for.
     Overtaken,
 }
 

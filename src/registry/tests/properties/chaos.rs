@@ -6,6 +6,7 @@ mod new_cluster;
 use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_registry::account::{Role, Scope};
+use remuda_registry::agent::COMMANDS_CAPABILITY;
 use remuda_registry::command::{
     AcquireWorker, Bootstrap, JobPresence, NewAccount, OpenSession, Operation, RunProgress, TrimTable, WorkerPresence,
 };
@@ -29,6 +30,8 @@ use crate::kinds;
 
 /// The number of agents, each with its own workers.
 const AGENTS: u64 = 5;
+/// The number of the agent whose workers are lease-only.
+const LEASE_ONLY_AGENT: u64 = 0;
 /// The number of workers per agent.
 const WORKERS: u64 = 6;
 /// The number of pools that always exist.

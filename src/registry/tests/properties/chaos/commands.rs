@@ -17,7 +17,11 @@ impl Chaos {
             boot: format!("boot-{}", self.bench.revision / 2_000).into(),
             endpoint: "http://host:1".into(),
             capabilities: Vec::new(),
-            missing_capabilities: Vec::new(),
+            missing_capabilities: if number == LEASE_ONLY_AGENT {
+                vec![COMMANDS_CAPABILITY.into()]
+            } else {
+                Vec::new()
+            },
             version: "test".into(),
             workers,
         }))
@@ -32,7 +36,11 @@ impl Chaos {
             _ => [("os".into(), "linux".into())].into(),
         };
         let job = if self.rng.chance(100) { JobPresence::Lost } else { JobPresence::Alive };
-        WorkerPresence { worker, labels, annotations: Labels::new(), epoch: lease, job }
+        // The resources of the lease-only agent move between its workers from time to time.
+        let resource = (index + self.bench.revision / 300) % WORKERS;
+        let annotations =
+            (number == LEASE_ONLY_AGENT).then(|| ("db".into(), resource.to_string().into())).into_iter().collect();
+        WorkerPresence { worker, labels, annotations, epoch: lease, job }
     }
 
     pub(super) fn end_session(&mut self) -> Option<Command> {
