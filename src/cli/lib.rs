@@ -23,6 +23,7 @@ mod os;
 mod output;
 mod panic_hook;
 mod pool_spec;
+mod process_table;
 mod project;
 mod signals;
 mod state;
@@ -41,9 +42,9 @@ const DATABASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Parses this process's command line, runs the command and returns its exit status.
 pub fn main() -> ExitCode {
-    // This executable also serves as a job's supervisor, which must start without a runtime, logging or argument
-    // parsing.
-    if let Some(status) = daemon::run_as_helper() {
+    // This executable also serves as a job's supervisor and as a local command's watchdog, which must start without a
+    // runtime, logging or argument parsing.
+    if let Some(status) = daemon::run_as_helper().or_else(commands::run::run_as_watchdog) {
         return status;
     }
     let cli = match args::parse() {

@@ -1,4 +1,4 @@
-//! Asks the operating system about signals, terminals and processes, in ways that also work without Linux's `/proc`.
+//! Asks the operating system about signals, terminals and pipes, in ways that also work on macOS.
 
 #![expect(unsafe_code, reason = "rustix lacks these calls, or panics if a group's leader is in another pid namespace")]
 
@@ -6,7 +6,6 @@ use std::fs::OpenOptions;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::process::Command;
 
 use rustix::io::Errno;
 
@@ -64,43 +63,8 @@ pub(crate) fn peek_pipe(_pipe: BorrowedFd<'_>, _limit: usize) -> Result<Vec<u8>,
     Err(Errno::NOSYS)
 }
 
-/// Returns the PID of a process and those of all its descendants.
-pub(crate) fn process_tree(root: u32) -> Vec<u32> {
-    if children_from_proc(root).is_some() {
-        collect_tree(root, |parent| children_from_proc(parent).unwrap_or_default())
-    } else {
-        process_tree_from_ps(root)
-    }
-}
-
-fn children_from_proc(parent: u32) -> Option<Vec<u32>> {
-    let children = std::fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).ok()?;
-    Some(children.split_whitespace().filter_map(|id| id.parse().ok()).collect())
-}
-
-/// Finds a process's descendants with the POSIX `ps` command. Returns only `root` if the command cannot be run.
-fn process_tree_from_ps(root: u32) -> Vec<u32> {
-    let output = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output();
-    let table = output.map(|output| output.stdout).unwrap_or_default();
-    let ids: Vec<u32> = String::from_utf8_lossy(&table).split_whitespace().filter_map(|id| id.parse().ok()).collect();
-    collect_tree(root, |parent| ids.chunks_exact(2).filter(|row| row[1] == parent).map(|row| row[0]).collect())
-}
-
-fn collect_tree(root: u32, children_of: impl Fn(u32) -> Vec<u32>) -> Vec<u32> {
-    let mut found = vec![root];
-    let mut next = 0;
-    while let Some(parent) = found.get(next).copied() {
-        found.extend(children_of(parent));
-        next += 1;
-    }
-    found
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::{BufRead as _, BufReader};
-    use std::process::Stdio;
-
     use super::*;
 
     #[test]
@@ -108,24 +72,5 @@ mod tests {
         // Rust programs ignore SIGPIPE, and no process can ignore SIGKILL.
         assert!(is_signal_ignored(libc::SIGPIPE));
         assert!(!is_signal_ignored(libc::SIGKILL));
-    }
-
-    #[test]
-    fn finds_grandchildren_with_and_without_proc() {
-        // The trailing commands keep each shell from replacing itself with its child.
-        let script = "sh -c 'echo $$; sh -c \"echo \\$\\$; read line\"; :'; :";
-        let mut command = Command::new("sh");
-        let mut root = command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let printed = BufReader::new(root.stdout.take().unwrap()).lines().take(2);
-        let expected: Vec<u32> =
-            [root.id()].into_iter().chain(printed.map(|id| id.unwrap().parse().unwrap())).collect();
-        let found = [process_tree(root.id()), process_tree_from_ps(root.id())];
-        // Waiting closes standard input, which ends all three shells.
-        root.wait().unwrap();
-        assert_eq!(found[0], expected);
-        if Command::new("ps").output().is_err() && std::env::var_os("CI").is_none() {
-            return crate::output::streams::print_note("skipped: there is no ps on this machine");
-        }
-        assert_eq!(found[1], expected);
     }
 }

@@ -11,6 +11,8 @@
 //! # Invariants
 //!
 //! * The workers are returned however CMD ends, even if it could not be started.
+//! * If CMD is cancelled or loses a lease, its processes have exited before any worker is returned. For lease-only workers,
+//!   this also holds for the background processes of a CMD that exits normally.
 //! * CMD receives each signal once. Signals typed at a terminal reach it directly and are not forwarded.
 
 use std::ffi::OsString;
@@ -24,8 +26,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use remuda_client::{Client, Lease, WorkerReturnError};
 use remuda_wire::v1::{self, JobOutcome};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::process::{Child, Command};
+use tokio::signal::unix::SignalKind;
 
 use super::exit_status::{
     EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, exit_status_for_signal, into_exit_code,
@@ -33,6 +36,7 @@ use super::exit_status::{
 use super::forward::wait_until_lost;
 use super::lease_terms::LeaseTerms;
 use super::lease_variables::set_lease_variables;
+use super::local_processes::{LocalProcesses, Scope, send_signal};
 use super::program_name;
 use super::relayed_signals::RelayedSignals;
 use super::worker_return::{CleaningWaitMode, return_worker};
@@ -41,7 +45,7 @@ use crate::commands::leases::{DEFAULT_WAIT_TIMEOUT, acquire_without_renewal, bui
 use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
-use crate::os::{is_in_foreground, process_tree};
+use crate::os::is_in_foreground;
 use crate::output::streams::print_note;
 use crate::output::waiting;
 use crate::signals::{SIGHUP, SIGINT, TerminationSignals};
@@ -50,8 +54,6 @@ use crate::state::lease_file::{self, LeaseFileGuard};
 /// The signals that this process catches and forwards to the command.
 const FORWARDED_SIGNALS: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
-/// The time between SIGTERM and SIGKILL for a command whose lease has ended.
-const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The number of times to check whether the local command has removed the lease file, which would mean that it returned
 /// the worker itself.
 const LEASE_FILE_POLL_ATTEMPTS: u32 = 20;
@@ -123,7 +125,8 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     ended
 }
 
-/// Returns every worker that is still held. `result` is as for [`return_worker`].
+/// Returns every worker that is still held, and every lease-only worker, whose cleaning may be waiting for that. `result`
+/// is as for [`return_worker`].
 async fn return_workers(
     client: &Client,
     leases: &[CommandLease],
@@ -131,9 +134,14 @@ async fn return_workers(
     signals: &mut TerminationSignals,
 ) -> Result<(), Failure> {
     let mut returned = Ok(());
-    for CommandLease { lease, .. } in leases.iter().filter(|held| held.lease.standing().ended.is_none()) {
+    for CommandLease { lease, granted, .. } in leases {
+        let has_ended = lease.standing().ended.is_some();
+        if has_ended && !granted.commands_disabled {
+            continue;
+        }
         match return_worker(client, lease, result, CleaningWaitMode::No, signals).await {
             Ok(_) => {}
+            Err(Failure::Return(WorkerReturnError::Stale(_))) if has_ended => {}
             Err(stale @ Failure::Return(WorkerReturnError::Stale(_))) => returned = Err(stale),
             // The cluster is unreachable or the user has given up, so the remaining leases are left to expire.
             Err(failure) => return Err(failure),
@@ -184,6 +192,9 @@ async fn run_local_command(
     context.pass_cluster_to(command.as_std_mut());
     let described: Vec<_> = leases.iter().map(|held| (&held.granted, held.file.as_path())).collect();
     set_lease_variables(command.as_std_mut(), &described);
+    let mut child_exits = tokio::signal::unix::signal(SignalKind::child())
+        .map_err(|error| Failure::other(format!("cannot handle SIGCHLD: {error}")))?;
+    let mut processes = LocalProcesses::prepare(&leases[0].file);
     let started = command.args(args).spawn();
     let mut child = match started {
         Ok(child) => child,
@@ -193,6 +204,9 @@ async fn run_local_command(
         }
     };
     *spawned = true;
+    if let Some(id) = child.id() {
+        processes.watch(id);
+    }
     let mut losses: FuturesUnordered<_> =
         leases.iter().map(|held| async move { (wait_until_lost(&mut held.lease.clone()).await, held) }).collect();
     let mut is_signalled = false;
@@ -212,11 +226,17 @@ async fn run_local_command(
                 }
             }
             ended = child.wait() => {
-                let status = local_shell_status(ended.map_err(|error| Failure::other(error.to_string()))?);
+                let ended = ended.map_err(|error| Failure::other(error.to_string()))?;
+                let status = local_shell_status(ended);
                 if status == exit_status_for_signal(SIGINT) && !is_signalled && is_in_foreground() {
                     // The same Ctrl-C is about to reach this process. Consume it so that it does not interrupt the
                     // return.
                     let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
+                }
+                if is_signalled || ended.signal().is_some() {
+                    processes.end(Scope::All).await;
+                } else {
+                    end_background_processes(&processes, leases).await;
                 }
                 return Ok(status);
             }
@@ -225,10 +245,23 @@ async fn run_local_command(
                     continue;
                 }
                 print_note("remuda: terminating the command, because it no longer holds its worker");
-                terminate(&mut child).await;
+                processes.end(Scope::All).await;
+                // This matters only where processes cannot be listed.
+                let _ = child.start_kill();
                 return Err(failure);
             }
+            _ = child_exits.recv() => processes.reap_orphans(child.id()),
         }
+    }
+}
+
+/// Ends the background processes of a command that has exited, if they could still use a lease-only worker. Other workers'
+/// agents refuse them once the lease is over.
+async fn end_background_processes(processes: &LocalProcesses, leases: &[CommandLease]) {
+    let holds_resource = leases.iter().any(|held| held.granted.commands_disabled && held.file.exists());
+    if holds_resource && !processes.running(Scope::ExceptDaemons).is_empty() {
+        print_note("remuda: terminating the processes that the command left running");
+        processes.end(Scope::ExceptDaemons).await;
     }
 }
 
@@ -245,21 +278,7 @@ async fn wait_for_lease_file_removal(file: &Path) -> bool {
 
 fn forward_signal(child: &Child, signal: i32) {
     if let (Some(id), Some(signal)) = (child.id(), FORWARDED_SIGNALS.into_iter().find(|one| one.as_raw() == signal)) {
-        kill(id, signal);
-    }
-}
-
-fn kill(id: u32, signal: Signal) {
-    if let Some(process) = id.try_into().ok().and_then(Pid::from_raw) {
-        // The process may have just exited.
-        let _ = kill_process(process, signal);
-    }
-}
-
-async fn terminate(child: &mut Child) {
-    child.id().into_iter().flat_map(process_tree).for_each(|id| kill(id, Signal::TERM));
-    if tokio::time::timeout(KILL_GRACE_PERIOD, child.wait()).await.is_err() {
-        let _ = child.kill().await;
+        send_signal(id, signal);
     }
 }
 
