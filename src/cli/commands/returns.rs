@@ -1,12 +1,15 @@
 //! The `remuda returns` commands, which show how workers were cleaned and checked after their leases. The `remuda
 //! return` command is in `leases.rs`.
 
-use remuda_client::Client;
+use remuda_client::{Client, Patience};
 use remuda_wire::v1;
 
 use crate::args::{Context, ReturnGetArgs, ReturnsCommand};
 use crate::error::Failure;
 use crate::{names, output};
+
+/// The largest number of returns that a replica sends in one page.
+const MAX_PAGE_SIZE: i32 = 1_000;
 
 pub(crate) async fn run_returns_command(context: &Context, command: ReturnsCommand) -> Result<(), Failure> {
     let client = context.client()?;
@@ -17,14 +20,40 @@ pub(crate) async fn run_returns_command(context: &Context, command: ReturnsComma
                 (None, Some(worker)) => names::resolve_worker(&client, worker).await?.to_string(),
                 (None, None) => String::new(),
             };
-            let request = v1::ListReturnsRequest { parent, page_size: 1000, ..Default::default() };
-            output::print(context.output, &client.list(request).await?)
+            let request = v1::ListReturnsRequest { parent, page_size: MAX_PAGE_SIZE, ..Default::default() };
+            let returns = match args.last {
+                Some(count) => list_newest_returns(&client, request, count).await?,
+                None => client.list(request).await?,
+            };
+            output::print(context.output, &returns)
         }
         ReturnsCommand::Get(args) => {
             let name = resolve_return_name(&client, &args).await?;
             let ret = client.wait_return(&name, args.wait).await?;
             output::print(context.output, &v1::GetReturnResponse { header: None, ret: Some(ret) })
         }
+    }
+}
+
+/// Fetches only as many pages as hold the `count` newest returns.
+async fn list_newest_returns(
+    client: &Client,
+    mut request: v1::ListReturnsRequest,
+    count: usize,
+) -> Result<v1::ListReturnsResponse, Failure> {
+    let mut listed = v1::ListReturnsResponse::default();
+    let mut options = Patience::default();
+    loop {
+        request.page_size = i32::try_from(count - listed.returns.len()).unwrap_or(i32::MAX).min(MAX_PAGE_SIZE);
+        let page = client.ask_with(options, request.clone()).await?;
+        listed.header = listed.header.or(page.answer.header);
+        listed.returns.extend(page.answer.returns);
+        if page.answer.next_page_token.is_empty() || listed.returns.len() >= count {
+            return Ok(listed);
+        }
+        request.page_token = page.answer.next_page_token;
+        // A page token is valid only at the replica that issued it.
+        options = Patience { first: Some(page.url), ..Patience::default() };
     }
 }
 
