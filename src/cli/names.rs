@@ -14,6 +14,8 @@ use crate::output::formatting;
 
 /// The environment variable that selects the pool if `--pool` is not given.
 pub(crate) const POOL_ENV_VAR: &str = "REMUDA_POOL";
+/// The pool that is used if none is named and there are several, as in the Python client.
+const DEFAULT_POOL: &str = "default";
 /// The maximum number of pools listed in an error message.
 const MAX_POOLS_LISTED: usize = 12;
 /// The maximum number of characters of a program's name used in a generated job name.
@@ -32,7 +34,8 @@ pub(crate) fn full_pool_or_worker_name(text: &str) -> String {
     }
 }
 
-/// Returns the pool or worker to lease from: the `--pool` value, else `REMUDA_POOL`, else the cluster's only pool.
+/// Returns the pool or worker to lease from: the `--pool` value, else `REMUDA_POOL`, else the pool `default`, else
+/// the cluster's only pool.
 pub(crate) async fn resolve_pool_or_worker(client: &Client, pool_arg: Option<&str>) -> Result<String, Failure> {
     if let Some(named) = pool_arg.map(str::to_owned).or_else(pool_from_env) {
         return Ok(full_pool_or_worker_name(&named));
@@ -41,6 +44,7 @@ pub(crate) async fn resolve_pool_or_worker(client: &Client, pool_arg: Option<&st
     match pools.len() {
         0 => Err(Failure::NotFound("there is no pool: create one with `remuda pool create NAME`".to_owned())),
         1 => Ok(full_pool_name(&pools.pop_first().unwrap_or_default())),
+        _ if pools.contains(DEFAULT_POOL) => Ok(full_pool_name(DEFAULT_POOL)),
         _ => Err(Failure::usage(format!(
             "name a pool with --pool or {POOL_ENV_VAR}: {}",
             formatting::join_names_with_limit(pools, MAX_POOLS_LISTED)

@@ -120,9 +120,9 @@ fn waiting_job_shows_why_it_waits() -> Result<()> {
         ),
         (
             "several pools (flux-framework/flux-core#4603)",
-            "remuda return > /dev/null; remuda pool create b > /dev/null; remuda run -- true; REMUDA_POOL=default remuda run -- echo 1
+            "remuda return > /dev/null; remuda pool create b > /dev/null; remuda run -- echo 0; REMUDA_POOL=default remuda run -- echo 1
             export REMUDA_POOL=gone; remuda run --pool default -- echo 2; remuda run -- true 2>&1 | head -n 1",
-            "error: name a pool with --pool or REMUDA_POOL: b, default\nhint: {}\n1\n2\n\
+            "0\n1\n2\n\
              error: pool gone not found: REMUDA_POOL names it; the cluster has b, default\n",
         ),
     ])

@@ -49,7 +49,7 @@ impl GitArgs {
 // Options that describe which worker to lease and for which job.
 #[derive(Debug, Default, Args)]
 pub(crate) struct LeaseRequestArgs {
-    /// Pool to lease a worker from, or POOL/WORKER for a specific worker. Defaults to REMUDA_POOL, or to the only pool
+    /// Pool to lease a worker from, or POOL/WORKER for a specific worker. Defaults to REMUDA_POOL, the pool `default` or the only pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
     /// Name of the job, up to 128 characters. Defaults to the program's name plus four random characters

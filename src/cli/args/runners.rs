@@ -182,7 +182,7 @@ pub(crate) struct CommonRunnerArgs {
     /// be installed there
     #[arg(long, value_name = "PATH", value_parser = value_parsers::path_parser(), value_hint = ValueHint::AnyPath)]
     pub(crate) software: Option<PathBuf>,
-    /// Pool to lease workers from. Defaults to REMUDA_POOL, or to the only pool
+    /// Pool to lease workers from. Defaults to REMUDA_POOL, the pool `default` or the only pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
     /// Labels that the workers must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
