@@ -1,4 +1,4 @@
-"""What `make test` looks at: every page, who waits, an order, and the words of jobs."""
+"""Tests every page, the queue, an operator action, and the display of text from jobs."""
 
 import re
 
@@ -153,3 +153,30 @@ def test_the_map_opens_workers_as_links_do(console):
 def test_browsers_that_translate_leave_commands_alone(console):
     console.go("#/cluster")
     assert console.run("[...document.querySelectorAll('code')].every((code) => !code.translate)")
+
+
+def test_reserved_and_lease_only_workers_are_described(browser, new_cluster):
+    cluster = new_cluster("--replicas", "1", "--workers", "0")
+    cluster.run("pool", "create", "db")
+    settings = cluster.folder / "db.toml"
+    endpoints = cluster.environment["REMUDA_ENDPOINTS"].split(",")
+    settings.write_text(
+        f"endpoints = {endpoints}\nstate_dir = '{cluster.folder}/db'\nlisten = '127.0.0.1:0'\ncommands = false\n"
+        "[[workers]]\npool = 'db'\nname = 'db'\ncount = 2\n"
+    )
+    cluster.start("agent", "--config", settings)
+    acquire = ("acquire", "--pool", "db", "--wait", "5m")
+    cluster.run(*acquire, "--job", "holder", "--ttl", "5m", "--lease-file", cluster.folder / "lease")
+    cluster.start(*acquire, "--job", "pair", "--count", "2", "--", "true")
+    console = browser.tab(cluster.console)
+    try:
+        console.go("#/")
+        console.shows("db has too few workers for the waiting jobs.")
+        cluster.start(*acquire, "--job", "single", "--", "true")
+        console.go("#/jobs")
+        console.shows("The free workers are reserved for a job that needs several.")
+        console.click("main a", "holder")
+        console.shows("It runs no commands, so there is no output or shell.")
+        console.hides("remuda shell")
+    finally:
+        console.close()

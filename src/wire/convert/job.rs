@@ -1,6 +1,7 @@
 //! Converts job requests, running and ended jobs, and visits (an account's temporary access to a job) to and from
 //! protobuf.
 
+use remuda_registry::agent::Agent;
 use remuda_registry::job::{EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit};
 use remuda_registry::{AgentId, LogTime, State, Token, WaiterId, WorkerId};
 
@@ -72,6 +73,7 @@ pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime)
         began_at: timestamp(lease.granted.wall_ms),
         took: Some(duration(now.since(lease.granted.at))),
         execution_endpoint: agent_endpoint(state, &worker.agent),
+        commands_disabled: state.agent(&worker.agent).is_some_and(Agent::is_lease_only),
         ..Default::default()
     })
 }
@@ -101,6 +103,7 @@ pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
         stop_reason: stop_reason.to_owned(),
         return_name: name::return_name(&ended.worker, return_id),
         execution_endpoint: agent_endpoint(state, &ended.agent),
+        commands_disabled: state.agent(&ended.agent).is_some_and(Agent::is_lease_only),
     }
 }
 

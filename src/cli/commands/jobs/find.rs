@@ -84,6 +84,13 @@ impl JobEntry {
         !matches!(self, Self::Leased(job, _) if job.state() != job::State::Running)
     }
 
+    /// Returns `true` if both jobs are leases that one holder got from one pool at the same moment.
+    fn was_granted_with(&self, other: &Self) -> bool {
+        let (Self::Leased(one, _), Self::Leased(other, _)) = (self, other) else { return false };
+        let pool = |job: &Job| job.worker.split_once("/workers/").map(|(pool, _)| pool.to_owned());
+        one.began_at == other.began_at && one.holder == other.holder && pool(one) == pool(other)
+    }
+
     /// Returns the short name of the job's worker, or of the pool in which it is waiting.
     pub(crate) fn location(&self) -> String {
         match self {
@@ -207,6 +214,7 @@ fn job_running_on(mut worker: Worker) -> Option<JobEntry> {
         job_labels: lease.job_labels,
         began_at: lease.granted_at,
         execution_endpoint: lease.execution_endpoint,
+        commands_disabled: lease.commands_disabled,
         ..Default::default()
     };
     Some(JobEntry::Leased(job, about))
@@ -243,7 +251,21 @@ pub(crate) async fn find_jobs_by_name(client: &Client, name: &str, pool: &str) -
 /// Returns the waiting or running job with the given name, or else the latest finished one. Fails if several are
 /// active.
 pub(crate) async fn resolve_single_job(client: &Client, name: &str) -> Result<JobEntry, Failure> {
-    let mut jobs = find_jobs_by_name(client, name, "").await?;
+    single_job(find_jobs_by_name(client, name, "").await?, name)
+}
+
+/// Works like [`resolve_single_job`], but accepts several running jobs if they are the leases of one request. Returns one of
+/// them and the others.
+pub(crate) async fn resolve_request(client: &Client, name: &str) -> Result<(JobEntry, Vec<JobEntry>), Failure> {
+    let jobs = find_jobs_by_name(client, name, "").await?;
+    let mut live: Vec<_> = jobs.iter().filter(|job| job.is_live()).cloned().collect();
+    if live.len() > 1 && live.windows(2).all(|pair| pair[0].was_granted_with(&pair[1])) {
+        return Ok((live.remove(0), live));
+    }
+    Ok((single_job(jobs, name)?, Vec::new()))
+}
+
+fn single_job(mut jobs: Vec<JobEntry>, name: &str) -> Result<JobEntry, Failure> {
     let live: Vec<String> = jobs.iter().filter(|job| job.is_live()).map(JobEntry::unambiguous_name).collect();
     if live.len() > 1 {
         return Err(Failure::usage(format!(

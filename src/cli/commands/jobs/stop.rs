@@ -19,6 +19,8 @@ use crate::output::{self, Format};
 /// The number of attempts to stop a job. Between the lookup and the request, a job may first get its worker and then
 /// finish.
 const MAX_STOP_ATTEMPTS: u32 = 3;
+/// The maximum number of jobs or workers that one message lists.
+const MAX_LISTED_NAMES: usize = 8;
 
 pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), Failure> {
     let client = context.client()?;
@@ -41,26 +43,41 @@ pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), F
     failed.map_or(Ok(()), Err)
 }
 
-/// Stops the named job. Returns its exact name, or `None` if it had already finished, along with a message for the
-/// user.
-async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(Option<String>, String), Failure> {
+/// Stops the named job, with all leases of its request. Returns their exact names, which are none if the job had already
+/// finished, along with a message for the user.
+async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(Vec<String>, String), Failure> {
     let mut tries = 0;
     loop {
-        let job = find::resolve_single_job(client, name).await?;
+        let (job, others) = find::resolve_request(client, name).await?;
         let sentence = match &job {
             JobEntry::Leased(ended, _) if !job.is_live() => {
-                return Ok((None, format!("{}.", super::describe_job_ending(ended))));
+                return Ok((Vec::new(), format!("{}.", super::describe_job_ending(ended))));
             }
-            JobEntry::Leased(..) => {
-                format!("{} is stopped; {} is cleaned and offered again.", job.name(), job.location())
+            JobEntry::Leased(running, _) => {
+                let workers = [&job].into_iter().chain(&others).map(JobEntry::location);
+                let workers = formatting::join_names_with_limit(workers, MAX_LISTED_NAMES);
+                let verb = if others.is_empty() { "is" } else { "are" };
+                let when = if running.commands_disabled { " once the holder has stopped" } else { "" };
+                format!("{} is stopped; {workers} {verb} cleaned and offered again{when}.", job.name())
             }
             JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };
         tries += 1;
         match request_stop(client, &job, reason).await {
-            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < MAX_STOP_ATTEMPTS => {}
-            result => return Ok(result.map(|()| (Some(job.unambiguous_name()), sentence))?),
+            Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < MAX_STOP_ATTEMPTS => continue,
+            result => result?,
         }
+        for other in &others {
+            stop_unless_finished(client, other, reason).await?;
+        }
+        return Ok(([&job].into_iter().chain(&others).map(JobEntry::unambiguous_name).collect(), sentence));
+    }
+}
+
+async fn stop_unless_finished(client: &Client, job: &JobEntry, reason: &str) -> Result<(), Error> {
+    match request_stop(client, job, reason).await {
+        Err(error) if error.is(reasons::JOB_NOT_FOUND.name) => Ok(()),
+        result => result,
     }
 }
 
@@ -86,13 +103,10 @@ pub(crate) async fn stop_or_report_account_jobs(
     };
     let holder = format!("accounts/{account}");
     jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
-    let names = formatting::join_names_with_limit(jobs.iter().map(|job| job.name().to_owned()), 8);
+    let names = formatting::join_names_with_limit(jobs.iter().map(|job| job.name().to_owned()), MAX_LISTED_NAMES);
     let names = remuda_daemon::escape::line(&names);
     for job in jobs.iter().filter(|_| should_stop) {
-        match request_stop(client, job, "its account was removed").await {
-            Err(error) if !error.is(reasons::JOB_NOT_FOUND.name) => return Err(error.into()),
-            _ => {}
-        }
+        stop_unless_finished(client, job, "its account was removed").await?;
     }
     match (jobs.is_empty(), should_stop) {
         (true, _) => {}

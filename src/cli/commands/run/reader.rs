@@ -49,7 +49,7 @@ impl JobReader {
                 )
             })?,
             Some(name) => match find_leased_job(&client, name, follows).await {
-                Ok(job) => keys::obtain_job_access_key(&client, &job, false).await?,
+                Ok(job) => keys::obtain_job_access_key(&client, &require_commands(job)?, false).await?,
                 // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
                 // its upgrade is finished.
                 Err(unknown @ Failure::NotFound(_)) => {
@@ -58,7 +58,11 @@ impl JobReader {
                 Err(failure) => return Err(failure),
             },
         };
-        Ok(Self { client, key, logs: None, follows, is_lost: false, has_responded: false })
+        let reader = Self { client, key, logs: None, follows, is_lost: false, has_responded: false };
+        if name.is_none() {
+            reader.job().await.map(require_commands).transpose()?;
+        }
+        Ok(reader)
     }
 
     /// Fetches the job's current record, or returns `None` if the cluster cannot provide it.
@@ -176,4 +180,15 @@ async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Refuses a job on a lease-only worker, which has no output to read.
+fn require_commands(job: Job) -> Result<Job, Failure> {
+    if !job.commands_disabled {
+        return Ok(job);
+    }
+    let message =
+        format!("{} has no output, because its worker {} runs no commands", job.job_id, short_name(&job.worker));
+    let reason = reasons::COMMANDS_DISABLED;
+    Err(Error::own(reason.name, reason.code, remuda_client::Outcome::Absent, message).into())
 }

@@ -354,6 +354,7 @@ export interface Job {
   stopReason?: string;
   returnName?: string;
   executionEndpoint?: string;
+  commandsDisabled?: boolean;
 }
 
 export interface Visit {

@@ -255,7 +255,9 @@ export async function job(pool, id, epoch) {
     refill(factList, facts(current, details));
     refill(
       next,
-      current.state === "STATE_RUNNING"
+      current.commandsDisabled
+        ? h("p", {}, "This job's worker is lease-only. It runs no commands, so there is no output or shell.")
+        : current.state === "STATE_RUNNING"
         ? [h("h2", {}, "A shell in this job"), copyable(`remuda shell ${exactName(current)}`).element]
         : null,
     );
@@ -277,7 +279,7 @@ export async function job(pool, id, epoch) {
     draw(details);
   };
   draw(first);
-  const readOutput = current.waiter ? () => Promise.resolve() : outputReader(log, current);
+  const readOutput = current.waiter || current.commandsDisabled ? () => Promise.resolve() : outputReader(log, current);
   /** @type {(() => void)[]} */
   const stops = [poll(read, POLL_MS)];
   let isClosed = false;
