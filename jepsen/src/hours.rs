@@ -10,6 +10,7 @@
 //!
 //! # Invariants
 //! * Only runs with a definite verdict count toward a goal. An unknown run is replaced by one with another seed.
+//! * A store holds the results of one executable, so that another build cannot reach a goal without running.
 //! * All files of a run that was not valid are kept.
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::ValueEnum as _;
 
 use crate::MAX_FAULT_SECONDS;
+use crate::build_id::BuildId;
 use crate::cluster::executable;
 use crate::generator::{self, Family, Workload};
 use crate::rows::{self, Row, RunOptions};
@@ -105,8 +107,8 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     ensure!(earlier || !options.goals.iter().any(upgrades), "set REMUDA_EARLIER to the `remuda` of an earlier release");
     let store = std::path::absolute(&options.store)?;
     std::fs::create_dir_all(&store)?;
-    let version = rows::version(&remuda)?;
-    let plan = Plan::new(options, rows::read(&store.join("rows.jsonl"))?);
+    let build = BuildId::of(&remuda)?;
+    let plan = Plan::new(options, stored_rows(&store, &build)?);
     let plan = side_by_side(plan, options.side_by_side, &store, |part, directory| {
         let run_options = RunOptions {
             remuda: Some(&remuda),
@@ -117,10 +119,21 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             faults_for: part.faults_for,
             at_a_time: options.side_by_side,
         };
-        rows::run(&run_options, directory, &version)
+        rows::run(&run_options, directory, &build)
     })?;
     print!("{}", plan.table());
     Ok(plan.verdict())
+}
+
+/// Reads the results in `store`. Fails if any of them is from another executable.
+fn stored_rows(store: &Path, build: &BuildId) -> Result<Vec<Row>> {
+    let rows: Vec<Row> = rows::read(&store.join("rows.jsonl"))?;
+    ensure!(
+        rows.iter().all(|row| row.build == *build),
+        "{} has results of another executable; use a separate --store for each build",
+        store.display()
+    );
+    Ok(rows)
 }
 
 /// Executes the plan's runs on `count` threads until none is left.
@@ -269,7 +282,7 @@ mod tests {
             failovers: 7,
             faults: [("wipe".to_owned(), 2)].into(),
             seconds: 1_300.0,
-            version: "v".into(),
+            build: BuildId::sample("a"),
         }
     }
 
@@ -353,6 +366,15 @@ mod tests {
         let plan = side_by_side(again, 1, store.path(), run).unwrap();
         assert_eq!(plan.rows.iter().map(|row| row.seed).collect::<Vec<_>>(), [5, 7, 6, 8]);
         assert_eq!((plan.verdict(), rows::read::<Row>(&file).unwrap()), (Validity::Valid, plan.rows));
+    }
+
+    #[test]
+    fn does_not_resume_from_another_executable() {
+        let store = tempfile::tempdir().unwrap();
+        let part = PlannedRun { family: "member".into(), seed: 5, faults_for: 1_200 };
+        rows::add(&store.path().join("rows.jsonl"), &row(&part, Some(Validity::Valid))).unwrap();
+        assert_eq!(stored_rows(store.path(), &BuildId::sample("a")).unwrap().len(), 1);
+        assert!(stored_rows(store.path(), &BuildId::sample("b")).is_err());
     }
 
     #[test]

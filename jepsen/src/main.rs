@@ -16,13 +16,14 @@
 //! | Storing a run | `history`, `details`, `edn`, `store` |
 //! | Checking a run | `checker`, `dump`, `trial`, `names`, `model`, `witness`, `wgl`, `verdict` |
 //! | Testing the checkers | `synthetic`, `lies`, `agreement`, `bench`, `answers` |
-//! | Series of runs | `child`, `rows`, `families`, `soak`, `hours`, `mutants`, `shrink` |
+//! | Series of runs | `child`, `build_id`, `rows`, `families`, `soak`, `hours`, `mutants`, `shrink` |
 //! | Reporting | `report` |
 
 mod agreement;
 #[cfg(test)]
 mod answers;
 mod bench;
+mod build_id;
 mod checker;
 mod child;
 mod client;
@@ -127,7 +128,7 @@ enum Command {
         #[arg(long, value_enum, value_delimiter = ',', conflicts_with_all = ["quick", "family"])]
         fault: Vec<Fault>,
     },
-    /// Do one run per fault family, skipping families that already have a result.
+    /// Do one run per fault family, skipping families that have a result for the same options and executable.
     TestAll {
         /// The `remuda` executable to test; defaults to the one next to this program.
         #[arg(long)]
@@ -167,7 +168,7 @@ enum Command {
         #[arg(long, default_value_t = 1)]
         seed: u64,
         /// Total duration of all epochs, in seconds.
-        #[arg(long = "for", default_value_t = 7_200)]
+        #[arg(long = "for", default_value_t = 7_200, value_parser = clap::value_parser!(u64).range(1..))]
         lasts: u64,
         /// Duration of each epoch's fault phase, in seconds.
         #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(..=MAX_FAULT_SECONDS))]
@@ -228,7 +229,8 @@ enum Command {
         /// Directory in which to store results and runs.
         #[arg(long, default_value = "store/mutants")]
         store: PathBuf,
-        /// Results file to resume from and append to; defaults to `rows.jsonl` in the store.
+        /// Results file to resume from and append to, whichever executables its results are from. By default, results
+        /// go to `rows.jsonl` in the store and count only for the same executable.
         #[arg(long)]
         rows: Option<PathBuf>,
         /// Random seed; with --full, the seed of each bug's first run.
@@ -335,7 +337,6 @@ fn run_command(command: Command) -> Result<Validity> {
         }
         Command::Shrink { run, store, tries } => shrink::run(&shrink::Options { run, store, tries }),
         Command::Mutants { remuda, store, rows, seed, full, only } => {
-            let rows = rows.unwrap_or_else(|| store.join("rows.jsonl"));
             mutants::run(&mutants::Options { remuda, store, rows, seed, full, only })
         }
         Command::Probe => {

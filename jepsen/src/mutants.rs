@@ -15,18 +15,16 @@
 mod bugs;
 
 use std::collections::BTreeSet;
-use std::fs::OpenOptions;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use crate::build_id::BuildId;
 use crate::checker::Results;
-use crate::child;
 use crate::cluster::{binary_contains, executable};
 use crate::verdict::Validity;
+use crate::{child, rows};
 use bugs::{BUGS, Bug, NO_BUG};
 
 /// The maximum number of longer runs for a bug that has not been caught.
@@ -42,8 +40,8 @@ pub(crate) struct Options {
     pub(crate) remuda: Option<PathBuf>,
     /// The directory in which runs are stored.
     pub(crate) store: PathBuf,
-    /// The results file.
-    pub(crate) rows: PathBuf,
+    /// A results file whose rows count whichever executable they are from, or `None` to use the store's own file.
+    pub(crate) rows: Option<PathBuf>,
     /// The seed of the runs, or of each bug's first run if `full` is set.
     pub(crate) seed: u64,
     /// Whether to do longer runs for the bugs that have not been caught.
@@ -83,8 +81,9 @@ struct Row {
     /// The checkers that found a violation.
     found_by: Vec<String>,
     seconds: f64,
-    /// The output of the executable's `--version`.
-    version: String,
+    /// The executable that was tested.
+    #[serde(flatten)]
+    build: BuildId,
 }
 
 /// Performs the runs that have no result yet, and prints all results.
@@ -99,9 +98,8 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         ensure!(BUGS.iter().any(|bug| bug.name == *name), "unknown bug {name}; jepsen/bugs.toml lists the bugs");
     }
     std::fs::create_dir_all(&options.store)?;
-    let file = &options.rows;
-    let mut rows = read(file)?;
-    let version = version(&remuda)?;
+    let build = BuildId::of(&remuda)?;
+    let mut rows = stored_rows(options, &build)?;
     for bug in BUGS.iter().filter(|bug| options.only.is_empty() || options.only.contains(&bug.name)) {
         for seed in options.seed..options.seed + if options.full { FULL_RUNS } else { 1 } {
             let found = rows.iter().any(|row| row.bug == bug.name && row.detection == Detection::Caught);
@@ -110,29 +108,33 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
                 continue;
             }
             eprintln!("{}, seed {seed}", bug.name);
-            let row = run_with_bug(bug, seed, &remuda, options, &version)?;
+            let row = run_with_bug(bug, seed, &remuda, options, &build)?;
             eprintln!("  {:?} in {:.0} s {}", row.detection, row.seconds, row.found_by.join(", "));
-            let mut out = OpenOptions::new().create(true).append(true).open(file)?;
-            out.write_all(format!("{}\n", serde_json::to_string(&row)?).as_bytes())?;
+            rows::add(&results_file(options), &row)?;
             rows.push(row);
         }
     }
     print!("{}", matrix(&rows));
+    let foreign = rows.iter().filter(|row| row.build != build).count();
+    if foreign > 0 {
+        println!("{foreign} of these results are from other executables; omit --rows to test this one");
+    }
     Ok(verdict(&rows))
 }
 
-fn read(file: &Path) -> Result<Vec<Row>> {
-    let text = if file.is_file() { std::fs::read_to_string(file)? } else { String::new() };
-    text.lines().map(|line| serde_json::from_str(line).with_context(|| file.display().to_string())).collect()
+fn results_file(options: &Options) -> PathBuf {
+    options.rows.clone().unwrap_or_else(|| options.store.join("rows.jsonl"))
 }
 
-fn version(remuda: &Path) -> Result<String> {
-    let output = Command::new(remuda).arg("--version").output().with_context(|| remuda.display().to_string())?;
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+/// Reads the results to resume from. Those of other executables count only in a file that the user named.
+fn stored_rows(options: &Options, build: &BuildId) -> Result<Vec<Row>> {
+    let mut rows: Vec<Row> = rows::read(&results_file(options))?;
+    rows.retain(|row| options.rows.is_some() || row.build == *build);
+    Ok(rows)
 }
 
 /// Performs one run with `bug` enabled.
-fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version: &str) -> Result<Row> {
+fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, build: &BuildId) -> Result<Row> {
     let store = options.store.join(format!("{}-{seed}", bug.name));
     let mutant = if bug.name == NO_BUG { "" } else { &bug.name };
     let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
@@ -154,7 +156,7 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, version:
     let found_by = found_by(results.as_ref());
     let detection = detection(bug, triggered, results.map(|results| results.validity));
     let bug = bug.name.clone();
-    Ok(Row { bug, seed, full: options.full, detection, found_by, seconds, version: version.to_owned() })
+    Ok(Row { bug, seed, full: options.full, detection, found_by, seconds, build: build.clone() })
 }
 
 fn found_by(results: Option<&Results>) -> Vec<String> {
@@ -247,7 +249,7 @@ mod tests {
             detection,
             found_by: vec![],
             seconds: 60.0,
-            version: String::new(),
+            build: BuildId::sample("a"),
         }
     }
 
@@ -281,14 +283,26 @@ mod tests {
     }
 
     #[test]
-    fn rows_round_trip_through_the_file() {
+    fn results_of_another_executable_count_only_in_a_named_file() {
         let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("rows.jsonl");
-        assert!(read(&file).unwrap().is_empty());
+        let store = directory.path().to_owned();
+        let options = Options { remuda: None, store, rows: None, seed: 1, full: false, only: vec![] };
+        let file = results_file(&options);
         let rows = [row("drop-event", Detection::Caught), row(NO_BUG, Detection::Clean)];
-        let lines: String = rows.iter().map(|row| serde_json::to_string(row).unwrap() + "\n").collect();
-        std::fs::write(&file, lines).unwrap();
-        assert_eq!(read(&file).unwrap(), rows);
+        for row in &rows {
+            rows::add(&file, row).unwrap();
+        }
+        assert_eq!(stored_rows(&options, &BuildId::sample("a")).unwrap(), rows);
+        assert_eq!(stored_rows(&options, &BuildId::sample("b")).unwrap(), []);
+        let named = Options { rows: Some(file), ..options };
+        assert_eq!(stored_rows(&named, &BuildId::sample("b")).unwrap(), rows);
         assert!(matrix(&rows).contains("1 of 1 caught"), "{}", matrix(&rows));
+    }
+
+    #[test]
+    fn the_recorded_results_are_readable() {
+        for line in include_str!("../mutants.jsonl").lines() {
+            serde_json::from_str::<Row>(line).unwrap();
+        }
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -12,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::DEFAULT_CLIENTS;
+use crate::build_id::BuildId;
 use crate::child;
 use crate::generator::Workload;
 use crate::verdict::Validity;
@@ -69,8 +69,9 @@ pub(crate) struct Row {
     pub(crate) faults: BTreeMap<String, u64>,
     /// The duration of the run, in seconds.
     pub(crate) seconds: f64,
-    /// The version of the executable.
-    pub(crate) version: String,
+    /// The executable that was tested.
+    #[serde(flatten)]
+    pub(crate) build: BuildId,
 }
 
 /// Reads all rows of a file. A missing file has no rows.
@@ -85,14 +86,8 @@ pub(crate) fn add<T: Serialize>(file: &Path, row: &T) -> Result<()> {
     Ok(out.write_all(format!("{}\n", serde_json::to_string(row)?).as_bytes())?)
 }
 
-/// Returns the output of the executable's `--version`.
-pub(crate) fn version(remuda: &Path) -> Result<String> {
-    let output = Command::new(remuda).arg("--version").output().with_context(|| remuda.display().to_string())?;
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
 /// Executes one run in the directory `store`, which is emptied first, and returns its summary.
-pub(crate) fn run(options: &RunOptions<'_>, store: &Path, version: &str) -> Result<Row> {
+pub(crate) fn run(options: &RunOptions<'_>, store: &Path, build: &BuildId) -> Result<Row> {
     let mut args = vec!["test".to_owned()];
     let mut add_flag = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
     add_flag("--seed", options.seed.to_string());
@@ -114,21 +109,7 @@ pub(crate) fn run(options: &RunOptions<'_>, store: &Path, version: &str) -> Resu
     // Allow extra time, because faults can overrun their schedule, especially when runs share the machine.
     let limit = Duration::from_secs(options.faults_for * (1 + options.at_a_time)) + RUN_OVERHEAD;
     let ran = child::run(&args, store, "", limit)?;
-    let mut row = Row {
-        family: options.family.clone(),
-        seed: options.seed,
-        replicas: options.replicas,
-        workload: options.workload,
-        faults_for: options.faults_for,
-        validity: None,
-        because: Vec::new(),
-        calls: 0,
-        changes: 0,
-        failovers: 0,
-        faults: BTreeMap::new(),
-        seconds: ran.seconds,
-        version: version.to_owned(),
-    };
+    let mut row = Row { seconds: ran.seconds, ..Row::new(options, build) };
     if let Some(results) = ran.results {
         let worst = results.findings.iter().filter(|finding| finding.validity != Validity::Valid);
         row.because = worst
@@ -167,6 +148,35 @@ pub(crate) fn table(rows: &[Row]) -> String {
 }
 
 impl Row {
+    /// Creates the row of a run that has no results yet.
+    pub(crate) fn new(options: &RunOptions<'_>, build: &BuildId) -> Self {
+        Self {
+            family: options.family.clone(),
+            seed: options.seed,
+            replicas: options.replicas,
+            workload: options.workload,
+            faults_for: options.faults_for,
+            validity: None,
+            because: Vec::new(),
+            calls: 0,
+            changes: 0,
+            failovers: 0,
+            faults: BTreeMap::new(),
+            seconds: 0.0,
+            build: build.clone(),
+        }
+    }
+
+    /// Returns `true` if the row describes a run of `build` with these options.
+    pub(crate) fn is_of(&self, options: &RunOptions<'_>, build: &BuildId) -> bool {
+        self.build == *build
+            && self.family == options.family
+            && self.seed == options.seed
+            && self.replicas == options.replicas
+            && self.workload == options.workload
+            && self.faults_for == options.faults_for
+    }
+
     /// Returns a short label for the verdict.
     pub(crate) fn verdict(&self) -> &'static str {
         match self.validity {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::ValueEnum as _;
 
+use crate::build_id::BuildId;
 use crate::cluster::executable;
 use crate::generator::{Workload, value_name};
 use crate::rows::{self, Row, RunOptions};
@@ -42,7 +43,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     let store = std::path::absolute(&options.store)?;
     std::fs::create_dir_all(&store)?;
     let file = store.join("rows.jsonl");
-    let version = rows::version(&remuda)?;
+    let build = BuildId::of(&remuda)?;
     let began = Instant::now();
     let mut worst = Validity::Valid;
     let mut failures = 0;
@@ -52,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         let asked = asked(options, &remuda, number);
         eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, value_name(asked.workload));
         let directory = store.join("epoch");
-        let row = rows::run(&asked, &directory, &version)?;
+        let row = rows::run(&asked, &directory, &build)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
         rows::add(&file, &row)?;
         append_table_row(&options.table, &row)?;
@@ -110,7 +111,7 @@ fn append_table_row(table: &Path, row: &Row) -> Result<()> {
         row.changes,
         row.verdict(),
         row.seconds / 60.0,
-        row.version
+        row.build.version
     ));
     Ok(OpenOptions::new().create(true).append(true).open(table)?.write_all(text.as_bytes())?)
 }
@@ -119,7 +120,16 @@ fn append_table_row(table: &Path, row: &Row) -> Result<()> {
 mod tests {
     use std::collections::BTreeSet;
 
+    use clap::Parser as _;
+
     use super::*;
+
+    #[test]
+    fn a_soak_without_time_for_an_epoch_is_rejected() {
+        let parse = |seconds| crate::Args::try_parse_from(["remuda-jepsen", "soak", "--for", seconds]);
+        assert!(parse("0").is_err());
+        assert!(parse("1").is_ok());
+    }
 
     #[test]
     fn epochs_cover_every_workload_with_three_and_with_five_replicas() {
@@ -151,7 +161,7 @@ mod tests {
             failovers: 7,
             faults: [("power-all".to_owned(), 2), ("kill-leader".to_owned(), 3)].into(),
             seconds: 90.0,
-            version: "v".into(),
+            build: BuildId::sample("a"),
         };
         for _ in 0..2 {
             append_table_row(&table, &row).unwrap();
