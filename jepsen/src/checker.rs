@@ -7,6 +7,7 @@
 //!                              ├──> receipts    the evidence that each worker was clean
 //!   details.jsonl ─────────────┼──> details     lease durations and reported worker state
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
+//!                              ├──> handover    former holders have stopped before their resource is reset
 //!                              ├──> recovers    healthy workers are back in service at the end
 //!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
@@ -21,6 +22,7 @@ mod acceptance;
 mod clusters;
 mod coverage;
 mod details;
+mod handover;
 pub(crate) mod jobs;
 mod lineage;
 mod members;
@@ -37,14 +39,16 @@ use clap::ValueEnum as _;
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op, WatchItem};
 use serde::{Deserialize, Serialize};
 
-use crate::generator::{Family, Fault, value_name};
+use crate::generator::{Family, Fault, Workload, value_name};
 use crate::history::{self, Line};
+use crate::run::StoredOptions;
 use crate::store::Store;
 use crate::trial::Trial;
 use crate::verdict::{Finding, Validity};
 use crate::{dump, edn, wgl, witness};
 pub(crate) use acceptance::CriterionCounts;
 use clusters::Run;
+use handover::RevocationCounts;
 
 /// The results of checking a run, as stored in `results.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,6 +70,9 @@ pub(crate) struct Results {
     /// How often each acceptance criterion was exercised. It is empty if the run restored a cluster or has no log.
     #[serde(default)]
     pub(crate) criteria: CriterionCounts,
+    /// How many leases were taken from healthy holders in each way. It is empty unless the workload is `handover`.
+    #[serde(default)]
+    pub(crate) revocations: RevocationCounts,
     /// The finding of each checker.
     pub(crate) findings: Vec<Finding>,
 }
@@ -123,6 +130,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let successions = store.successions()?;
     let recorded_details = store.details()?;
     let mut criteria = CriterionCounts::new();
+    let mut revocations = RevocationCounts::new();
     if !successions.is_empty() {
         let work = store.work()?;
         let details = recorded_details.unwrap_or_default();
@@ -144,6 +152,11 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let (acceptance, counts) = acceptance::run_checker(&input, &test.required_criteria);
         criteria = counts;
         findings.push(acceptance);
+        if StoredOptions::of(&test).is_ok_and(|options| options.workload == Workload::Handover) {
+            let (finding, counts) = handover::run_checker(input.events, input.ops, input.details);
+            revocations = counts;
+            findings.push(finding);
+        }
         findings.extend(endings.as_ref().map(|endings| recovers::run_checker(&logs.events, &ops, &endings.workers)));
         findings.extend(recorded_details.map(|recorded_details| details::run_checker(&trial, &recorded_details)));
         placed = witness::placed(&trial) as u64;
@@ -162,6 +175,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         seconds: began.elapsed().as_secs_f64(),
         seen,
         criteria,
+        revocations,
         findings,
     };
     store.write("results.json", &results)?;
@@ -217,6 +231,9 @@ pub(crate) fn show(results: &Results) -> String {
     let mut text = String::new();
     for (criterion, count) in &results.criteria {
         text.push_str(&format!("covered  {:<18} {count:>9} times\n", value_name(*criterion)));
+    }
+    for (revocation, count) in &results.revocations {
+        text.push_str(&format!("revoked  {:<18} {count:>9} times\n", value_name(*revocation)));
     }
     for finding in &results.findings {
         let label = match finding.validity {

@@ -12,6 +12,7 @@
 //!   guest      calls while its account is removed earlier   runs an earlier release's CLI as another client
 //!   sharer     teams in a shared pool             quitter   cancels its acquires
 //!   scenarios  health checks on a defective host
+//!   revoker    takes leases from real holders of lease-only workers
 //! ```
 
 mod answer;
@@ -25,6 +26,7 @@ mod operator;
 mod puppet;
 mod quitter;
 mod repeater;
+mod revoker;
 mod scenarios;
 mod sharer;
 
@@ -49,6 +51,7 @@ use crate::trial::pool_of;
 pub(crate) use earlier::run_cli_client;
 pub(crate) use hosts::{Hosts, Work};
 pub(crate) use keeper::KEEPER_JOB_PREFIX;
+pub(crate) use revoker::Revoker;
 pub(crate) use scenarios::ScenarioProgress;
 
 /// Timeouts and limits for client calls.

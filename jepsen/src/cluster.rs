@@ -6,6 +6,7 @@
 //!                                admin link 10.78.{i}.2    serves the admin port and is never affected by faults
 //!   agent j     namespace a{j}   fabric 10.77.0.{50+j}
 //!   health agent, the same with j = 9: see `health_host.rs`
+//!   lease-only agent, the same with j = 8: see `resources.rs`
 //!   clients     the harness      fabric 10.77.0.100
 //! ```
 //!
@@ -21,6 +22,7 @@ mod orders;
 mod process;
 mod releases;
 mod replica;
+mod resources;
 mod security;
 mod shape;
 mod terminal;
@@ -39,6 +41,7 @@ pub(crate) use health_host::{UntidyJob, set_healthy};
 pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
+pub(crate) use resources::{AccessReader, HolderLauncher};
 pub(crate) use security::{Security, account, has_curl, with_credentials};
 pub(crate) use shape::{
     ClusterConfig, FAKE_AGENT_MAX_USES, FAKE_AGENT_STEP, Failpoints, PRIORITY_MAX, ProbeBehavior, binary_contains,
@@ -47,6 +50,7 @@ pub(crate) use shape::{
 pub(crate) use terminal::Terminal;
 
 use crate::fabric::{CLIENTS, Fabric, Node, address};
+use crate::handover::Revocation;
 use crate::sandbox::run_tool;
 use crate::scenario::Scenario;
 use crate::trial::pool_of;
@@ -113,6 +117,8 @@ pub(crate) struct Cluster {
     pub(crate) agents: Vec<Process>,
     /// The agent of the health scenarios, in runs that have them. Agent faults do not target it.
     pub(crate) health_agent: Option<Process>,
+    /// The agent of the `handover` workload, in runs that have it.
+    pub(crate) lease_only_agent: Option<Process>,
     /// The harness's own client, for requests that are not recorded in the history.
     pub(crate) client: Client,
     /// One client for each replica and each spare.
@@ -154,18 +160,17 @@ impl Cluster {
         let spares = replicas.split_off(usize::try_from(shape.replicas)?);
         let mut agents = Vec::new();
         for id in 1..=shape.agents {
-            let name = format!("a{id}");
-            add_namespace(&name)?;
-            fabric.attach(AGENT_NODE_OFFSET + node(id), Some(&name))?;
+            let name = add_agent_namespace(id, fabric)?;
             shape.write(&format!("agent-{id}"), &shape.agent_config(id))?;
             agents.push(shape.process(format!("agent-{id}"), &name, "agent", shape.earlier.is_some()));
         }
         let mut health_agent = None;
         if shape.scenarios {
-            let name = format!("a{}", health_host::AGENT);
-            add_namespace(&name)?;
-            fabric.attach(AGENT_NODE_OFFSET + node(health_host::AGENT), Some(&name))?;
-            health_agent = Some(health_host::create(&shape, &name)?);
+            health_agent = Some(health_host::create(&shape, &add_agent_namespace(health_host::AGENT, fabric)?)?);
+        }
+        let mut lease_only_agent = None;
+        if shape.handover {
+            lease_only_agent = Some(resources::create(&shape, &add_agent_namespace(resources::AGENT, fabric)?)?);
         }
         fabric.start();
         let all = 1..=shape.replicas + shape.spares;
@@ -180,6 +185,7 @@ impl Cluster {
             spares,
             agents,
             health_agent,
+            lease_only_agent,
             client,
             replica_clients,
             shape,
@@ -280,6 +286,14 @@ impl Cluster {
     /// Creates the pool for the `share` workload.
     pub(crate) async fn make_shared_pool(&self) -> Result<()> {
         self.make_pool(SHARED_POOL, shape::shared()).await
+    }
+
+    /// Creates the pools for the `handover` workload and starts their agent.
+    pub(crate) async fn start_resources(&mut self) -> Result<()> {
+        for resource in Revocation::all() {
+            self.make_pool(&resource.pool(), resources::pool(resource)).await?;
+        }
+        self.lease_only_agent.as_mut().context("the cluster has no lease-only agent")?.start()
     }
 
     async fn make_pool(&self, name: &str, spec: v1::PoolSpec) -> Result<()> {
@@ -419,6 +433,14 @@ fn last_revision(line: &str) -> u64 {
 fn add_namespace(name: &str) -> Result<()> {
     run_tool(&format!("ip netns add {name}"))?;
     run_tool(&format!("ip -n {name} link set lo up"))
+}
+
+/// Creates an agent's network namespace, attaches it to the fabric, and returns its name.
+fn add_agent_namespace(id: u64, fabric: &mut Fabric) -> Result<String> {
+    let name = format!("a{id}");
+    add_namespace(&name)?;
+    fabric.attach(AGENT_NODE_OFFSET + node(id), Some(&name))?;
+    Ok(name)
 }
 
 /// Creates a replica's admin link, which bypasses the fabric and therefore all network faults.

@@ -13,6 +13,7 @@ use anyhow::Result;
 use remuda_tests::guarantees::history::Condition;
 use serde::{Deserialize, Serialize};
 
+use crate::handover::Access;
 use crate::scenario::Observation;
 
 /// The values of the `zone` label. Workers alternate between them.
@@ -57,6 +58,8 @@ pub(crate) enum Detail {
     Removed { account: String, asked: u64, answered: Option<(u64, u64)> },
     /// The client of a health scenario made this observation.
     Observed(Observation),
+    /// A holder or a cleaning hook accessed a resource of the `handover` workload.
+    Accessed(Access),
 }
 
 /// The result of reading one worker or listing several.

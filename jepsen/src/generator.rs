@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use faults::{Family, Fault, QUICK_FAULTS};
+pub(crate) use faults::{Family, Fault, QUICK_FAULTS, QUICK_HANDOVER_FAULTS};
 pub(crate) use wishes::{Action, OPERATORS, Role, Workload, common_roles, next_action, roles};
 
 use crate::seed::{RandomStream, Seed};

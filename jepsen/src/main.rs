@@ -12,7 +12,7 @@
 //! | Purpose | Modules |
 //! |---|---|
 //! | Environment | `sandbox`, `kernel`, `fabric`, `cluster` |
-//! | Executing a run | `run`, `seed`, `generator`, `client`, `scenario`, `traffic`, `watcher`, `nemesis`, `probe` |
+//! | Executing a run | `run`, `seed`, `generator`, `client`, `scenario`, `handover`, `traffic`, `watcher`, `nemesis`, `probe` |
 //! | Storing a run | `history`, `details`, `edn`, `store` |
 //! | Checking a run | `checker`, `dump`, `trial`, `names`, `model`, `witness`, `wgl`, `verdict` |
 //! | Testing the checkers | `synthetic`, `lies`, `agreement`, `bench`, `answers` |
@@ -34,6 +34,7 @@ mod edn;
 mod fabric;
 mod families;
 mod generator;
+mod handover;
 mod history;
 mod hours;
 mod kernel;
@@ -64,7 +65,7 @@ mod witness;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum as _};
 
 use generator::{Family, Fault, Workload};
@@ -105,7 +106,8 @@ enum Command {
         /// Directory in which to store runs.
         #[arg(long, default_value = "store")]
         store: PathBuf,
-        /// Inject each of the twelve basic faults once, which takes about a minute.
+        /// Inject each of the twelve basic faults once, which takes about a minute. With `--workload handover`, inject
+        /// four of them.
         #[arg(long)]
         quick: bool,
         /// Duration of the fault phase in seconds; to test for longer, run several seeds.
@@ -119,7 +121,7 @@ enum Command {
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
         replicas: u64,
         /// The mix of clients to run.
-        #[arg(long, value_enum, default_value_t, conflicts_with = "quick")]
+        #[arg(long, value_enum, default_value_t)]
         workload: Workload,
         /// Inject only faults of these families (comma-separated).
         #[arg(long, value_enum, value_delimiter = ',', conflicts_with = "quick")]
@@ -299,8 +301,15 @@ fn run_command(command: Command) -> Result<Validity> {
             family,
             fault,
         } => {
+            let is_handover = workload == Workload::Handover;
+            ensure!(
+                !quick || is_handover || workload == Workload::Mixed,
+                "--quick supports only the workloads mixed and handover"
+            );
             sandbox::enter(!quick)?;
-            let (name, kinds) = if quick {
+            let (name, kinds) = if quick && is_handover {
+                ("handover".to_owned(), generator::QUICK_HANDOVER_FAULTS.to_vec())
+            } else if quick {
                 ("quick".to_owned(), generator::QUICK_FAULTS.to_vec())
             } else {
                 let unsupported =
@@ -314,10 +323,13 @@ fn run_command(command: Command) -> Result<Validity> {
             // Only upgrade runs start with the earlier release.
             let upgrades = schedule.iter().any(|planned| planned.fault.family() == Family::Upgrade);
             let earlier = earlier.filter(|_| upgrades).map(std::path::absolute).transpose()?;
-            test(&Options { name, full: !quick, seed, remuda, earlier, store, schedule, clients, replicas, workload })
+            // The fixed minimums of a quick run assume the mixed workload and all twelve faults.
+            let full = !quick || is_handover;
+            test(&Options { name, full, seed, remuda, earlier, store, schedule, clients, replicas, workload })
         }
         Command::TestAll { remuda, store, seed, replicas, workload, faults_for, family } => {
-            let families = if family.is_empty() { Family::value_variants().to_vec() } else { family };
+            let supported = Family::value_variants().iter().copied().filter(|family| workload.supports(*family));
+            let families = if family.is_empty() { supported.collect() } else { family };
             families::run(&families::Options { remuda, store, seed, replicas, workload, faults_for, families })
         }
         Command::Soak { remuda, store, table, seed, lasts, epoch } => {

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::build_id::BuildId;
 use crate::checker::Results;
 use crate::cluster::{binary_contains, executable};
+use crate::generator::value_name;
 use crate::verdict::Validity;
 use crate::{child, rows};
 use bugs::{BUGS, Bug, NO_BUG};
@@ -139,7 +140,8 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, build: &
     let mutant = if bug.name == NO_BUG { "" } else { &bug.name };
     let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
     let seed_arg = seed.to_string();
-    let mut args = vec!["test"];
+    let workload = value_name(bug.workload);
+    let mut args = vec!["test", "--workload", &workload];
     args.extend(match (options.full, bug.faults.as_str()) {
         (false, "") => vec!["--quick"],
         (true, "") => vec![FULL_RUN_FLAG],

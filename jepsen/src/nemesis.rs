@@ -169,7 +169,8 @@ impl Nemesis<'_> {
                 replica.process.start()?;
             }
         }
-        for agent in self.cluster.agents.iter_mut().chain(&mut self.cluster.health_agent) {
+        let Cluster { agents, health_agent, lease_only_agent, .. } = &mut *self.cluster;
+        for agent in agents.iter_mut().chain(health_agent).chain(lease_only_agent) {
             if let Some(status) = agent.ended() {
                 self.recorder.nemesis("crashed", json!({ "process": agent.name, "status": status }))?;
                 agent.kill()?;

@@ -22,7 +22,8 @@ use crate::checker::{self, Results};
 use crate::cluster::{Cluster, ClusterConfig, Security, StuckError, executable, has_failpoints, is_in_main_pool};
 use crate::dump::{condition, short_name};
 use crate::fabric::Fabric;
-use crate::generator::{Family, Fault, PlannedFault, Workload};
+use crate::generator::{Family, Fault, PlannedFault, Workload, value_name};
+use crate::handover::Revocation;
 use crate::history::Recorder;
 use crate::nemesis::Nemesis;
 use crate::report;
@@ -104,9 +105,9 @@ impl Options {
     }
 
     /// Returns `true` if the run includes the health scenarios. They need the current failure policy, which an upgrade starts
-    /// without, and a single log, which a restore replaces.
+    /// without, and a single log, which a restore replaces. The `handover` workload leaves their CPU time to its holders.
     pub(crate) fn has_scenarios(&self) -> bool {
-        !self.has(Family::Upgrade) && !self.has(Family::Restore)
+        !self.has(Family::Upgrade) && !self.has(Family::Restore) && self.workload != Workload::Handover
     }
 }
 
@@ -167,6 +168,14 @@ fn planted() -> String {
 
 /// Executes and checks a run. Returns the results and the run's directory.
 pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
+    for family in options.schedule.iter().map(|planned| planned.fault.family()) {
+        let workload = value_name(options.workload);
+        ensure!(
+            options.workload.supports(family),
+            "the {workload} workload cannot run with {} faults",
+            value_name(family)
+        );
+    }
     let remuda = executable(options.remuda.clone())?;
     let since =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
@@ -183,6 +192,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
         workers: WORKERS,
         failpoints: options.full && has_failpoints(&remuda)?,
         scenarios: options.has_scenarios(),
+        handover: options.workload == Workload::Handover,
         security: options.has(Family::Access).then(|| Security::make(&remuda, options.replicas)).transpose()?,
         remuda,
         earlier: options.earlier.clone(),
@@ -253,7 +263,7 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     let mut cluster = Cluster::start(shape, &mut fabric)?;
     cluster.ready().await?;
     log_progress("every worker is free");
-    let mut traffic = Traffic::begin(options, &cluster, &recorder, store).await?;
+    let mut traffic = Traffic::begin(options, &mut cluster, &recorder, store).await?;
     let mut sampler_tasks = JoinSet::new();
     if !cluster.spares.is_empty() {
         sampler_tasks.spawn(
@@ -348,7 +358,9 @@ fn endings(workers: &[v1::Worker], cuts: Vec<remuda_tests::guarantees::history::
         state: condition(worker.state().as_str_name()),
         cordoned: worker.cordon.is_some(),
         // The fake agent stops together with the clients.
-        agent_alive: is_in_main_pool(worker) || Scenario::of_worker(&worker.name).is_some(),
+        agent_alive: is_in_main_pool(worker)
+            || Scenario::of_worker(&worker.name).is_some()
+            || Revocation::of_worker(&worker.name).is_some(),
         holder_alive: false,
     };
     Endings {

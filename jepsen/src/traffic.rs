@@ -9,11 +9,12 @@ use remuda_client::Client;
 use remuda_tests::guarantees::in_turn::TEAMS;
 use tokio::task::JoinSet;
 
-use crate::client::{Hosts, Load, ScenarioProgress, run_cli_client, work};
-use crate::cluster::Cluster;
+use crate::client::{Hosts, Load, Revoker, ScenarioProgress, run_cli_client, work};
+use crate::cluster::{AccessReader, Cluster, HolderLauncher};
 use crate::details::Details;
 use crate::dump::short_name;
 use crate::generator::{Family, Role, Workload, common_roles, roles};
+use crate::handover::Revocation;
 use crate::history::Recorder;
 use crate::run::Options;
 use crate::scenario::Scenario;
@@ -25,6 +26,8 @@ use crate::watcher;
 const CLIENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest pause between two calls of a client.
 const PAUSE: Duration = Duration::from_millis(10);
+/// The longest pause in the `handover` workload. It is longer, because an overloaded machine excuses late holders.
+const HANDOVER_PAUSE: Duration = Duration::from_millis(80);
 
 /// The number of long-running lease holders in a restore run.
 const KEEPERS: usize = 6;
@@ -54,7 +57,7 @@ impl Traffic {
     /// Starts all clients and watchers.
     pub(crate) async fn begin(
         options: &Options,
-        cluster: &Cluster,
+        cluster: &mut Cluster,
         recorder: &Arc<Recorder>,
         store: &Store,
     ) -> Result<Self> {
@@ -88,7 +91,7 @@ impl Traffic {
             jobs: AtomicU64::new(1),
             workers,
             hosts,
-            pause: PAUSE,
+            pause: if options.workload == Workload::Handover { HANDOVER_PAUSE } else { PAUSE },
             began: std::time::Instant::now(),
             scenarios: ScenarioProgress::default(),
             planned: options.schedule.iter().all(|planned| planned.fault.is_planned()),
@@ -122,7 +125,30 @@ impl Traffic {
             let stream = seed.stream(&format!("client {number}"));
             clients.spawn(work(Arc::clone(&load), client, replica_clients.clone(), role, stream));
         }
-        Ok(Self { load, clients, watchers })
+        let mut traffic = Self { load, clients, watchers };
+        if options.workload == Workload::Handover {
+            traffic.begin_handovers(cluster, seed).await?;
+        }
+        Ok(traffic)
+    }
+
+    /// Starts the resources of the `handover` workload, the task that records their accesses, and a client for each.
+    async fn begin_handovers(&mut self, cluster: &mut Cluster, seed: Seed) -> Result<()> {
+        let reader = AccessReader::open()?;
+        let load = Arc::clone(&self.load);
+        self.watchers.spawn(async move { reader.record(&load.recorder, &load.details).await });
+        cluster.start_resources().await?;
+        for (number, revocation) in (0..).zip(Revocation::all()) {
+            let revoker = Revoker {
+                load: Arc::clone(&self.load),
+                client: cluster.new_client(number)?,
+                holders: HolderLauncher::new(cluster),
+                revocation,
+                stream: seed.stream(&revocation.pool()),
+            };
+            self.clients.spawn(revoker.run());
+        }
+        Ok(())
     }
 
     /// Returns the handle that starts and stops the health scenarios and reports their progress.

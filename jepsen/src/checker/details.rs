@@ -85,7 +85,11 @@ pub(super) fn run_checker(trial: &Trial, details: &[Detail]) -> Finding {
 /// Returns the revision at which a detail holds, or `None` if the detail does not come from a response.
 fn revision(detail: &Detail) -> Option<u64> {
     match detail {
-        Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => None,
+        Detail::Wanted { .. }
+        | Detail::Guest { .. }
+        | Detail::Removed { .. }
+        | Detail::Observed(_)
+        | Detail::Accessed(_) => None,
         Detail::Granted { revision, .. }
         | Detail::Renewed { revision, .. }
         | Detail::Drained { revision, .. }
@@ -136,7 +140,11 @@ impl<'a> DetailsChecker<'a> {
     fn check_detail(&mut self, detail: &Detail) {
         let now = self.model.now();
         match detail {
-            Detail::Wanted { .. } | Detail::Guest { .. } | Detail::Removed { .. } | Detail::Observed(_) => {}
+            Detail::Wanted { .. }
+            | Detail::Guest { .. }
+            | Detail::Removed { .. }
+            | Detail::Observed(_)
+            | Detail::Accessed(_) => {}
             Detail::Granted { worker, epoch, revision, until, ttl } => {
                 self.require(*ttl == 0 || *until >= now + ttl, || {
                     format!(

@@ -168,6 +168,8 @@ pub(crate) struct ClusterConfig {
     pub(crate) failpoints: bool,
     /// Whether the cluster has the pools and the agent of the health scenarios.
     pub(crate) scenarios: bool,
+    /// Whether the cluster has the pools and the lease-only agent of the `handover` workload.
+    pub(crate) handover: bool,
     /// The credentials of a cluster that requires TLS and accounts, or `None` for plain text without authentication.
     pub(crate) security: Option<Security>,
 }
@@ -366,6 +368,7 @@ mod tests {
             full,
             failpoints,
             scenarios: false,
+            handover: false,
             security,
         }
     }

@@ -280,6 +280,10 @@ pub(crate) const QUICK_FAULTS: [Fault; 12] = [
     Fault::PartClients,
 ];
 
+/// The faults of a quick run with the `handover` workload.
+pub(crate) const QUICK_HANDOVER_FAULTS: [Fault; 4] =
+    [Fault::KillLeader, Fault::IsolateLeader, Fault::PartClients, Fault::KillAgent];
+
 impl Fault {
     /// Returns the fault's name in histories and on the command line.
     pub(crate) fn name(self) -> String {

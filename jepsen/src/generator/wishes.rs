@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
+use super::Family;
 use crate::scenario::Scenario;
 use crate::seed::RandomStream;
 
@@ -29,6 +30,16 @@ pub(crate) enum Workload {
     FollowerRead,
     /// Adds teams that compete in a pool with `share_by`, a limit and `make_way`.
     Share,
+    /// Adds holders of lease-only workers, whose leases are taken away while they write to a resource.
+    Handover,
+}
+
+impl Workload {
+    /// Returns `true` if the workload can run with faults of this family. The holders of `handover` have no account, and
+    /// need the current feature level and a single log.
+    pub(crate) fn supports(self, family: Family) -> bool {
+        self != Self::Handover || !matches!(family, Family::Access | Family::Upgrade | Family::Restore)
+    }
 }
 
 /// The behavior of one simulated client.
@@ -100,7 +111,7 @@ pub(crate) fn common_roles(quick: bool) -> Vec<Role> {
 fn role(workload: Workload, index: u64, replicas: u64) -> Role {
     let one_of_two = |role: Role| if index.is_multiple_of(2) { role } else { Role::Retrying };
     match workload {
-        Workload::Lease | Workload::Watch | Workload::Share => Role::Retrying,
+        Workload::Lease | Workload::Watch | Workload::Share | Workload::Handover => Role::Retrying,
         Workload::Pool => Role::Crowd,
         Workload::Cycle => Role::ReturnPoller,
         Workload::Retry => one_of_two(Role::Repeater),

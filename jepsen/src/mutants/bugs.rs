@@ -4,6 +4,8 @@ use std::sync::LazyLock;
 
 use serde::Deserialize;
 
+use crate::generator::Workload;
+
 /// A planted bug. The comment at the top of `bugs.toml` describes the fields.
 #[derive(Default, Deserialize)]
 pub(super) struct Bug {
@@ -12,6 +14,8 @@ pub(super) struct Bug {
     pub(super) missed: Option<String>,
     #[serde(default)]
     pub(super) faults: String,
+    #[serde(default)]
+    pub(super) workload: Workload,
 }
 
 #[derive(Deserialize)]

@@ -18,12 +18,13 @@ const CLEANING_WAIT: Duration = Duration::from_secs(5);
 const IN_FLIGHT_DELAY: Duration = Duration::from_millis(50);
 
 impl Nemesis<'_> {
+    /// Kills and restarts the lease-only agent if the run has one, and otherwise an agent of the main pool.
     pub(super) async fn kill_agent(&mut self, duration: Duration) -> Result<Value> {
-        let agent = self.cluster.agents.first_mut().context("there is no agent")?;
+        let agent = self.cluster.lease_only_agent.as_mut().or(self.cluster.agents.first_mut());
+        let agent = agent.context("there is no agent")?;
         let name = agent.name.clone();
         let alive = agent.kill()?;
         tokio::time::sleep(duration).await;
-        let agent = self.cluster.agents.first_mut().context("there is no agent")?;
         agent.start()?;
         Ok(json!({ "target": name, "effective": alive }))
     }

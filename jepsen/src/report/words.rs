@@ -4,7 +4,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// The guarantee that each checker verifies.
-const GUARANTEES: [(&str, &str); 26] = [
+const GUARANTEES: [(&str, &str); 27] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -23,6 +23,7 @@ const GUARANTEES: [(&str, &str); 26] = [
     ("wgl", "There is an order in which all answers are true, whatever revisions say."),
     ("details", "Leases last as long as was said, and workers are as they were shown."),
     ("acceptance", "Only clean and healthy workers return to their pool, and its rules and metrics hold."),
+    ("handover", "Unless a holder is paused or cut off, it has stopped before its resource is cleaned."),
     ("recovers", "Once faults stop, every healthy worker is back in service within a minute."),
     ("jobs", "The list of ended jobs says what became of each lease."),
     ("receipts", "A worker counts as clean only by a receipt that says so."),
