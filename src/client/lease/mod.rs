@@ -383,10 +383,14 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the time until the first of `leases` may expire, or `None` if no expiry time is known for any of them.
+    /// Returns the time until the first of `leases` may expire, or `None` if there is no such time in the future.
+    ///
+    /// A lease whose time has passed is ignored. Hurrying cannot save it, and with short attempts a slow cluster could never
+    /// say whether it has ended.
     fn time_until_first_expiry(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
-        leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now)).min()
+        let times = leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now));
+        times.filter(|left| !left.is_zero()).min()
     }
 
     fn snapshot(&self) -> Vec<Arc<HeldLease>> {

@@ -1,16 +1,19 @@
 //! Tests the requests that a client sends and how it handles the responses: retries, request ids, leader hints, leases
-//! and returns.
+//! and returns. The other tests against a fake replica are modules of this one, so that the fake is compiled only once.
 
 mod clusters;
 mod crowded;
+mod executions;
 mod failover;
 mod fake;
 mod limits;
 mod outcomes;
+mod reach;
 mod rules;
 mod secure;
 mod streamed;
 mod time;
+mod watch;
 
 use std::time::Duration;
 
@@ -415,6 +418,23 @@ async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
         Ok(v1::ReturnWorkerResponse { header: header(5), return_name: "pools/ci/workers/w-2/returns/9".into() })
     });
     client.begin_return(second.key(), v1::JobOutcome::Failure).await.expect("the worker is still ours to return");
+}
+
+#[tokio::test]
+async fn holder_learns_from_a_slow_cluster_that_its_lease_has_ended() {
+    let a = Replica::start().await;
+    grant_all_renewals(&a, 1);
+    let client = Client::new([a.url()]).unwrap();
+    let mut lease = client.hold(key(WORKER));
+    until("held_until to be set", || lease.standing().held_until.is_some()).await;
+    // This is longer than an attempt may take while the lease is about to expire.
+    *a.scripts.renew_delay.lock().unwrap() = Duration::from_millis(600);
+    a.scripts.renew.set(|request, _| {
+        let refuse = |renewal| v1::RenewalResult { refused: "LEASE_ENDED".into(), ..renewal_result_for(renewal) };
+        Ok(v1::RenewLeasesResponse { header: header(4), results: request.renewals.iter().map(refuse).collect() })
+    });
+    let ended = tokio::time::timeout(Duration::from_secs(60), lease.ended()).await.expect("the refusal arrives");
+    assert_eq!(ended.reason, "LEASE_ENDED");
 }
 
 fn renewal_result_for(renewal: &v1::Renewal) -> v1::RenewalResult {

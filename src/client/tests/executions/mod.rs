@@ -1,7 +1,5 @@
 //! Tests that an execution resumes its output where a stream broke, and delivers each byte of input exactly once.
 
-mod fake;
-
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -262,12 +260,13 @@ async fn detects_an_agent_that_does_not_support_command_ids() {
 #[tokio::test]
 async fn error_names_a_loopback_agent_that_denies_a_current_lease() {
     for (epoch, is_named) in [(7, true), (8, false)] {
-        let replica = fake::Replica::start().await;
+        let replica = crate::fake::Replica::start().await;
         replica.scripts.get_lease.set(move |_, _| {
             Ok(v1::GetLeaseResponse { lease: Some(v1::Lease { epoch, ..Default::default() }), ..Default::default() })
         });
         let agent = FakeAgent::default();
-        agent.0.lock().unwrap().start_failures = vec![fake::error(Code::FailedPrecondition, "STALE_LEASE", "absent")];
+        agent.0.lock().unwrap().start_failures =
+            vec![crate::fake::error(Code::FailedPrecondition, "STALE_LEASE", "absent")];
         let address = serve(agent).await;
         let key = LeaseKey { execution_endpoint: format!("http://{address}"), ..client_and_key(address).1 };
         let execution = Client::new([replica.url()]).unwrap().execution(&key).unwrap();

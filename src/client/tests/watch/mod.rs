@@ -1,10 +1,8 @@
 //! Tests that a watch resumes where its stream broke, without repeating or silently skipping events.
 
-mod fake;
-
 use std::time::Duration;
 
-use fake::{Replica, error, header};
+use crate::fake::{Replica, error, header};
 use remuda_client::wire::v1;
 use remuda_client::{Client, From, Part, WatchOptions};
 use tonic::{Code, Status};

@@ -1,13 +1,11 @@
 //! Tests that a worker whose agent does not respond is replaced before anything is started on it.
 
-mod fake;
-
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use fake::{Replica, error, header};
+use crate::fake::{Replica, error, header};
 use remuda_client::wire::agent::v1::execution_service_server::{ExecutionService, ExecutionServiceServer};
 use remuda_client::wire::agent::v1::*;
 use remuda_client::wire::v1;
