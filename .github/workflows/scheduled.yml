@@ -1,0 +1,28 @@
+# Runs the long tests and audits the dependencies, once a week and on request.
+name: scheduled
+on:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  long-tests:
+    uses: ./.github/workflows/run-as-root.yml
+    with:
+      command: make test-long
+      timeout-minutes: 300
+  audit:
+    runs-on: ubuntu-22.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Audit the Rust dependencies
+        run: |
+          cargo install --locked cargo-audit
+          cargo audit
+      - name: Audit the Python client's dependencies
+        if: ${{ !cancelled() }}
+        run: pipx run pip-audit src/clients/python
