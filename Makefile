@@ -10,12 +10,12 @@ demo: deps
 	cargo build
 	@"$(TARGET)/debug/remuda-demo" $(if $(VERBOSE),--verbose)
 
-## Run the core tests; needs no browser, CI server or conda
+## Run the core tests; needs no root, browser, CI server or conda
 test:
 	.ci/deps test
 	.ci/test core
 
-## Run the remaining tests, and install what they need
+## Run the tests of real clusters, the command line and the console, and install what they need
 test-integration:
 	.ci/deps integration
 	.ci/test integration
@@ -23,7 +23,8 @@ test-integration:
 ## Run the formatters and linters without changing any file
 check:
 	.ci/deps check
-	@if git --no-pager grep -nE '^(<{7}|>{7}) '; then echo "error: these lines are left of a merge" >&2; exit 1; fi
+	@if git --no-pager grep -nE '^(<{7}|>{7}) '; then echo "error: these lines are left over from a merge" >&2; exit 1; fi
+	.ci/shellcheck
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	@# As in releases, which have no failpoints.
@@ -76,6 +77,13 @@ demo-operations: deps
 
 ##@ Longer tests
 
+## Run in full what CI only samples: all seeds, slow cluster tests, runners and dirty jobs; as root
+test-long:
+	.ci/deps integration
+	.ci/releases
+	.ci/test seeds
+	$(MAKE) --keep-going test-clusters test-runners test-cleanup test-console
+
 ## Run every cluster test, including the slow ones
 test-clusters:
 	.ci/deps integration
@@ -92,7 +100,7 @@ test-upgrades:
 
 ## Run every kind of dirty job on every kind of agent; as root (KIND=, AGENT=fresh)
 test-cleanup:
-	.ci/deps test
+	.ci/deps system
 	cargo build --profile test --workspace --test cleanup --bin remuda --bin remuda-supervisor
 	cargo test --workspace --test cleanup -- --ignored --nocapture
 
@@ -139,7 +147,7 @@ test-containers: package
 	.ci/deps container-test
 	packaging/test-containers "$(TARGET)/package" $(SUITE)
 
-## Validate the Prometheus, Kubernetes, Compose and systemd files
+## Validate the Prometheus, Kubernetes, Compose, systemd and workflow files
 test-deployments:
 	.ci/deps deployments
 	.ci/deployments
@@ -153,22 +161,27 @@ test-mutants:
 fuzz: SECONDS ?= 600
 fuzz: SEED ?= $(shell date +%s)
 fuzz:
-	.ci/deps test
+	.ci/deps system
 	REMUDA_FUZZ_SECONDS=$(SECONDS) REMUDA_FUZZ_SEED=$(SEED) cargo test --workspace --lib -- --ignored --nocapture for_long
 
 ## Run the same fuzzers with coverage guidance (SECONDS=600 each)
 fuzz-guided: SECONDS ?= 600
 fuzz-guided:
-	.ci/deps test
+	.ci/deps system
 	SECONDS_EACH=$(SECONDS) .ci/guided
 
 ##@ Chaos tests; as root
+
+## Inject faults into a real cluster for about two minutes (CHAOS_SEED=1)
+test-chaos:
+	.ci/deps system
+	.ci/test chaos
 
 ## Inject faults for hours; resumes after an interruption (RUNS='member=2', BESIDE=2 at a time)
 chaos-soak: RUNS ?= member=2 upgrade=1 restore=1
 chaos-soak: BESIDE ?= 2
 chaos-soak:
-	.ci/deps test
+	.ci/deps system
 	.ci/releases
 	cargo build --profile soak --workspace --bin remuda-jepsen --bin remuda --bin remuda-supervisor
 	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/soak/remuda-jepsen" hours $(RUNS) \
@@ -176,7 +189,7 @@ chaos-soak:
 
 ## Check that the harness catches the bugs of jepsen/bugs.toml; resumes (ONLY=NAME,NAME)
 chaos-bugs:
-	.ci/deps test
+	.ci/deps system
 	.ci/releases
 	.ci/mutants bugs
 	cargo build --profile test --workspace --test cluster --bin remuda-jepsen
@@ -227,7 +240,7 @@ bench-relay:
 
 ## Compare directory deletion with rm -rf, in memory and in the directory DISK=
 bench-delete:
-	.ci/deps test
+	.ci/deps system
 	REMUDA_SPEED_FOLDER="$(DISK)" cargo test --release --workspace --lib -- --ignored --nocapture --test-threads 1 against_rm
 
 ##@ Packaging
@@ -266,7 +279,7 @@ jobs: bench-jobs
 projects: bench-projects
 speed: bench-delete
 
-.PHONY: demo test test-integration check check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
+.PHONY: demo test test-integration test-long test-chaos check check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-deployments \
   test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-mutants bench bench-returns bench-growth bench-jobs \
   bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \

@@ -261,7 +261,7 @@ mod tests {
     async fn curl_command_from_the_manual_works_over_tls() {
         if Command::new("curl").arg("--version").output().is_err() {
             assert!(std::env::var_os("CI").is_none(), "there is no curl; `.ci/deps integration` installs it");
-            eprintln!("skipped: there is no curl on this machine; `make test` installs it");
+            eprintln!("skipped: there is no curl on this machine; `make test-integration` installs it");
             return;
         }
         let directory = tempfile::tempdir().unwrap();

@@ -12,7 +12,8 @@
 //! At the end, every worker must be in a stable state. The checkers in `remuda_tests::guarantees` verify the whole
 //! history of every seed.
 //!
-//! Set `REMUDA_SEED=n` to run one seed, or `REMUDA_SEEDS=n` to run that many seeds.
+//! Set `REMUDA_SEED=n` to run one seed, or `REMUDA_SEEDS=n` to run that many seeds. `REMUDA_SHARED_SEEDS=n` overrides
+//! that number for the test of a shared pool.
 //!
 //! # Invariants
 //! * The same seed produces the same history.
@@ -252,8 +253,8 @@ fn every_promise_holds_under_every_seed() {
 #[test]
 fn every_promise_holds_in_a_shared_pool() {
     let totals = Mutex::default();
-    let seeds =
-        env_number("REMUDA_SEEDS").map_or(sharing::SEEDS, |count| sharing::SEEDS.start..sharing::SEEDS.start + count);
+    let count = env_number("REMUDA_SHARED_SEEDS").or_else(|| env_number("REMUDA_SEEDS"));
+    let seeds = count.map_or(sharing::SEEDS, |count| sharing::SEEDS.start..sharing::SEEDS.start + count);
     let found: Vec<_> = seeds.clone().flat_map(|seed| failures(seed, &totals)).collect();
     let (_, judged, done) = totals.into_inner().expect("no thread panicked");
     let asked = done.get("AskToMakeWay").copied().unwrap_or(0);

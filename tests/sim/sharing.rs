@@ -15,7 +15,7 @@ use crate::world::{Phase, World};
 /// The length of a long wait or job. It is longer than the preemption delay and shorter than `lease.max`.
 const LONG_MS: u64 = 50_000;
 
-/// The seeds with a shared pool that `make test` runs. All higher seeds have a shared pool too.
+/// The seeds with a shared pool that run by default. All higher seeds have a shared pool too.
 pub(crate) const SEEDS: std::ops::Range<u64> = 1_000_000..1_000_030;
 
 impl World {

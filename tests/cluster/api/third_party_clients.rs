@@ -1,6 +1,6 @@
 //! Tests the cluster with third-party clients: `buf curl`, which discovers the API through gRPC reflection, and curl.
 //!
-//! `make check` and `make test` install buf. If it is neither in their tool directory nor on the PATH, the test is
+//! `make check` and `make test-integration` install buf. If it is neither in their tool directory nor on the PATH, the test is
 //! skipped, or fails if `CI` is set.
 
 use std::path::PathBuf;
