@@ -62,6 +62,12 @@ def pytest_configure(config):
         pytest.exit(str(exc), 1)
 
 
+@pytest.fixture(autouse=True)
+def _outside_the_sources(monkeypatch, tmp_path_factory):
+    """Make programs that tests start import the installed package. `python -c` prefers its working directory."""
+    monkeypatch.chdir(tmp_path_factory.getbasetemp())
+
+
 class Cluster:
     """A cluster and a client of it."""
 
