@@ -139,7 +139,8 @@ impl Client {
     ///
     /// # Errors
     /// Returns `NO_AVAILABLE_WORKER` if no worker became free in time, usually with an explanation in the
-    /// [fact](Error::fact) `why`. Also fails if the cluster refuses the request, or with a reason such as `UNREACHABLE` if no replica responds.
+    /// [fact](Error::fact) `why`. Also fails if the cluster refuses the request, or with a reason such as `UNREACHABLE`
+    /// if no replica responds.
     pub async fn acquire(&self, acquire: &Acquire) -> Result<Lease, Error> {
         let (lease, _) = self.acquire_one(acquire).await?;
         self.renew_in_background();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client};
+use remuda_client::{Acquire, Client, LeaseKey};
 use tokio::runtime::{Builder, Runtime};
 use tonic::Code;
 
@@ -65,14 +65,14 @@ fn a_client_outlives_the_runtime_in_which_it_was_first_used() {
     a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header_at(5), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
     let streamed = client.streamed();
-    for _ in 0..2 {
+    for epoch in 1..=2 {
         let runtime: Runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let all = async {
                 client.ask(v1::GetTimeRequest {}).await.expect("answered");
                 client.write(return_request()).await.expect("answered");
                 streamed.write(return_request()).await.expect("answered on a stream");
-                let lease = client.hold(key(WORKER));
+                let lease = client.hold(LeaseKey { epoch, ..key(WORKER) });
                 until("a renewal", || lease.standing().held_until.is_some()).await;
             };
             tokio::time::timeout(Duration::from_secs(8), all).await.expect("the client works in each runtime");
