@@ -85,7 +85,11 @@ impl Chaos {
 
     /// Raises the feature level to the highest and adds two more voters.
     pub(crate) fn upgrade(&mut self) {
-        for level in self.bench.state.feature_level() + 1..=limits::FEATURE_LEVEL {
+        self.upgrade_to(limits::FEATURE_LEVEL);
+    }
+
+    fn upgrade_to(&mut self, highest: u32) {
+        for level in self.bench.state.feature_level() + 1..=highest {
             self.entry(vec![Request::unmarked(Command::RaiseFeatureLevel { level })]);
         }
         self.bench.membership(1..=5);
@@ -329,7 +333,10 @@ impl Chaos {
 
     /// Relabels workers in many pools in one entry, so that they all match waiting acquires. The first pool uses up the
     /// entry's grant budget, so each of the others has one grant pending.
+    ///
+    /// This needs a new cluster, which it raises to feature level 4. From level 5, relabeled workers are cleaned first.
     pub(crate) fn crowd_in_many_pools(&mut self) {
+        self.upgrade_to(4);
         let pools: Vec<_> = (0..=100).map(|number| PoolId::from(format!("many-{number}"))).collect();
         let create = |pool: &PoolId| {
             let pool = pool.clone();

@@ -94,9 +94,12 @@ fn run(seed: u64) {
     }
     settle(&mut chaos);
     assert_restored(&chaos, true);
-    // Run this last, because its many workers would distort the other commands.
-    chaos.crowd_in_many_pools();
-    settle(&mut chaos);
+    let mut crowded = Chaos::new(seed);
+    crowded.crowd_in_many_pools();
+    // The pending grants must survive an upgrade.
+    crowded.upgrade();
+    settle(&mut crowded);
+    *chaos.accepted.entry("GrantOwed").or_default() += crowded.accepted["GrantOwed"];
     println!("seed {seed}: accepted {:?}, refused {:?}", chaos.accepted, chaos.refused);
     let rare: Vec<_> = rare(&chaos).into_iter().map(|(_, description)| description).collect();
     assert!(rare.is_empty(), "seed {seed}: accepted too rarely: {}", rare.join(", "));
