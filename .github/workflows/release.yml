@@ -22,6 +22,7 @@ jobs:
         run: |
           git init --quiet
           # With all history: the tests build earlier releases from it.
+          # shellcheck disable=SC2016 # The credential helper expands the token, which keeps it off the command line.
           git -c credential.helper='!f() { echo username=x; echo "password=$TOKEN"; }; f' \
             fetch --quiet --tags "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY.git"
           git checkout --quiet --detach "$GITHUB_REF"
