@@ -277,9 +277,7 @@ impl<'a> TreeDeleter<'a> {
 
     /// Gives the owner full access to a subdirectory, so that it can be moved or opened.
     pub(crate) fn make_subdirectory_accessible(&mut self, parent: BorrowedFd<'_>, name: &CStr) {
-        if let Ok(handle) = self.open_path_handle(parent, name)
-            && rustix::fs::fstat(&handle)
-                .is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::Directory)
+        if let Ok(handle) = self.open_directory_handle(parent, name)
             && rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).is_ok()
         {
             self.evidence.count("opened", 1);
@@ -315,7 +313,7 @@ impl<'a> TreeDeleter<'a> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mut opened = self.open(parent, name, flags);
         if matches!(opened, Err(Errno::ACCESS)) {
-            let handle = self.open_path_handle(parent, name).map_err(errno_keyword)?;
+            let handle = self.open_directory_handle(parent, name).map_err(errno_keyword)?;
             rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).map_err(errno_keyword)?;
             self.evidence.count("opened", 1);
             opened = self.open(parent, name, flags);
@@ -332,6 +330,12 @@ impl<'a> TreeDeleter<'a> {
     /// Returns an `O_PATH` descriptor, which refers to the entry without opening it.
     fn open_path_handle(&self, directory: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
         self.open(directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC)
+    }
+
+    /// Works like [`Self::open_path_handle`], but fails unless the entry is a directory. A directory can be replaced at any
+    /// moment by a hard link to a file outside the tree, whose mode must not change.
+    fn open_directory_handle(&self, parent: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
+        self.open(parent, name, OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC)
     }
 
     fn open(&self, directory: BorrowedFd<'_>, name: &CStr, flags: OFlags) -> Result<OwnedFd, Errno> {
