@@ -55,7 +55,7 @@ impl Renewal {
     }
 }
 
-/// What happened to a resource from the start of one lease.
+/// The uses of a resource that were recorded since the start of one lease.
 #[derive(Default)]
 struct ResourceUse {
     /// The times of the holder's writes.

@@ -27,7 +27,7 @@ _BACKGROUND_TASKS: set[asyncio.Task[Any]] = set()
 
 
 def _run_in_background(background: "asyncio.Task[Any]") -> "asyncio.Task[Any]":
-    """Keep a task alive until it is done. Its exception is raised to whoever awaits it, and is not logged otherwise."""
+    """Hold a reference to a task until it is done, and keep asyncio from logging an exception that nobody awaits."""
 
     def on_done(task: "asyncio.Task[Any]") -> None:
         _BACKGROUND_TASKS.discard(task)

@@ -162,7 +162,7 @@ fn wait_survives_restarts_and_operator_actions() {
     let (mut group, _) = leased(PoolSpec::default());
     group.stop("w1");
     group.reload();
-    // So many new sessions count as a failed attempt, which has a backoff of its own.
+    // Replacing the run more than `REPLACEMENTS_MAX` times fails the attempt. The retry must wait for the holder too.
     for _ in 0..=limits::REPLACEMENTS_MAX {
         group.open_databases(&DATABASES);
         assert_eq!(group.delay("w1"), TTL);
