@@ -9,6 +9,7 @@
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
 //!                              ├──> handover    former holders have stopped before their resource is reset
 //!                              ├──> recovers    healthy workers are back in service at the end
+//!                              ├──> progress    writes are committed while a healthy majority exists
 //!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
 //!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the membership
@@ -26,6 +27,7 @@ mod handover;
 pub(crate) mod jobs;
 mod lineage;
 mod members;
+mod progress;
 mod promises;
 mod receipts;
 mod recovers;
@@ -49,6 +51,7 @@ use crate::{dump, edn, wgl, witness};
 pub(crate) use acceptance::CriterionCounts;
 use clusters::Run;
 use handover::RevocationCounts;
+use progress::LongestGaps;
 
 /// The results of checking a run, as stored in `results.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,6 +76,9 @@ pub(crate) struct Results {
     /// How many leases were taken from healthy holders in each way. It is empty unless the workload is `handover`.
     #[serde(default)]
     pub(crate) revocations: RevocationCounts,
+    /// The longest time without a committed write during each kind of fault that `progress` checked, in milliseconds.
+    #[serde(default)]
+    pub(crate) longest_gaps_ms: LongestGaps,
     /// The finding of each checker.
     pub(crate) findings: Vec<Finding>,
 }
@@ -119,6 +125,8 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     }
     let seen = coverage::collect_stats(&lines, &logs);
     let mut findings = vec![coverage::run_checker(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
+    let (progress, longest_gaps_ms) = progress::run_checker(&lines).unzip();
+    findings.extend(progress);
     if let Some(samples) = store.members()? {
         let lost = endings.as_ref().map_or(0, |endings| endings.wiped.len());
         let voters = usize::try_from(test.replicas)?.saturating_sub(lost);
@@ -176,6 +184,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         seen,
         criteria,
         revocations,
+        longest_gaps_ms: longest_gaps_ms.unwrap_or_default(),
         findings,
     };
     store.write("results.json", &results)?;
@@ -234,6 +243,9 @@ pub(crate) fn show(results: &Results) -> String {
     }
     for (revocation, count) in &results.revocations {
         text.push_str(&format!("revoked  {:<18} {count:>9} times\n", value_name(*revocation)));
+    }
+    for (fault, millis) in &results.longest_gaps_ms {
+        text.push_str(&format!("gap      {:<18} {millis:>9} ms at most\n", fault.name()));
     }
     for finding in &results.findings {
         let label = match finding.validity {

@@ -79,9 +79,9 @@ mod limits {
 pub(crate) const RECOVERY_TIMEOUT: Duration = limits::SETTLE_TIMEOUT;
 
 /// The port on which replicas serve clients.
-const CLIENT_PORT: u16 = 7400;
+pub(crate) const CLIENT_PORT: u16 = 7400;
 /// The port on which replicas serve their peers.
-const PEER_PORT: u16 = 7401;
+pub(crate) const PEER_PORT: u16 = 7401;
 /// The admin port, which listens on the admin link.
 const ADMIN_PORT: u16 = 7402;
 /// The offset added to a replica's client and peer ports when it moves to a new address.

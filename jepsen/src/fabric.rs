@@ -4,7 +4,7 @@
 //! without `netem`, and gives each direction of each link its own policy and counters.
 //!
 //! ```text
-//!   replica 1 ── TUN ──┐                 policy (1 → 2): cut, loss, delay, jitter, duplication, rate
+//!   replica 1 ── TUN ──┐                 policy (1 → 2): cut, loss, delay, jitter, duplication, rate, filters
 //!   replica 2 ── TUN ──┼── router ──>    counters        carried, cut, lost, doubled, late, …
 //!   clients   ── TUN ──┘
 //! ```
@@ -47,6 +47,7 @@ pub(crate) struct Links {
 #[derive(Debug)]
 pub(crate) struct Fabric {
     links: Arc<Mutex<Links>>,
+    nodes: Vec<Node>,
     devices: Vec<(Node, File)>,
 }
 
@@ -59,7 +60,7 @@ impl Fabric {
     /// Creates a fabric without any nodes.
     pub(crate) fn new(seed: Seed) -> Self {
         let links = Links { seed, links: BTreeMap::new() };
-        Self { links: Arc::new(Mutex::new(links)), devices: Vec::new() }
+        Self { links: Arc::new(Mutex::new(links)), nodes: Vec::new(), devices: Vec::new() }
     }
 
     /// Creates a node's TUN device in the named network namespace, or in the harness's own if `namespace` is `None`.
@@ -75,8 +76,14 @@ impl Fabric {
         };
         run_tool(&format!("ip {namespace_flag}addr add {}/24 dev {device}", address(node)))?;
         run_tool(&format!("ip {namespace_flag}link set dev {device} mtu {MTU} up"))?;
+        self.nodes.push(node);
         self.devices.push((node, tun));
         Ok(())
+    }
+
+    /// Returns all attached nodes.
+    pub(crate) fn nodes(&self) -> &[Node] {
+        &self.nodes
     }
 
     /// Starts routing packets on a thread that runs until the process exits.

@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn short_run_has_a_subset_and_ends_with_one_damage_fault() {
         let planned = schedule(Seed(7), 60_000, &default_faults(), false);
-        assert!((10..25).contains(&planned.len()), "{}", planned.len());
+        assert!((5..25).contains(&planned.len()), "{}", planned.len());
         let costly = planned.iter().filter(|planned| planned.fault.may_lose_a_replica()).count();
         assert!(costly == 1 && planned.last().unwrap().fault.may_lose_a_replica(), "{planned:?}");
     }

@@ -8,6 +8,7 @@
 //! | `process`, `point` | Killed and suspended replicas, and crashes at failpoints |
 //! | `links`, `clock` | Partitions, degraded links and wall clock changes |
 //! | `disk`, `damage` | Power cuts, full or slow disks, and corrupted files |
+//! | `gray` | Replicas that are faulty but not dead, and slow elections |
 //! | `agent` | Failing agents and health checks |
 //! | `operator` | Drains, maintenance and leadership transfer |
 //! | `behind` | Replicas that need a snapshot |
@@ -18,6 +19,7 @@ mod behind;
 mod clock;
 mod damage;
 mod disk;
+mod gray;
 mod links;
 mod members;
 mod operator;
@@ -35,7 +37,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, ProbeBehavior, Replica};
 use crate::fabric::Fabric;
-use crate::generator::{Fault, PlannedFault};
+use crate::generator::{Family, Fault, PlannedFault};
 use crate::history::Recorder;
 use crate::run::record_stuck;
 use crate::store::{Store, Succession};
@@ -44,6 +46,9 @@ use damage::{Corruption, DamageTarget};
 /// How long to wait for a new leader after a fault removes the old one. Without one, the fault does not count as
 /// effective.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a gray failure waits for all replicas to recover from the preceding fault, which may take a snapshot. Other
+/// faults do not wait, so that they also hit clusters that are still recovering.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Injects faults into a cluster and records their effects.
 pub(crate) struct Nemesis<'a> {
@@ -69,8 +74,15 @@ impl Nemesis<'_> {
         // A replica may exit some time after its files were corrupted.
         self.record_exits()?;
         let f = planned.fault.name();
+        let timeout = if planned.fault.family() == Family::Gray { HEALTH_TIMEOUT } else { Duration::ZERO };
+        let all_healthy = self.cluster.await_all_healthy(timeout).await;
+        let earlier_replicas = self.cluster.replicas.iter().filter(|replica| replica.settings.earlier).count();
         let leader = self.cluster.await_leader(None).await?;
-        self.recorder.nemesis(&f, json!({ "begins": true, "leader": leader, "lastsMs": planned.lasts }))?;
+        let start = json!({
+            "begins": true, "leader": leader, "lastsMs": planned.lasts, "allHealthy": all_healthy,
+            "earlierReplicas": earlier_replicas,
+        });
+        self.recorder.nemesis(&f, start)?;
         let mut effect = self.inject(planned, leader).await.with_context(|| f.clone())?;
         effect["outcome"] = json!(outcome(&effect));
         let is_effective = effect["effective"] == true;
@@ -93,7 +105,7 @@ impl Nemesis<'_> {
             Fault::KillMajority => self.kill_majority(leader, duration).await,
             Fault::KillOldLeader => self.kill_old_leader(leader, duration).await,
             Fault::PauseBrief => self.pause_briefly(leader, duration).await,
-            Fault::PauseLeader | Fault::PauseLong => self.pause(leader, duration, fault).await,
+            Fault::PauseLeader | Fault::PauseLong | Fault::FreezeLeader => self.pause(leader, duration, fault).await,
             Fault::PauseAll => self.pause_all(duration).await,
             Fault::IsolateLeader | Fault::DeafLeader | Fault::MuteLeader => self.cut(leader, duration, fault).await,
             Fault::PartClients => self.partition_clients(follower, duration).await,
@@ -151,7 +163,13 @@ impl Nemesis<'_> {
             Fault::RestoreAgain => self.restore(duration, true).await,
             Fault::Recover => self.recover(leader, duration).await,
             Fault::IsolateFollower => self.isolate(planned, follower).await,
-            Fault::PauseFollower => self.pause_briefly(follower, duration).await,
+            Fault::PauseFollower | Fault::FreezeFollower => self.pause_briefly(follower, duration).await,
+            Fault::FirewallLeader => self.firewall(leader, duration).await,
+            Fault::MtuLeader => self.drop_large_packets(fault, leader, duration).await,
+            Fault::MtuFollower => self.drop_large_packets(fault, follower, duration).await,
+            Fault::StarveLeader => self.starve(leader, duration).await,
+            Fault::SlowDiskElection => self.elect_on_slow_disks(leader, duration).await,
+            Fault::SlowLinkElection => self.elect_on_slow_links(leader, duration).await,
         }
     }
 
@@ -203,10 +221,15 @@ impl Nemesis<'_> {
 
     /// Records and returns the milliseconds from `began` until a new leader was found. Returns null if there is none.
     fn record_failover_time(&mut self, fault: Fault, began: Instant, next: Option<u64>) -> Value {
+        self.record_failover_duration(fault, began.elapsed(), next)
+    }
+
+    /// Records and returns the milliseconds that it `took` to find a new leader. Returns null if there is none.
+    fn record_failover_duration(&mut self, fault: Fault, took: Duration, next: Option<u64>) -> Value {
         if next.is_none() {
             return Value::Null;
         }
-        let millis = u64::try_from(began.elapsed().as_millis()).expect("a fault is short");
+        let millis = u64::try_from(took.as_millis()).expect("a fault is short");
         self.gaps.push((fault.name(), millis));
         json!(millis)
     }

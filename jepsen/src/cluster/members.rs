@@ -152,6 +152,18 @@ impl Cluster {
         Some(places).filter(|places| !places.is_empty())
     }
 
+    /// Returns `true` if every replica is a caught-up voter, or becomes one within `limit`.
+    pub(crate) async fn await_all_healthy(&self, limit: Duration) -> bool {
+        let began = Instant::now();
+        while self.voters().await.is_none_or(|voters| voters.len() != self.replicas.len()) {
+            if began.elapsed() >= limit {
+                return false;
+            }
+            tokio::time::sleep(limits::POLL_INTERVAL * 5).await;
+        }
+        true
+    }
+
     /// Waits until the replicas in exactly these slots are caught-up voters, and returns how long that took.
     ///
     /// Restarts replicas that exit in the meantime, as a supervisor would. A replica exits when it learns that it was

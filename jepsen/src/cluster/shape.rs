@@ -77,6 +77,8 @@ pub(crate) struct Failpoints {
 impl Failpoints {
     /// The failpoint that delays each sync of the log.
     pub(crate) const SYNC: &'static str = "log.sync";
+    /// The failpoint that delays each write to the log.
+    pub(crate) const WRITE: &'static str = "log.write";
     /// The failpoint after an agent's report has arrived but before it is proposed.
     pub(crate) const REPORT: &'static str = "report.before_propose";
     /// The failpoint between the two log entries of a membership change.
@@ -109,7 +111,8 @@ impl Failpoints {
     pub(super) fn environment(&self) -> Vec<(&'static str, OsString)> {
         let aborts =
             Self::STEPS.iter().chain([&Self::REPORT, &Self::JOINT]).map(|failpoint| format!("{failpoint}=abort"));
-        let delays = [format!("{}=sleep(100)", Self::SYNC), format!("{}=sleep(4000)", Self::COPY)];
+        let delays = [(Self::SYNC, 100), (Self::WRITE, 100), (Self::COPY, 4_000)]
+            .map(|(failpoint, millis)| format!("{failpoint}=sleep({millis})"));
         let actions: Vec<String> = aborts.chain(delays).collect();
         vec![
             ("REMUDA_FAILPOINTS", actions.join(";").into()),

@@ -9,6 +9,8 @@ use crate::seed::RandomStream;
 
 /// The longest time that a rate-limited link queues a packet. Packets that would wait longer are dropped.
 const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
+/// The protocol number of TCP in an IPv4 header.
+const TCP: u8 = 6;
 
 /// The faults that a link applies to packets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,6 +27,10 @@ pub(crate) struct Policy {
     pub(crate) jitter: Duration,
     /// The bandwidth limit in bytes per second, or zero for no limit.
     pub(crate) rate: u64,
+    /// The size in bytes above which packets are dropped without notice to the sender.
+    pub(crate) mtu: Option<usize>,
+    /// The destination ports for which TCP packets are dropped.
+    pub(crate) blocked_ports: &'static [u16],
 }
 
 /// Packet statistics for a link.
@@ -34,6 +40,8 @@ pub(crate) struct Counters {
     pub(crate) carried: u64,
     /// The number of packets dropped because the link was cut.
     pub(crate) cut: u64,
+    /// The number of packets dropped because of their size or destination port.
+    pub(crate) filtered: u64,
     /// The number of packets dropped at random or because the queue was full.
     pub(crate) lost: u64,
     /// The number of packets that were duplicated.
@@ -53,6 +61,7 @@ impl Add for Counters {
         Self {
             carried: self.carried + other.carried,
             cut: self.cut + other.cut,
+            filtered: self.filtered + other.filtered,
             lost: self.lost + other.lost,
             doubled: self.doubled + other.doubled,
             late: self.late + other.late,
@@ -70,6 +79,7 @@ impl Sub for Counters {
         Self {
             carried: self.carried - before.carried,
             cut: self.cut - before.cut,
+            filtered: self.filtered - before.filtered,
             lost: self.lost - before.lost,
             doubled: self.doubled - before.doubled,
             late: self.late - before.late,
@@ -96,9 +106,20 @@ impl Link {
         Self { policy: Policy::default(), counters: Counters::default(), stream, free_at: None, latest: None }
     }
 
-    /// Applies the policy to a packet of `length` bytes. Returns the delay of each copy to deliver, which is empty if
-    /// the packet is dropped.
-    pub(super) fn next(&mut self, now: Instant, length: usize) -> Vec<Duration> {
+    /// Applies the policy to an IPv4 packet. Returns the delay of each copy to deliver, which is empty if the packet is
+    /// dropped.
+    pub(super) fn route(&mut self, now: Instant, packet: &[u8]) -> Vec<Duration> {
+        let Policy { mtu, blocked_ports, .. } = self.policy;
+        let is_too_large = mtu.is_some_and(|mtu| packet.len() > mtu);
+        if is_too_large || tcp_destination_port(packet).is_some_and(|port| blocked_ports.contains(&port)) {
+            self.counters.filtered += 1;
+            return Vec::new();
+        }
+        self.next(now, packet.len())
+    }
+
+    /// Applies the rest of the policy to a packet of `length` bytes that has passed the filters.
+    fn next(&mut self, now: Instant, length: usize) -> Vec<Duration> {
         let Policy { cut, loss, double, .. } = self.policy;
         if cut {
             self.counters.cut += 1;
@@ -147,6 +168,13 @@ impl Link {
     }
 }
 
+/// Returns the destination port of an IPv4 packet, or `None` if it does not carry TCP.
+fn tcp_destination_port(packet: &[u8]) -> Option<u16> {
+    let header_length = usize::from(packet.first()? & 0x0f) * 4;
+    let port = packet.get(header_length + 2..)?.first_chunk()?;
+    (packet.get(9) == Some(&TCP)).then_some(u16::from_be_bytes(*port))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -168,6 +196,31 @@ mod tests {
         let mut link = link(Policy { cut: true, ..Policy::default() });
         assert!((0..100).all(|_| link.next(Instant::now(), 100).is_empty()));
         assert_eq!(link.counters, Counters { cut: 100, ..Counters::default() });
+    }
+
+    fn packet(protocol: u8, source_port: u16, destination_port: u16, length: usize) -> Vec<u8> {
+        let mut packet = vec![0; length];
+        packet[0] = 0x45;
+        packet[9] = protocol;
+        packet[20..22].copy_from_slice(&source_port.to_be_bytes());
+        packet[22..24].copy_from_slice(&destination_port.to_be_bytes());
+        packet
+    }
+
+    #[test]
+    fn firewall_drops_only_tcp_packets_to_its_ports() {
+        const UDP: u8 = 17;
+        let mut link = link(Policy { blocked_ports: &[7400], ..Policy::default() });
+        let packets = [packet(TCP, 40_000, 7400, 60), packet(TCP, 7400, 40_000, 60), packet(UDP, 40_000, 7400, 60)];
+        assert_eq!(packets.map(|packet| link.route(Instant::now(), &packet).len()), [0, 1, 1]);
+        assert_eq!(link.counters, Counters { carried: 2, filtered: 1, ..Counters::default() });
+    }
+
+    #[test]
+    fn black_hole_drops_only_large_packets() {
+        let mut link = link(Policy { mtu: Some(1_000), ..Policy::default() });
+        let copies = [1_000, 1_001].map(|length| link.route(Instant::now(), &packet(TCP, 1, 2, length)).len());
+        assert_eq!((copies, link.counters.filtered), ([1, 0], 1));
     }
 
     #[test]

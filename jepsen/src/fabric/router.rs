@@ -36,7 +36,7 @@ pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
             let packet = &buffer[..length];
             let Some(to) = receiver(packet) else { continue };
             let arrivals =
-                links.lock().unwrap_or_else(PoisonError::into_inner).link(*from, to).next(Instant::now(), length);
+                links.lock().unwrap_or_else(PoisonError::into_inner).link(*from, to).route(Instant::now(), packet);
             for after in arrivals {
                 if after.is_zero() {
                     deliver(devices, to, packet);

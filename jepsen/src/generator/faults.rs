@@ -147,6 +147,22 @@ pub(crate) enum Fault {
     IsolateFollower,
     /// Suspend a follower, so that it has stale state when it resumes.
     PauseFollower,
+    /// Drop TCP packets to the leader's client and peer ports, while its outgoing connections work.
+    FirewallLeader,
+    /// Drop the large packets on the leader's links, while small ones pass.
+    MtuLeader,
+    /// Drop the large packets on a follower's links, while small ones pass.
+    MtuFollower,
+    /// Suspend the leader for more than ten seconds.
+    FreezeLeader,
+    /// Suspend a follower for more than ten seconds.
+    FreezeFollower,
+    /// Let the leader run for only 30 ms in every 330.
+    StarveLeader,
+    /// Kill and restart the leader while every replica needs 200 ms to write and sync its log.
+    SlowDiskElection,
+    /// Kill the leader while round trips between replicas take 300 ms.
+    SlowLinkElection,
 }
 
 /// A group of related faults that can be selected together.
@@ -185,11 +201,17 @@ pub(crate) enum Family {
     Restore,
     /// Accounts that are removed while some replica cannot learn of it.
     Access,
+    /// Replicas that are faulty but not dead, and elections on slow disks or links.
+    Gray,
 }
+
+/// The maximum duration of a gray failure, in milliseconds. Even the shortest, at three quarters of this, outlasts the
+/// gap that the `progress` checker allows.
+const GRAY_FAILURE_MS: u64 = 14_000;
 
 /// The family and maximum duration in milliseconds of each fault. Zero means that the fault lasts until it has taken
 /// effect.
-const FAULT_TABLE: [(Fault, Family, u64); 68] = [
+const FAULT_TABLE: [(Fault, Family, u64); 76] = [
     (Fault::KillLeader, Family::Kill, 500),
     (Fault::KillFollower, Family::Kill, 1_000),
     (Fault::KillMajority, Family::Kill, 500),
@@ -258,6 +280,14 @@ const FAULT_TABLE: [(Fault, Family, u64); 68] = [
     (Fault::Recover, Family::Restore, 5_000),
     (Fault::IsolateFollower, Family::Access, 2_500),
     (Fault::PauseFollower, Family::Access, 2_000),
+    (Fault::FirewallLeader, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::MtuLeader, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::MtuFollower, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::FreezeLeader, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::FreezeFollower, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::StarveLeader, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::SlowDiskElection, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::SlowLinkElection, Family::Gray, GRAY_FAILURE_MS),
 ];
 
 /// The family and maximum duration of the failpoint faults, in the same format as the table above.
@@ -334,7 +364,7 @@ impl Fault {
 
     /// Returns `true` if the fault needs failpoints, which only a debug build has.
     pub(crate) fn needs_failpoints(self) -> bool {
-        self.family() == Family::Failpoint || self == Self::SlowSync
+        self.family() == Family::Failpoint || matches!(self, Self::SlowSync | Self::SlowDiskElection)
     }
 
     /// Returns the smallest cluster for which the fault is meaningful. A ring of three replicas is fully connected.
@@ -404,7 +434,33 @@ impl Fault {
                 | Self::MoveAll
                 | Self::KillChanging
                 | Self::Roll
+                | Self::FreezeLeader
+                | Self::SlowDiskElection
+                | Self::SlowLinkElection
         )
+    }
+
+    /// Returns `true` if a healthy cluster keeps a working, connected majority that clients can reach for as long as
+    /// the fault lasts. The cluster must then make progress.
+    pub(crate) fn leaves_healthy_majority(self) -> bool {
+        match self.family() {
+            Family::Kill => matches!(self, Self::KillLeader | Self::KillFollower),
+            Family::Pause => self != Self::PauseAll,
+            Family::Partition => {
+                matches!(self, Self::IsolateLeader | Self::DeafLeader | Self::MuteLeader | Self::Halves | Self::Bridge)
+            }
+            Family::Power => self == Self::PowerOne,
+            Family::Clock
+            | Family::Disk
+            | Family::Agent
+            | Family::Operator
+            | Family::Failpoint
+            | Family::Loss
+            | Family::Access
+            | Family::Gray => true,
+            // These faults impair every link, or change which replicas form the majority.
+            Family::Packets | Family::Damage | Family::Member | Family::Upgrade | Family::Restore => false,
+        }
     }
 }
 

@@ -16,9 +16,20 @@ use crate::seed::RandomStream;
 /// serve reads: it has no leader lease, and confirms each read with a quorum.
 const IN_FLIGHT_DELAY: Duration = Duration::from_millis(300);
 
+/// The shortest isolation of a leader. It refuses writes after 2.4 s without a quorum, and clients must see it do so.
+const MIN_ISOLATION: Duration = Duration::from_secs(3);
+
 /// The link policy that drops all packets.
-pub(super) const DROP_ALL: Policy =
-    Policy { cut: true, loss: 0, double: 0, delay: Duration::ZERO, jitter: Duration::ZERO, rate: 0 };
+pub(super) const DROP_ALL: Policy = Policy {
+    cut: true,
+    loss: 0,
+    double: 0,
+    delay: Duration::ZERO,
+    jitter: Duration::ZERO,
+    rate: 0,
+    mtu: None,
+    blocked_ports: &[],
+};
 
 /// The bandwidth of a narrow link in bytes per second, which suffices for heartbeats but not for replication under
 /// load.
@@ -49,8 +60,17 @@ impl Nemesis<'_> {
         }
     }
 
+    /// Sets the policy of every link between replicas.
+    pub(super) fn set_replica_links(&self, policy: Policy) {
+        for replica in &self.cluster.replicas {
+            for other in self.others(replica.id) {
+                self.fabric.set(node(replica.id), node(other), policy);
+            }
+        }
+    }
+
     /// Sums the counters of all links between replicas.
-    fn replica_link_counters(&self) -> Counters {
+    pub(super) fn replica_link_counters(&self) -> Counters {
         let replicas = u8::try_from(self.cluster.replicas.len()).expect("a cluster has few replicas");
         self.fabric.sum_counters(|from, to| from <= replicas && to <= replicas)
     }
@@ -175,6 +195,7 @@ impl Nemesis<'_> {
 
     pub(super) async fn cut(&mut self, id: u64, duration: Duration, fault: Fault) -> Result<Value> {
         let others: Vec<Node> = self.others(id).map(node).collect();
+        let duration = if fault == Fault::IsolateLeader { duration.max(MIN_ISOLATION) } else { duration };
         let me = node(id);
         let hears = fault == Fault::MuteLeader;
         let speaks = fault == Fault::DeafLeader;
@@ -227,11 +248,7 @@ impl Nemesis<'_> {
             _ => Policy { loss: 30, double: 30, delay: millis(15), jitter: millis(20), ..Policy::default() },
         };
         let before = self.replica_link_counters();
-        for replica in &self.cluster.replicas {
-            for other in self.others(replica.id) {
-                self.fabric.set(node(replica.id), node(other), policy);
-            }
-        }
+        self.set_replica_links(policy);
         tokio::time::sleep(duration).await;
         let packets = self.replica_link_counters() - before;
         self.fabric.heal();

@@ -4,7 +4,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// The guarantee that each checker verifies.
-const GUARANTEES: [(&str, &str); 27] = [
+const GUARANTEES: [(&str, &str); 28] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -25,6 +25,7 @@ const GUARANTEES: [(&str, &str); 27] = [
     ("acceptance", "Only clean and healthy workers return to their pool, and its rules and metrics hold."),
     ("handover", "Unless a holder is paused or cut off, it has stopped before its resource is cleaned."),
     ("recovers", "Once faults stop, every healthy worker is back in service within a minute."),
+    ("progress", "The cluster commits writes while a healthy majority exists."),
     ("jobs", "The list of ended jobs says what became of each lease."),
     ("receipts", "A worker counts as clean only by a receipt that says so."),
     ("resource", "Workers' hosts work for their newest holder, not for earlier ones, and come clean."),
@@ -35,7 +36,7 @@ const GUARANTEES: [(&str, &str); 27] = [
 ];
 
 /// Short descriptions of the faults.
-const FAULTS: [(&str, &str); 27] = [
+const FAULTS: [(&str, &str); 35] = [
     ("kill-leader", "kill -9 of the leader"),
     ("kill-follower", "kill -9 of a follower"),
     ("pause-leader", "the leader is suspended for longer than an election"),
@@ -63,6 +64,14 @@ const FAULTS: [(&str, &str); 27] = [
     ("recover", "all disks but one are destroyed"),
     ("isolate-follower", "a follower is cut off from the other replicas, not from clients"),
     ("pause-follower", "a follower is suspended, and resumes with stale state"),
+    ("firewall-leader", "a firewall blocks the leader's ports, but not its outgoing connections"),
+    ("mtu-leader", "the leader's links lose large packets"),
+    ("mtu-follower", "a follower's links lose large packets"),
+    ("freeze-leader", "the leader is suspended for more than ten seconds"),
+    ("freeze-follower", "a follower is suspended for more than ten seconds"),
+    ("starve-leader", "the leader runs for 30 ms in every 330"),
+    ("slow-disk-election", "the leader is killed and restarted while all disks are slow"),
+    ("slow-link-election", "the leader is killed while round trips between replicas take 300 ms"),
 ];
 
 fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {
