@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftLogStorage as _;
-use remuda_registry::{Command, Request};
+use remuda_registry::Command;
 
 use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually};
 use crate::raft::Node;
@@ -18,9 +18,8 @@ use crate::raft::types::log_id;
 pub(super) async fn write(cluster: &Cluster, entries: usize) {
     let leader = cluster.nodes[&cluster.leader().await].clone();
     for _ in 0..entries {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        let answers = leader.propose(vec![Request::unmarked(Command::Tick)], deadline).await;
-        assert!(answers[0].is_ok(), "{answers:?}");
+        // If the machine stalls, the leader refuses writes until it has heard from its followers again.
+        commit(&leader, Command::Tick).await;
     }
 }
 
