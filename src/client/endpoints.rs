@@ -23,6 +23,7 @@ use crate::confidentiality::{is_loopback, transport_is_private};
 use crate::connections::{InFlightGuard, Purpose, ReplicaConnections};
 use crate::error::Error;
 use crate::identity::{ClusterCheckLock, ClusterIdentity, SenderInfo};
+use crate::probe::ProbeLock;
 use crate::route::{EndpointConnector, UNIX_SOCKET_PREFIX, normalize_url};
 use crate::token::{Credentials, TokenHeader};
 
@@ -37,6 +38,8 @@ mod limits {
     /// How long a discovered address is skipped if it has never responded. It is probably private to the cluster's
     /// network, and each connection attempt would delay a call.
     pub(super) const UNREACHABLE_ENDPOINT_COOLDOWN: Duration = Duration::from_secs(60);
+    /// The longest time for which a faulty replica is skipped. The time doubles whenever it is found faulty again.
+    pub(super) const MAX_FAULTY_ENDPOINT_COOLDOWN: Duration = Duration::from_secs(30);
     /// The maximum size of an HTTP/2 frame from an agent, in bytes. Agents accept frames of the same size. With the
     /// usual 16 KiB, handling the frames costs more than handling their contents.
     pub(super) const MAX_FRAME_SIZE: u32 = 128 << 10;
@@ -76,7 +79,12 @@ struct ReplicaEndpoint {
     url: String,
     connections: ReplicaConnections,
     failed: Option<Instant>,
+    /// How long to skip this endpoint, if calls have left it as faulty and it has served none since.
+    faulty_cooldown: Option<Duration>,
+    /// The time of its last response that showed it to be in contact with a leader.
+    served_at: Option<Instant>,
     check: Arc<ClusterCheckLock>,
+    probe: Arc<ProbeLock>,
 }
 
 impl EndpointSet {
@@ -88,10 +96,10 @@ impl EndpointSet {
     /// Returns `true` if `member` has not failed recently and is not known to belong to another cluster.
     fn is_preferred(&self, member: &ReplicaEndpoint, now: Instant) -> bool {
         let has_recovered = |failed| {
-            let wait = if self.identity.is_accepted(&member.url) {
-                limits::FAILED_ENDPOINT_COOLDOWN
-            } else {
-                limits::UNREACHABLE_ENDPOINT_COOLDOWN
+            let wait = match member.faulty_cooldown {
+                Some(cooldown) => cooldown,
+                None if self.identity.is_accepted(&member.url) => limits::FAILED_ENDPOINT_COOLDOWN,
+                None => limits::UNREACHABLE_ENDPOINT_COOLDOWN,
             };
             now.saturating_duration_since(failed) > wait
         };
@@ -114,7 +122,10 @@ impl ReplicaEndpoint {
             connections: ReplicaConnections::new(EndpointConnector::new(&url, dialer)?),
             url,
             failed: None,
+            faulty_cooldown: None,
+            served_at: None,
             check: Arc::default(),
+            probe: Arc::default(),
         })
     }
 
@@ -309,18 +320,58 @@ impl Endpoints {
         healthy.choose(&mut rand::rng()).map(|member| member.url.clone())
     }
 
-    /// Returns `true` if `url` was discovered from a response, has never responded itself, and is on another machine.
-    /// Behind a load balancer or NAT, connecting to it would only time out.
-    pub(crate) fn may_be_private(&self, url: &str) -> bool {
-        let is_local = url.split_once("://").is_some_and(|(_, address)| is_loopback(address));
-        !is_local && !self.set.lock().identity.is_accepted(url)
+    /// Returns the endpoints to which a call could move from `url`, starting with those that have not failed recently.
+    pub(crate) fn alternatives_to(&self, url: &str) -> Vec<String> {
+        let set = self.set.lock();
+        let now = Instant::now();
+        let in_turn = set.members.iter().cycle().skip(set.next).take(set.members.len());
+        let mut others: Vec<_> =
+            in_turn.filter(|m| m.url != url && set.identity.is_accepted(&m.url) && !set.is_other_cluster(m)).collect();
+        others.sort_by_key(|member| !set.is_preferred(member, now));
+        others.into_iter().map(|member| member.url.clone()).collect()
+    }
+
+    /// Returns `true` if the client should not insist on `url` when its first response is slow. A sticky client keeps its choice,
+    /// and a replica on this machine is slow only while the client is too.
+    pub(crate) fn is_replaceable(&self, url: &str) -> bool {
+        let is_local = url.split_once("://").is_none_or(|(_, address)| is_loopback(address));
+        !is_local && !self.set.lock().sticky
+    }
+
+    /// Returns the lock that concurrent calls share while they probe `url`.
+    pub(crate) fn probe_lock(&self, url: &str) -> Option<Arc<ProbeLock>> {
+        self.with_member(url, |member| Arc::clone(&member.probe))
+    }
+
+    /// Returns `true` if the replica at `url` has shown within the last `period` that it is in contact with a leader.
+    pub(crate) fn has_served_within(&self, url: &str, period: Duration) -> bool {
+        self.with_member(url, |member| member.served_at).flatten().is_some_and(|at| at.elapsed() < period)
+    }
+
+    /// Records that the replica at `url` has just shown that it is in contact with a leader.
+    pub(crate) fn record_served(&self, url: &str) {
+        self.with_member(url, |member| {
+            member.served_at = Some(Instant::now());
+            member.faulty_cooldown = None;
+        });
+    }
+
+    /// Records that the replica at `url` is faulty, so that it is skipped for twice as long as the last time.
+    pub(crate) fn avoid(&self, url: &str) {
+        self.with_member(url, |member| {
+            let cooldown = member.faulty_cooldown.map_or(limits::FAILED_ENDPOINT_COOLDOWN, |last| last * 2);
+            member.faulty_cooldown = Some(cooldown.min(limits::MAX_FAULTY_ENDPOINT_COOLDOWN));
+        });
+        self.failed(url);
+    }
+
+    fn with_member<T>(&self, url: &str, action: impl FnOnce(&mut ReplicaEndpoint) -> T) -> Option<T> {
+        self.set.lock().members.iter_mut().find(|member| member.url == url).map(action)
     }
 
     /// Records that the endpoint at `url` responded, which clears any earlier failure.
     pub fn succeeded(&self, url: &str) {
-        if let Some(member) = self.set.lock().members.iter_mut().find(|m| m.url == url) {
-            member.failed = None;
-        }
+        self.with_member(url, |member| member.failed = None);
     }
 
     /// Records that the endpoint at `url` failed to serve a call, so that other endpoints are preferred for a while.
@@ -343,12 +394,13 @@ impl Endpoints {
     }
 
     /// Returns the lock that concurrent calls share while they verify that `url` belongs to the client's cluster, or
-    /// `None` if no verification is needed.
+    /// `None` if no verification is needed. A replica that was faulty is verified again, so that it must respond before it is
+    /// trusted with a call.
     pub(crate) fn pending_cluster_check(&self, url: &str) -> Option<Arc<ClusterCheckLock>> {
         let set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else { return Some(Arc::default()) };
-        (!set.identity.is_verified(url, member.connections.closed_connection_count()))
-            .then(|| Arc::clone(&member.check))
+        let is_verified = set.identity.is_verified(url, member.connections.closed_connection_count());
+        (!is_verified || member.faulty_cooldown.is_some()).then(|| Arc::clone(&member.check))
     }
 
     /// Records the cluster id and the leader's address from a message that `url` has just sent. Returns `false` if the
@@ -503,6 +555,26 @@ mod tests {
         assert_eq!(later.map(|(c, _)| c.url).as_deref(), Some("http://b:1"));
         set.hint("d:1", 4);
         assert_eq!(set.urls().len(), 3, "an old hint does not even add its endpoint");
+    }
+
+    #[tokio::test]
+    async fn a_faulty_leader_is_avoided_for_longer_each_time_despite_hints() {
+        let set = three_endpoints();
+        let leader = "http://b:1";
+        let is_chosen_after = |seconds: f64| {
+            set.hint(leader, 5);
+            let at = Instant::now() + Duration::from_secs_f64(seconds);
+            set.choose_at(Purpose::Other, &[], at).is_some_and(|(chosen, _)| chosen.url == leader)
+        };
+        for cooldown in [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0] {
+            set.avoid(leader);
+            assert!(cooldown < 8.0 || !is_chosen_after(cooldown * 0.55), "{cooldown}");
+            assert!(is_chosen_after(cooldown + 0.1), "{cooldown}");
+        }
+        assert!(set.pending_cluster_check(leader).is_some(), "it must respond before it gets a call");
+        set.record_served(leader);
+        set.avoid(leader);
+        assert!(is_chosen_after(1.1));
     }
 
     #[tokio::test]

@@ -53,6 +53,7 @@ mod lease;
 mod login;
 mod name;
 pub mod pipe;
+mod probe;
 mod reachability;
 mod requests;
 mod retry;

@@ -11,6 +11,8 @@
 //!    └─────UNAVAILABLE, timeout, broken stream ─> next endpoint ──none left──> delay ──> all again
 //! ```
 //!
+//! An attempt also ends early if its replica turns out to be faulty while another is healthy. See `probe.rs`.
+//!
 //! If TLS fails at every replica, for example because of a wrong CA, the call fails immediately, since waiting would
 //! not help.
 //!
@@ -30,6 +32,7 @@ use crate::connections::{InFlightGuard, Purpose};
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, SenderInfo, wrong_cluster_error};
+use crate::probe::{ProbeTiming, faulty_replica_error, wait_until_faulty};
 use crate::token::with_task_token;
 
 /// Default timeouts for calls.
@@ -40,9 +43,6 @@ mod limits {
     pub(super) const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The default timeout for one attempt. A replica that takes longer is assumed to be stopped or partitioned.
     pub(super) const DEFAULT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(2_500);
-    /// How long a call waits for the first response from a newly discovered leader address before it uses a known
-    /// endpoint instead.
-    pub(super) const NEW_LEADER_ADDRESS_TIMEOUT: Duration = Duration::from_millis(100);
     /// The extra time allowed for a call that the replica holds open, such as a waiting acquire, on top of the
     /// requested wait. It covers a round trip and one leader election.
     pub(super) const LONG_POLL_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
@@ -183,25 +183,30 @@ where
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
     let mut retry = RetryState::new(purpose, timeouts);
-    let mut is_first_choice = true;
     loop {
         let Some((chosen, _in_use)) = retry.choose(endpoints) else {
             retry.wait_for_next_round().await?;
             continue;
         };
-        // Going to the leader only saves a hop, so do not wait long for its address while other endpoints may work.
-        let is_shortcut = std::mem::take(&mut is_first_choice) && endpoints.may_be_private(&chosen.url);
-        let limit = if is_shortcut { limits::NEW_LEADER_ADDRESS_TIMEOUT } else { Duration::MAX };
-        let checked = identity::verify_cluster(endpoints, &chosen, retry.attempt_timeout()?.min(limit)).await;
+        let timeout = retry.attempt_timeout()?;
+        let may_hurry = retry.is_first_round && timeouts.first.is_none() && endpoints.is_replaceable(&chosen.url);
+        let timing = |is_first_contact| {
+            if may_hurry && is_first_contact { ProbeTiming::FIRST_CONTACT } else { ProbeTiming::CALL }
+        };
+        let checked = tokio::select! {
+            biased;
+            checked = identity::verify_cluster(endpoints, &chosen, timeout) => checked,
+            () = wait_until_faulty(endpoints, &chosen.url, purpose, timing(true)) => {
+                // The call has not been sent, so this does not count as an attempt.
+                retry.record_failure(endpoints, &chosen.url, faulty_replica_error(&chosen.url, Outcome::Absent))?;
+                continue;
+            }
+        };
         let Chosen { url, channel } = chosen;
         match checked {
             Ok(true) => {}
             Ok(false) => {
                 retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Absent);
-                continue;
-            }
-            Err(_) if is_shortcut => {
-                endpoints.failed(&url);
                 continue;
             }
             Err(error) => {
@@ -216,7 +221,14 @@ where
         let sent = BootInstant::now();
         let token = endpoints.token();
         let sending = with_task_token(token.clone(), async { send(attempt).await });
-        match tokio::time::timeout(timeout, sending).await {
+        let is_free_to_repeat = !timeouts.effect && timeouts.attempts == u32::MAX;
+        let timing = timing(is_free_to_repeat && !endpoints.has_served_within(&url, Duration::MAX));
+        let result = tokio::select! {
+            biased;
+            result = tokio::time::timeout(timeout, sending) => result.map_err(|_| timeout_error(&url, timeout)),
+            () = wait_until_faulty(endpoints, &url, purpose, timing) => Err(faulty_replica_error(&url, Outcome::Unknown)),
+        };
+        match result {
             Ok(Ok(response)) => {
                 let answer = response.into_inner();
                 if let Some(header) = answer.header() {
@@ -225,6 +237,9 @@ where
                         continue;
                     }
                     clock.record_log_time(header.log_time_ms, BootInstant::now());
+                    if !header.stale {
+                        endpoints.record_served(&url);
+                    }
                 }
                 endpoints.succeeded(&url);
                 return Ok(Answered { answer, url, sent, attempt: number });
@@ -244,7 +259,7 @@ where
                     retry.record_failure(endpoints, &url, error)?;
                 }
             }
-            Err(_) => retry.record_failure(endpoints, &url, timeout_error(&url, timeout))?,
+            Err(error) => retry.record_failure(endpoints, &url, error)?,
         }
     }
 }
@@ -269,6 +284,7 @@ struct RetryState<'a> {
     deadline: Instant,
     attempts: u32,
     round: RetryRound,
+    is_first_round: bool,
     backoff: RetryRoundBackoff,
     /// Whether an unanswered attempt may have taken effect.
     outcome_unknown: bool,
@@ -295,6 +311,7 @@ impl<'a> RetryState<'a> {
             deadline: deadline_after(timeouts.total),
             attempts: 0,
             round: RetryRound::default(),
+            is_first_round: true,
             backoff: RetryRoundBackoff::default(),
             outcome_unknown: false,
             last_error: None,
@@ -361,6 +378,7 @@ impl<'a> RetryState<'a> {
             return Err(self.give_up());
         }
         let round = std::mem::take(&mut self.round);
+        self.is_first_round = false;
         let pause = self.backoff.next_delay(round.busy.as_ref());
         if round.unable.is_some() {
             self.last_error = round.busy;

@@ -18,9 +18,11 @@ use crate::backoff::RetryRoundBackoff;
 use crate::client::Client;
 use crate::clock::BootInstant;
 use crate::connections::{InFlightGuard, Purpose};
+use crate::endpoints::Chosen;
 use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, SenderInfo, wrong_cluster_error};
 use crate::pipe;
+use crate::probe::{ProbeTiming, faulty_replica_error, wait_until_faulty};
 use crate::retry::is_transient;
 use crate::token::{TokenHeader, signed, with_task_token};
 
@@ -171,42 +173,20 @@ impl Changes {
                     Err(error) => return Some(Err(error)),
                 }
             }
-            let Some((_, stream, _)) = &mut self.stream else { continue };
-            let message = match tokio::time::timeout(limits::STREAM_IDLE_TIMEOUT, stream.message()).await {
-                Ok(Ok(Some(message))) => message,
-                Ok(Ok(None)) if self.options.no_follow => {
+            if self.stream.is_none() {
+                continue;
+            }
+            let message = match self.receive().await {
+                Ok(Some(message)) => message,
+                Ok(None) => {
                     self.finished = true;
                     return None;
                 }
-                Ok(Ok(None)) => match self.handle_stream_error(&broken_stream_error("the stream ended")).await {
+                Err(error) => match self.handle_stream_error(&error).await {
                     Ok(()) => continue,
                     Err(error) => return Some(Err(error)),
                 },
-                Ok(Err(status)) => {
-                    let error = Error::from_status(&status);
-                    match self.handle_stream_error(&error).await {
-                        Ok(()) => continue,
-                        Err(error) => return Some(Err(error)),
-                    }
-                }
-                Err(_) => {
-                    match self
-                        .handle_stream_error(&broken_stream_error(
-                            "the watch stream timed out: the replica sent no events or progress markers",
-                        ))
-                        .await
-                    {
-                        Ok(()) => continue,
-                        Err(error) => return Some(Err(error)),
-                    }
-                }
             };
-            if let Err(error) = self.record_header(&message) {
-                match self.handle_stream_error(&error).await {
-                    Ok(()) => continue,
-                    Err(error) => return Some(Err(error)),
-                }
-            }
             self.failing_since = None;
             self.tried.clear();
             self.backoff = RetryRoundBackoff::default();
@@ -220,6 +200,27 @@ impl Changes {
     /// Returns the token that resumes the watch after the last item delivered, or `None` if there is no token yet.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
+    }
+
+    /// Waits for the next message on the open stream. Returns `None` if the watch has reached its end.
+    async fn receive(&mut self) -> Result<Option<WatchEventsResponse>, Error> {
+        let (url, stream, _) = self.stream.as_mut().expect("the caller has opened a stream");
+        let received = tokio::select! {
+            biased;
+            received = tokio::time::timeout(limits::STREAM_IDLE_TIMEOUT, stream.message()) => received,
+            () = wait_until_faulty(&self.client.inner.endpoints, url, Purpose::Watch, ProbeTiming::STREAM) => {
+                return Err(faulty_replica_error(url, Outcome::Absent));
+            }
+        };
+        match received {
+            Ok(Ok(Some(message))) => self.record_header(&message).map(|()| Some(message)),
+            Ok(Ok(None)) if self.options.no_follow => Ok(None),
+            Ok(Ok(None)) => Err(broken_stream_error("the stream ended")),
+            Ok(Err(status)) => Err(Error::from_status(&status)),
+            Err(_) => {
+                Err(broken_stream_error("the watch stream timed out: the replica sent no events or progress markers"))
+            }
+        }
     }
 
     /// Records the header of a message. Fails if the first message of a stream comes from another cluster.
@@ -279,6 +280,18 @@ impl Changes {
             return Ok(());
         };
         self.tried.push(chosen.url.clone());
+        let client = self.client.clone();
+        let url = chosen.url.clone();
+        tokio::select! {
+            biased;
+            opened = self.open_at(chosen, in_use) => opened,
+            () = wait_until_faulty(&client.inner.endpoints, &url, Purpose::Watch, ProbeTiming::CALL) => {
+                Err(faulty_replica_error(&url, Outcome::Absent))
+            }
+        }
+    }
+
+    async fn open_at(&mut self, chosen: Chosen, in_use: InFlightGuard) -> Result<(), Error> {
         let endpoints = &self.client.inner.endpoints;
         let checked = identity::verify_cluster(endpoints, &chosen, limits::STREAM_OPEN_TIMEOUT).await;
         if !matches!(checked, Ok(true)) {

@@ -6,6 +6,7 @@ mod crowded;
 mod executions;
 mod failover;
 mod fake;
+mod faulty;
 mod limits;
 mod outcomes;
 mod reach;
