@@ -2,13 +2,16 @@
 
 Every call is safe to repeat: reads have no effect, writes carry a request id, and renewals are idempotent. After a
 transient error, the call moves to the next replica immediately, and pauses once it has tried them all. Other errors are
-final. An error has the outcome `absent` only if no attempt can have taken effect.
+final. An error has the outcome `absent` only if no attempt can have taken effect. An attempt also ends early if its
+replica turns out to be faulty while another is healthy; see `remuda._probe`.
 """
 
 import asyncio
+import math
 import os
 import time
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar, cast
 
@@ -18,6 +21,7 @@ from grpc import ChannelConnectivity, StatusCode
 from remuda._backoff import Backoff
 from remuda._connections import Channels, Link, Purpose
 from remuda._endpoints import Endpoints, has_https
+from remuda._probe import CALL, FIRST_CONTACT, ProbeTiming, ReplicaChecks
 from remuda._requests import REQUEST_WINDOW, LogClock, Requests, Ticket, boot_time
 from remuda._rpc import send
 from remuda._tls import SystemTrust, Trust
@@ -30,8 +34,6 @@ from remuda.v1.lease_pb2 import AcquireWorkerRequest, CancelAcquireRequest, Rene
 
 # The timeout in seconds for checking an endpoint's cluster id, which a replica reports without consulting its leader.
 CHECK_TIMEOUT = 2.5
-# The shorter timeout for checking a newly learned leader address, because a known endpoint can be used instead.
-NEW_LEADER_TIMEOUT = 0.1
 # Refusals that do not reveal whether an earlier attempt took effect. The replica either gives them before it looks up the
 # stored response to the request, or no longer has that response.
 INCONCLUSIVE_REASONS = (
@@ -102,6 +104,7 @@ class Cluster:
         self.channels = Channels(trust)
         self.requests = Requests()
         self.clock = LogClock()
+        self._replica_checks = ReplicaChecks(self.endpoints)
 
     async def call(
         self, request: Message, response_type: type[A], options: CallOptions = CallOptions()
@@ -156,6 +159,24 @@ class Cluster:
         # Even a replica that is cut off from its cluster responds to this call, so it does not count as serving.
         self.observe(link.peer, header, is_serving=False)
 
+    def abandoning_if_faulty(
+        self, endpoint: str, purpose: Purpose, timing: ProbeTiming, outcome: Outcome = "absent"
+    ) -> AbstractContextManager[None]:
+        """Interrupt the block with `Unavailable` if the replica turns out to be faulty while another is healthy."""
+        return self._replica_checks.abandoning_if_faulty(self._is_healthy, endpoint, purpose, timing, outcome)
+
+    async def _is_healthy(self, endpoint: str, purpose: Purpose) -> bool:
+        """Return whether the replica belongs to the client's cluster and is in contact with a leader."""
+        try:
+            link = self.channels.get(endpoint, purpose)
+            await self.check(link, CHECK_TIMEOUT)
+            header = (await send(link, GetTimeRequest(), GetTimeResponse, CHECK_TIMEOUT, self.token.metadata)).header
+            self.observe(endpoint, header, is_serving=True)
+        except Error as exc:
+            # A refusal, such as that of an expired token, does not mean that the replica is faulty.
+            return not exc.is_passing
+        return header.log_time_ms > 0 and not header.stale
+
     def observe(self, endpoint: str, header: ResponseHeader, *, is_serving: bool, outcome: Outcome = "absent") -> None:
         """Record a message that an endpoint has just sent. Raise WrongCluster with `outcome` if another cluster sent it."""
         identity = self.endpoints.identity
@@ -199,6 +220,7 @@ class _RetriedCall(Generic[A]):
         self._purpose = _purpose(request)
         self._has_effect = ticket is not None or isinstance(request, RenewLeasesRequest)
         self._attempts = 0
+        self._is_first_round = True
         self._metadata: Metadata = ()
         self._tried: set[str] = set()
         self._tls_failures: set[str] = set()
@@ -244,18 +266,20 @@ class _RetriedCall(Generic[A]):
     async def _send(self, endpoint: str, timeout: float) -> A:
         link = self._cluster.channels.get(endpoint, self._purpose)
         started = time.monotonic()
-        # Going to the leader only saves a hop, so do not wait long for an address that may be private to the cluster.
-        is_new = not (self._cluster.endpoints.identity.is_accepted(endpoint) or is_loopback(endpoint))
-        await self._cluster.check(
-            link, min(timeout, NEW_LEADER_TIMEOUT) if is_new and self._last_error is None else timeout
-        )
+        # A replica on this machine is slow only while the client is too.
+        may_hurry = self._is_first_round and self._options.first_endpoint is None and not is_loopback(endpoint)
+        with self._cluster.abandoning_if_faulty(endpoint, self._purpose, FIRST_CONTACT if may_hurry else CALL):
+            await self._cluster.check(link, timeout)
         timeout = max(timeout - (time.monotonic() - started), 0.0)
         self._attempts += 1
         if self._ticket is not None:
             self._request.request.CopyFrom(self._ticket.options(self._attempts))
         self._metadata = self._cluster.token.metadata
+        is_first_contact = not self._has_effect and not self._cluster.endpoints.has_served_within(endpoint, math.inf)
+        timing = FIRST_CONTACT if may_hurry and is_first_contact else CALL
         try:
-            response = await send(link, self._request, self._response_type, timeout, metadata=self._metadata)
+            with self._cluster.abandoning_if_faulty(endpoint, self._purpose, timing, "unknown"):
+                response = await send(link, self._request, self._response_type, timeout, metadata=self._metadata)
         except Error as exc:
             if exc.facts.get("cluster_id"):
                 header = _header_of(exc)
@@ -267,6 +291,8 @@ class _RetriedCall(Generic[A]):
         if isinstance(response, GetTimeResponse) and not header.log_time_ms:
             raise Unavailable("NO_LEADER", f"{endpoint} does not know the cluster's time yet", StatusCode.UNAVAILABLE)
         self._cluster.clock.record(header.log_time_ms)
+        if not header.stale:
+            self._cluster.endpoints.record_served(endpoint)
         return response
 
     def _record_failure(self, endpoint: str, exc: Error) -> None:
@@ -305,6 +331,7 @@ class _RetriedCall(Generic[A]):
         self._replica_specific_error = self._busy_error = None
         self._tried.clear()
         self._tls_failures.clear()
+        self._is_first_round = False
         return pause
 
 

@@ -21,6 +21,8 @@ MAX_ENDPOINTS = 32
 FAILURE_COOLDOWN = 1.0
 # The longer cooldown for a learned address that has never responded. It is probably private to the cluster's network.
 UNVERIFIED_COOLDOWN = 60.0
+# The longest cooldown for a faulty replica. The cooldown doubles whenever the replica is found faulty again.
+MAX_FAULTY_COOLDOWN = 30.0
 
 
 class Endpoints:
@@ -45,6 +47,9 @@ class Endpoints:
         self.identity = Identity(self._rotation)
         self._fixed = fixed
         self._failed_at: dict[str, float] = {}
+        self._served_at: dict[str, float] = {}
+        # The cooldowns of the replicas that calls have left as faulty, and that have served none since.
+        self._faulty_cooldowns: dict[str, float] = {}
         self._leader: str | None = None
         self._term = 0
 
@@ -68,8 +73,35 @@ class Endpoints:
 
     def is_preferred(self, endpoint: str) -> bool:
         """Return whether an endpoint has not failed recently and is not known to belong to another cluster."""
-        since = time.monotonic() - (FAILURE_COOLDOWN if self.identity.is_accepted(endpoint) else UNVERIFIED_COOLDOWN)
+        cooldown = FAILURE_COOLDOWN if self.identity.is_accepted(endpoint) else UNVERIFIED_COOLDOWN
+        since = time.monotonic() - self._faulty_cooldowns.get(endpoint, cooldown)
         return self._failed_at.get(endpoint, since) <= since and not self.identity.is_foreign(endpoint)
+
+    def alternatives_to(self, endpoint: str) -> list[str]:
+        """Return the endpoints to which a call could move, starting with those that have not failed recently."""
+        identity = self.identity
+        others = [
+            other
+            for other in self._rotation
+            if other != endpoint and identity.is_accepted(other) and not identity.is_foreign(other)
+        ]
+        return sorted(others, key=lambda other: not self.is_preferred(other))
+
+    def has_served_within(self, endpoint: str, seconds: float) -> bool:
+        """Return whether the replica has shown within the last `seconds` that it is in contact with a leader."""
+        return endpoint in self._served_at and time.monotonic() - self._served_at[endpoint] <= seconds
+
+    def record_served(self, endpoint: str) -> None:
+        """Record that a replica has just shown that it is in contact with a leader."""
+        self._served_at[endpoint] = time.monotonic()
+        self._faulty_cooldowns.pop(endpoint, None)
+
+    def avoid(self, endpoint: str) -> None:
+        """Record that a replica is faulty. It is skipped for twice as long as the last time, and then checked again."""
+        cooldown = self._faulty_cooldowns.get(endpoint, FAILURE_COOLDOWN / 2) * 2
+        self._faulty_cooldowns[endpoint] = min(cooldown, MAX_FAULTY_COOLDOWN)
+        self.identity.distrust(endpoint)
+        self.mark_failed(endpoint)
 
     def forget_learned(self) -> None:
         """Forget the leader and the learned endpoints, after the client has moved to another cluster."""

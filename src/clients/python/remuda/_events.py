@@ -12,6 +12,7 @@ from grpc import StatusCode
 
 from remuda._backoff import Backoff
 from remuda._cluster import Cluster
+from remuda._probe import CALL, STREAM
 from remuda._rpc import Stream
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Unavailable
 from remuda.v1.event_pb2 import Event, WatchEventsRequest, WatchEventsResponse
@@ -99,7 +100,8 @@ class Events:
                 self._close_stream()
                 return
         try:
-            message = await asyncio.wait_for(self._stream.read(), IDLE_TIMEOUT)
+            with self._cluster.abandoning_if_faulty(self._endpoint, "watches", STREAM):
+                message = await asyncio.wait_for(self._stream.read(), IDLE_TIMEOUT)
         except asyncio.TimeoutError:
             problem = f"{self._endpoint} sent nothing for {IDLE_TIMEOUT:g} s"
             raise Unavailable(DEADLINE_PASSED, problem, StatusCode.DEADLINE_EXCEEDED) from None
@@ -124,10 +126,11 @@ class Events:
         self._endpoint = endpoint
         self._tried.add(endpoint)
         link = self._cluster.channels.get(endpoint, "watches")
-        await self._cluster.check(link, OPEN_TIMEOUT)
-        self._metadata = self._cluster.token.metadata
-        self._is_new_stream = True
-        return await Stream.open(link, request, WatchEventsResponse, OPEN_TIMEOUT, metadata=self._metadata)
+        with self._cluster.abandoning_if_faulty(endpoint, "watches", CALL):
+            await self._cluster.check(link, OPEN_TIMEOUT)
+            self._metadata = self._cluster.token.metadata
+            self._is_new_stream = True
+            return await Stream.open(link, request, WatchEventsResponse, OPEN_TIMEOUT, metadata=self._metadata)
 
     def _handle_message(self, message: WatchEventsResponse) -> None:
         # Later messages may have been buffered for a long time, so they say nothing about the endpoint now.

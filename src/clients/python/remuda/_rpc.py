@@ -81,6 +81,7 @@ class Stream(Generic[M]):
             message = f"{link.peer} did not answer within {timeout:g} s"
             raise error(DEADLINE_PASSED, message, grpc.StatusCode.DEADLINE_EXCEEDED) from None
         except asyncio.CancelledError:
+            call.cancel()
             _raise_if_closed(link)
             raise
         return cls(call, link)
