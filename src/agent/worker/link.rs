@@ -12,6 +12,7 @@ use remuda_client::pipe::limits::ANSWER_BYTES;
 use remuda_client::{Answered, Attempt, Backoff, Call, Client, Error, Headed, Outcome, Patience, reason, signed};
 use remuda_wire::v1;
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
+use tokio::sync::watch;
 use tonic::{Code, Response, Status, Streaming};
 
 mod reports;
@@ -40,6 +41,8 @@ pub const REFUSED: Backoff = Backoff::new(Duration::from_secs(1), Duration::from
 pub struct Link {
     client: Client,
     reports: reports::ReportStreams,
+    /// The URL of the replica that most recently failed to respond to a call.
+    unresponsive: watch::Sender<String>,
 }
 
 impl Link {
@@ -55,7 +58,7 @@ impl Link {
     /// Creates a connection to the cluster that uses this client. The client should keep using one replica until it
     /// fails (see [`Client::sticky`]).
     pub fn over(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, reports: reports::ReportStreams::default() })
+        Arc::new(Self { client, reports: reports::ReportStreams::default(), unresponsive: watch::Sender::default() })
     }
 
     /// Retries a call until it succeeds or the registry refuses it, with no time limit.
@@ -84,6 +87,9 @@ impl Link {
             };
             // An error such as INTERNAL may affect only this replica, so switch to another.
             self.failed(&replica);
+            if !error.said_by_cluster() {
+                self.unresponsive.send_replace(replica.clone());
+            }
             if last_logged.elapsed() > limits::FAILURE_LOG_INTERVAL {
                 tracing::warn!(replica, %error, "a call to the cluster failed: trying again");
                 last_logged = Instant::now();
@@ -127,6 +133,12 @@ impl Link {
             async move { agents.watch_assignments(signed(request)).await }
         })
         .await
+    }
+
+    /// Waits until the replica at `url` fails to respond to a call.
+    pub(crate) async fn wait_until_unresponsive(&self, url: &str) {
+        let mut unresponsive = self.unresponsive.subscribe();
+        while unresponsive.changed().await.is_ok() && *unresponsive.borrow_and_update() != url {}
     }
 
     /// Marks a replica as failed, so that the next calls go to another one.

@@ -425,7 +425,14 @@ impl SessionManager {
                 min_revision: before.0.max(opened.revision),
             };
             let (replica, error) = match link.watch(message).await {
-                Ok(Answered { answer: stream, url, .. }) => (url, self.follow_assignments(stream, opened, lag).await),
+                Ok(Answered { answer: stream, url, .. }) => {
+                    let error = tokio::select! {
+                        error = self.follow_assignments(stream, opened, lag) => error,
+                        // A heartbeat or a report notices a faulty replica sooner than the stream's own timeout.
+                        () = link.wait_until_unresponsive(&url) => link::broken("the replica does not respond to calls"),
+                    };
+                    (url, error)
+                }
                 Err(refusal) => (String::new(), refusal),
             };
             if error.is(SESSION_ENDED.name) {

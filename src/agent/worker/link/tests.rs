@@ -44,6 +44,25 @@ async fn switches_replicas_after_an_internal_error() {
 }
 
 #[tokio::test]
+async fn only_a_call_without_a_response_marks_its_replica_as_unresponsive() {
+    let details = ErrorDetails::with_error_info("NO_LEADER", "remuda", [("outcome".into(), "absent".into())]);
+    let election = Status::with_error_details(Code::Unavailable, "no leader", details);
+    for (failure, expected) in [(election, false), (Status::unavailable("connection reset"), true)] {
+        let link = Link::new(&["a:1".into()]).unwrap();
+        let mut failure = Some(failure);
+        let call = link.call(|_| {
+            std::future::ready(failure.take().map_or(Ok(Response::new(v1::HeartbeatResponse::default())), Err))
+        });
+        let is_unresponsive = tokio::select! {
+            biased;
+            () = link.wait_until_unresponsive("http://a:1") => true,
+            _ = call => false,
+        };
+        assert_eq!(is_unresponsive, expected);
+    }
+}
+
+#[tokio::test]
 async fn reports_succeed_with_and_without_stream_support() {
     for without in [false, true] {
         let registry = Registry::new();
