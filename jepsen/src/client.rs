@@ -66,8 +66,8 @@ mod limits {
     /// The timeout for removing an account, which allows for several elections.
     pub(super) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
     /// The timeout for a client that sends each request only once. A leader that lost its quorum reports this after
-    /// 2.4 s, and the client must still be there to record what it says.
-    pub(super) const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+    /// 1.2 s, and the client must still be there to record what it says.
+    pub(super) const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
     /// The timeout for single-replica clients, short enough that several calls fit into a partition of their replica.
     pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
     /// The factor by which single-replica clients pause longer than others. Their job is to be active during

@@ -266,6 +266,11 @@ impl Settings {
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Problems(problems)) }
     }
 
+    /// Returns `true` if a file, variable or flag has set `key`, and `false` if it has its default.
+    pub fn is_set(&self, key: &str) -> bool {
+        self.origins.contains_key(key)
+    }
+
     /// Overrides the setting `key` with `value`, or records a problem if the value is invalid.
     fn override_setting(
         &mut self,

@@ -154,13 +154,13 @@ remuda_daemon::settings! {
     pub struct RaftSettings in "raft." {
         /// Milliseconds between the leader's heartbeats to its followers.
         heartbeat_ms: u64 = Form::Number { min: 10, max: 10_000 }, Unset::Default("100");
-        /// Shortest election timeout in milliseconds. A follower that gets no heartbeat waits for `election_max_ms`, and
-        /// then for its election timeout. Smaller values replace an unresponsive leader sooner, but cause needless
-        /// elections on a slow network or disk.
-        election_min_ms: u64 = Form::Number { min: 50, max: 60_000 }, Unset::Default("200");
+        /// Shortest election timeout in milliseconds. An election must fit into it: two disk syncs and a round trip. Followers
+        /// replace a silent or stalled leader after half of this time, but no sooner than five heartbeats. If this is unset and
+        /// `election_max_ms` is at most 1000, it is 200.
+        election_min_ms: u64 = Form::Number { min: 50, max: 60_000 }, Unset::Default("1000");
         /// Longest election timeout in milliseconds. Each follower picks a random timeout between the minimum and this
-        /// value. A leader that has had no contact with a majority for twice this time refuses writes.
-        election_max_ms: u64 = Form::Number { min: 60, max: 120_000 }, Unset::Default("400");
+        /// value. A leader that has had no contact with a majority for this time, and at least ten heartbeats, refuses writes.
+        election_max_ms: u64 = Form::Number { min: 60, max: 120_000 }, Unset::Default("1200");
         /// Log entries between two snapshots. Larger values mean fewer snapshots and a longer log on disk.
         snapshot_entries: u64 = Form::Number { min: 10, max: 100_000_000 }, Unset::Default("200000");
         /// The number of log entries to keep after a snapshot covers them. A follower that is further behind receives a
@@ -285,7 +285,12 @@ impl ServerConfig {
     /// Reports every invalid setting with its key and the file and line, variable or flag that set it.
     pub fn load(sources: &Sources) -> Result<Self, ConfigError> {
         let settings = SCHEMA.read(sources)?;
-        let config: Self = settings.build()?;
+        let mut config: Self = settings.build()?;
+        // Settings for release 0.2.0 may set only the maximum, to a value below today's default minimum.
+        if !settings.is_set("raft.election_min_ms") && config.raft.election_max_ms <= config.raft.election_min_ms {
+            const FORMER_DEFAULT_MS: u64 = 200;
+            config.raft.election_min_ms = FORMER_DEFAULT_MS;
+        }
         settings.judge(config.rule_violations())?;
         Ok(config)
     }
@@ -335,11 +340,11 @@ impl ServerConfig {
 
     /// Returns how long a replica may be without a leader before it ends streams and waiting calls.
     ///
-    /// This is two election timeouts, but at least as long as an election normally takes. Otherwise every election
+    /// This is a little more than an election timeout, and at least as long as an election normally takes. Otherwise every election
     /// would make all agents and waiting clients switch replicas at once.
     pub fn contact_lost_after(&self) -> Duration {
         const TYPICAL_ELECTION_TIME: Duration = Duration::from_millis(1_500);
-        TYPICAL_ELECTION_TIME.max(Duration::from_millis(2 * self.raft.election_max_ms))
+        TYPICAL_ELECTION_TIME.max(Duration::from_millis(self.raft.election_max_ms * 5 / 4))
     }
 
     /// Validates the constraints that involve several settings. Returns each violation with the key of the setting to

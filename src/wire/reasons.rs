@@ -105,7 +105,7 @@ macro_rules! reasons {
 reasons! {
     NO_LEADER Unavailable Absent 200
         "The cluster has no leader, or the request was sent to a replica that is not the leader."
-        "Retry with the same request id, at the leader that the error names, if any. If it persists, check that a majority of the replicas is running."
+        "Retry with the same request id, at the leader that the error names, if any. If it persists, check that a majority of the replicas is running. If their disks or network take a second to respond, raise `raft.election_min_ms` and `raft.election_max_ms`."
     NOT_ACCEPTED Unavailable Absent 200
         "The leader did not accept the command, for example because its queue was full or it was stepping down."
         "Retry with the same request id."

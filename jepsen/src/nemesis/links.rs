@@ -16,9 +16,6 @@ use crate::seed::RandomStream;
 /// serve reads: it has no leader lease, and confirms each read with a quorum.
 const IN_FLIGHT_DELAY: Duration = Duration::from_millis(300);
 
-/// The shortest isolation of a leader. It refuses writes after 2.4 s without a quorum, and clients must see it do so.
-const MIN_ISOLATION: Duration = Duration::from_secs(3);
-
 /// The link policy that drops all packets.
 pub(super) const DROP_ALL: Policy = Policy {
     cut: true,
@@ -195,7 +192,6 @@ impl Nemesis<'_> {
 
     pub(super) async fn cut(&mut self, id: u64, duration: Duration, fault: Fault) -> Result<Value> {
         let others: Vec<Node> = self.others(id).map(node).collect();
-        let duration = if fault == Fault::IsolateLeader { duration.max(MIN_ISOLATION) } else { duration };
         let me = node(id);
         let hears = fault == Fault::MuteLeader;
         let speaks = fault == Fault::DeafLeader;

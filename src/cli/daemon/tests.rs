@@ -65,7 +65,7 @@ const SERVER: Daemon = Daemon {
         (&[("tls.cert", "\"/c\""), ("tls.key", "\"/k\"")], "tls.ca"),
         (&[("tls.client_cert", "\"/c\""), ("tls.client_key", "\"/k\"")], "tls.cert"),
         (&[("raft.heartbeat_ms", "200"), ("raft.election_min_ms", "300")], "raft.election_min_ms"),
-        (&[("raft.election_min_ms", "600")], "raft.election_max_ms"),
+        (&[("raft.election_min_ms", "1200")], "raft.election_max_ms"),
         (&[("agents.heartbeat_max_ms", "500")], "agents.heartbeat_max_ms"),
         (&[("shutdown.transfer_ms", "15000")], "shutdown.transfer_ms"),
     ],

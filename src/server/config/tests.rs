@@ -43,7 +43,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
     let config = load(VALID_CONFIG, &environment, &[("raft.heartbeat_ms", "70")]).unwrap();
     assert_eq!(config.raft.heartbeat_ms, 70);
     assert_eq!(config.raft.election_min_ms, 300);
-    assert_eq!(config.raft.election_max_ms, 400);
+    assert_eq!(config.raft.election_max_ms, 1_200);
     assert_eq!(config.client_endpoint(), "127.0.0.1:7400");
     assert_eq!(config.cluster[&2].client.as_deref(), Some("127.0.0.1:7410"));
     assert_eq!(config.cluster[&3].client, None);
@@ -209,4 +209,12 @@ shutdown = { transfer_ms = 0, deadline_ms = 1000 }
 "#;
     let config = load(text, &[], &[]).unwrap();
     assert_eq!((config.raft.election_min_ms, config.watch.ring_events), (300, 1_000));
+}
+
+#[test]
+fn a_short_maximum_election_timeout_keeps_the_minimum_of_earlier_releases() {
+    let minimum = |max| load(VALID_CONFIG, &[], &[("raft.election_max_ms", max)]).unwrap().raft.election_min_ms;
+    assert_eq!([minimum("400"), minimum("1000"), minimum("1001")], [200, 200, 1_000]);
+    let contradictory = [("raft.election_min_ms", "1000"), ("raft.election_max_ms", "400")];
+    assert_eq!(problems(load(VALID_CONFIG, &[], &contradictory))[0].key, "raft.election_max_ms");
 }

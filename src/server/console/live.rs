@@ -254,7 +254,7 @@ impl LiveStream {
         self.state_polled_at = Instant::now();
         let stale = !self.replica.health.has_contact();
         if stale {
-            let age = self.replica.node.clock().contact_age().map_or(0, |age| age.as_millis());
+            let age = self.replica.node.contact_age().map_or(0, |age| age.as_millis());
             self.ready.push_back(format_server_sent_event(
                 "stale",
                 None,

@@ -202,8 +202,9 @@ fn check_leader(facts: &ClusterFacts) -> CheckOutcome {
         return failed(format!("{responding} of {voters} voters respond, but {needed} are needed"), remedy);
     }
     failed(
-        "the serving replica has no contact with a leader".to_owned(),
-        "An election takes a few seconds. If this persists, check the replicas' logs: `journalctl -u remuda-server`",
+        "the serving replica has no contact with a leader that can commit entries".to_owned(),
+        "An election takes a few seconds. If this persists, check the replicas' logs (`journalctl -u remuda-server`), the firewalls \
+         and the MTU between them. If disk syncs or round trips take a second, raise `raft.election_min_ms` and `raft.election_max_ms`",
     )
 }
 
@@ -222,8 +223,8 @@ fn check_failure_tolerance(facts: &ClusterFacts) -> CheckOutcome {
             "{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"
         ),
         format!(
-            "Start {}: `sudo systemctl start remuda-server`. If a machine is gone: `remuda cluster add` a new one, then \
-             `remuda cluster remove` the old one",
+            "Start {}: `sudo systemctl start remuda-server`. If it is running, check its disk and network. If a machine is gone: \
+             `remuda cluster add` a new one, then `remuda cluster remove` the old one",
             format_members(&missing)
         ),
     )

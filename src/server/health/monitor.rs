@@ -116,9 +116,9 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns `true` if this replica is, or is in contact with, a leader that has a quorum.
+    /// Returns `true` if this replica is, or is in contact with, a leader that has a quorum and commits entries.
     pub fn has_contact(&self) -> bool {
-        self.node.clock().contact_age().is_some_and(|age| age <= self.contact_lost_after)
+        self.node.contact_age().is_some_and(|age| age <= self.contact_lost_after)
     }
 
     /// Runs this replica's readiness checks.
@@ -198,7 +198,9 @@ impl HealthMonitor {
             let in_step = status.is_some_and(|status| {
                 let contact = leader_contact_age(self.node.heard_ago(*id), status);
                 let lag = missing_entry_count(acknowledged.get(id).copied(), LogEnds { last: newest, ..log }, status);
-                contact.is_some_and(|age| age <= self.contact_lost_after) && lag <= IN_STEP_ENTRIES
+                contact.is_some_and(|age| age <= self.contact_lost_after)
+                    && lag <= IN_STEP_ENTRIES
+                    && Duration::from_millis(status.stalled_ms) <= self.contact_lost_after
             });
             let seen = last_seen.entry(*id).or_insert_with(|| MemberObservation {
                 in_step: now,

@@ -111,7 +111,7 @@ impl ReplicationMetrics {
         self.applied.set(saturating_i64(status.own.applied));
         self.last_log.set(saturating_i64(status.own.last_log));
         self.snapshot.set(saturating_i64(status.own.snapshot));
-        self.contact_seconds.set(node.clock().contact_age().map_or(f64::INFINITY, |age| age.as_secs_f64()));
+        self.contact_seconds.set(node.contact_age().map_or(f64::INFINITY, |age| age.as_secs_f64()));
         self.disk_low.set(i64::from(status.disk_is_low));
         // Drop the series of former members, and those left over from when this replica was the leader.
         self.lag.clear();

@@ -1,11 +1,11 @@
 //! Tracks log time and the freshness of this replica's contact with the leader. Log time is the cluster's logical
 //! clock, which the leader writes into log entries and by which leases expire.
 //!
-//! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at the leader
-//! lease. It adds nothing while the last quorum acknowledgement is older than the lease, or while writes are rejected
-//! because the replicas have diverged. As a result, worker leases do not expire while they cannot be renewed, wall
-//! clocks do not matter, and log time never runs faster than real time. Followers use the log time of the last append
-//! message that they accepted.
+//! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at half the leader
+//! lease. It adds nothing while the last quorum acknowledgement is older than that, while nothing has committed for as
+//! long, while a majority cannot reach the leader, or while writes are rejected because the replicas have diverged. As a
+//! result, worker leases do not expire while they cannot be renewed, wall clocks do not matter, and log time never runs
+//! faster than real time. Followers use the log time of the last append message that they accepted.
 //!
 //! A new leader continues from the log time in the applied state, not from an earlier leader's messages, because a
 //! leader in between may have stamped a lower time and granted leases based on it. The log time in a message is
@@ -44,6 +44,8 @@ pub struct Clock {
 struct Inner {
     leading: Option<LogTimeAccumulator>,
     contact: Option<LeaderContact>,
+    /// How long this replica has known of uncommitted entries without committing any.
+    commit_stall: Duration,
 }
 
 /// The cluster's logical clock (log time), as advanced by this replica during a term in which it is the leader.
@@ -78,7 +80,7 @@ pub struct Stamp {
 }
 
 impl Clock {
-    /// Creates a clock that pauses while the last quorum acknowledgement is older than `lease`.
+    /// Creates a clock that pauses while the last quorum acknowledgement is older than half of `lease`.
     pub fn new(lease: Duration) -> Clock {
         Clock { lease, inner: Mutex::default() }
     }
@@ -102,13 +104,25 @@ impl Clock {
     /// Returns how long ago this replica last had evidence of a working quorum, or `None` if it never had any.
     ///
     /// On the leader, this is the time since it sent the last request that a quorum acknowledged. On a follower, it is
-    /// the time since the last accepted append message plus the quorum age in that message.
+    /// the time since the last accepted append message plus the quorum age in that message. On either, it is at least the time
+    /// for which commits have stalled, because heartbeats may pass where entries do not.
     pub fn contact_age(&self) -> Option<Duration> {
         let inner = self.inner.lock();
-        match (&inner.leading, inner.contact) {
+        let age = match (&inner.leading, inner.contact) {
             (Some(leading), _) => leading.acked_at.map(|at| at.elapsed()),
             (None, contact) => contact.map(|contact| contact.at.elapsed() + contact.quorum_age),
-        }
+        };
+        age.map(|age| age.max(inner.commit_stall))
+    }
+
+    /// Returns how long this replica has known of uncommitted entries without committing any.
+    pub(crate) fn commit_stall(&self) -> Duration {
+        self.inner.lock().commit_stall
+    }
+
+    /// Records how long this replica has known of uncommitted entries without committing any.
+    pub(crate) fn set_commit_stall(&self, duration: Duration) {
+        self.inner.lock().commit_stall = duration;
     }
 
     /// Returns `true` if this replica is the leader and a quorum has acknowledged it within the lease.
@@ -117,12 +131,12 @@ impl Clock {
         inner.leading.as_ref().is_some_and(|leading| leading.acked_at.is_some_and(|at| at.elapsed() < self.lease))
     }
 
-    /// Returns `true` if this replica is the leader but no quorum has acknowledged it for twice the lease. It cannot
+    /// Returns `true` if this replica is the leader but no quorum has acknowledged it within the lease. It cannot
     /// commit new commands, and the others may have elected a new leader.
     pub fn has_lost_quorum(&self) -> bool {
         let inner = self.inner.lock();
         let acked_at = inner.leading.as_ref().and_then(|leading| leading.acked_at);
-        acked_at.is_some_and(|at| at.elapsed() > self.lease * 2)
+        acked_at.is_some_and(|at| at.elapsed() > self.lease)
     }
 
     /// Returns the term in which this replica is the leader and advances the cluster's logical clock, or `None` if it
@@ -202,12 +216,15 @@ impl Clock {
     }
 
     /// Advances the leader's logical clock by the time since the previous call. `acked_at` is the send time of the last
-    /// request that a quorum acknowledged, and `diverged` is `true` while writes are rejected because the replicas'
-    /// states differ.
-    pub(crate) fn tick(&self, acked_at: Option<Instant>, diverged: bool) {
+    /// request that a quorum acknowledged, and `is_blocked` is `true` while clients cannot renew their leases for
+    /// another reason.
+    pub(crate) fn tick(&self, acked_at: Option<Instant>, is_blocked: bool) {
         let mut inner = self.inner.lock();
+        let now = Instant::now();
+        // Acknowledged heartbeats prove nothing while no entry commits.
+        let acked_at = acked_at.min(now.checked_sub(inner.commit_stall));
         if let Some(leading) = inner.leading.as_mut() {
-            leading.tick(Instant::now(), acked_at, diverged, self.lease);
+            leading.tick(now, acked_at, is_blocked, self.lease / 2);
         }
     }
 }
@@ -231,13 +248,13 @@ impl LogTimeAccumulator {
         LogTime(u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 
-    fn tick(&mut self, now: Instant, acked_at: Option<Instant>, diverged: bool, lease: Duration) {
+    fn tick(&mut self, now: Instant, acked_at: Option<Instant>, is_blocked: bool, max_age: Duration) {
         let since_last_tick = now.saturating_duration_since(self.ticked_at);
         self.ticked_at = now;
         self.acked_at = acked_at;
-        let has_quorum = acked_at.is_some_and(|at| now.saturating_duration_since(at) <= lease);
-        if has_quorum && !diverged {
-            self.elapsed += since_last_tick.min(lease);
+        let has_quorum = acked_at.is_some_and(|at| now.saturating_duration_since(at) <= max_age);
+        if has_quorum && !is_blocked {
+            self.elapsed += since_last_tick.min(max_age);
         } else {
             self.gap = true;
         }
@@ -331,6 +348,22 @@ mod tests {
         clock.begin(3, LogTime(900), None);
         clock.end();
         assert_eq!(clock.now(), LogTime(900), "this replica led in the latest term");
+    }
+
+    #[test]
+    fn heartbeats_do_not_count_as_contact_while_commits_stall() {
+        let stall = LEASE * 3;
+        let leader = Clock::new(LEASE);
+        leader.begin(4, LogTime(100), Some(Instant::now()));
+        leader.set_commit_stall(stall);
+        leader.tick(Some(Instant::now()), false);
+        assert!(leader.has_lost_quorum() && leader.leader_contact().0 >= stall);
+        assert_eq!(leader.stamp(4), Some(Stamp { time: LogTime(100), gap: true }));
+
+        let follower = Clock::new(LEASE);
+        follower.set_commit_stall(stall);
+        follower.record_contact(Instant::now(), Duration::ZERO, 4, LogTime(100));
+        assert!(follower.contact_age() >= Some(stall));
     }
 
     #[test]

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use super::clock::TICK;
 use super::node::Node;
 use super::state::SnapshotDir;
-use super::types::StoredMembership;
+use super::types::{LogId, StoredMembership};
 use super::view::{Leadership, StopReason};
 use crate::failpoint;
 use crate::raft::propose::LeaderHint;
@@ -40,6 +40,8 @@ const MAX_LOG_TIME_LAG: Millis = Millis::secs(10);
 const FAILPOINT_TIME_LEAP: Duration = Duration::from_secs(3_700);
 /// How long the leader waits for one of its own commands to commit before it tries again.
 const INTERNAL_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most that a late tick counts as latency. A longer delay means that the process was suspended, not that it is slow.
+const MAX_LATENESS: Duration = Duration::from_millis(500);
 
 /// Runs the background loop that follows Raft's status and does the leader's periodic work, until the node stops.
 pub(super) async fn run(node: Node) {
@@ -57,12 +59,13 @@ pub(super) async fn run(node: Node) {
         last_leader_term: None,
         outdated_at: 0,
         purge_end: 0,
+        stalled_at: None,
     };
     driver.update_from_raft_metrics();
     loop {
         let waits_for_first_entry = driver.is_elected() && driver.node.clock().leads_in().is_none();
         tokio::select! {
-            _ = ticks.tick() => driver.tick(),
+            due_at = ticks.tick() => driver.tick(due_at.elapsed()),
             changed = metrics.changed() => if changed.is_err() { break },
             _ = applied.changed(), if waits_for_first_entry => {}
             () = shared.rebuild.notified() => driver.replace_snapshot(),
@@ -91,6 +94,8 @@ struct Driver {
     outdated_at: u64,
     /// The highest log index for which a purge has been requested.
     purge_end: u64,
+    /// The commit index at the last tick, if later entries were waiting to be committed.
+    stalled_at: Option<u64>,
 }
 
 impl Driver {
@@ -99,8 +104,11 @@ impl Driver {
     }
 
     /// Does the periodic work: advances the cluster's logical clock, proposes the commands that the leader itself
-    /// issues, and maintains the log and the snapshot.
-    fn tick(&mut self) {
+    /// issues, and maintains the log and the snapshot. `lateness` is the time since the tick was due.
+    fn tick(&mut self, lateness: Duration) {
+        let disk_delay = self.node.log().stalled_for().unwrap_or_default();
+        self.node.inner.leader_link.record_latency(lateness.min(MAX_LATENESS).max(disk_delay));
+        self.measure_commit_stall();
         if let Some(elected) = self.node.election()
             && self.node.clock().leads_in() == Some(elected.term)
         {
@@ -109,12 +117,28 @@ impl Driver {
                 self.node.clock().jump_forward(FAILPOINT_TIME_LEAP);
             }
             let diverged = self.node.read_blocking(|state| state.group().diverged.is_some());
-            self.node.clock().tick(elected.acked_at, diverged);
+            let is_unreachable = self.node.inner.answers.is_leader_unreachable(elected.term, &self.membership);
+            self.node.clock().tick(elected.acked_at, diverged || is_unreachable);
             self.propose_internal_commands(elected.term);
         }
         self.replace_outdated_snapshot();
         self.purge_log();
         self.stop_if_failed();
+    }
+
+    /// Measures how long entries have been waiting without any commit. It counts ticks, so that a process that was suspended does
+    /// not look stalled.
+    fn measure_commit_stall(&mut self) {
+        let (committed, last_known) = {
+            let metrics = self.node.raft().data_metrics();
+            let metrics = metrics.borrow_watched();
+            let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+            (index(metrics.local_committed), index(metrics.last_log).max(index(metrics.cluster_committed)))
+        };
+        let clock = self.node.clock();
+        let is_stalled = committed < last_known && self.stalled_at == Some(committed);
+        clock.set_commit_stall(if is_stalled { clock.commit_stall() + TICK } else { Duration::ZERO });
+        self.stalled_at = (committed < last_known).then_some(committed);
     }
 
     /// Asks openraft to purge the log entries that a snapshot covers and that are not retained for followers.
@@ -215,6 +239,7 @@ impl Driver {
             None => self.node.clock().end(),
         }
         let term = metrics.vote.leader_id.term;
+        self.node.inner.leader_link.term_began(term);
         let me = self.node.replica_id().0;
         let leader = metrics.current_leader.filter(|id| *id != me || elected.is_some()).and_then(|id| {
             let member = self.node.parties().member(id)?;

@@ -1,15 +1,12 @@
-//! Replaces a leader whose process has crashed, without waiting for the election timeout.
+//! Replaces a faulty leader without waiting for Raft's election timeout, which would not even expire while heartbeats arrive.
 //!
-//! When a process dies, the kernel closes its connections and refuses new ones. A follower acts on that in three steps:
+//! 1. Each follower watches its leader's messages, and probes it if its streams close or a call to it is overdue. `monitor`
+//!    decides whether the leader is faulty. If so, the follower reports the leader as *lost* in its status.
+//! 2. The follower polls the other voters until a majority has lost the leader.
+//! 3. The voter with the longest log among them starts an election. A leader that still replicates is first asked to hand over
+//!    instead, because a candidate loses if another follower receives one more entry meanwhile.
 //!
-//! 1. When the leader's last append stream closes, the follower *suspects* the leader and holds back the requests that it would
-//!    forward to it.
-//! 2. It probes the leader's peer port. After several probes in a row have failed outright, it reports the leader as *lost* in its
-//!    status. Any kind of failure counts, because a proxy in front of a dead process accepts connections and then closes them. A
-//!    probe that times out does not count: a host that hangs or vanishes is left to the election timeout.
-//! 3. It polls the other voters. Once a majority has lost the leader, the voter with the longest log among them starts an election.
-//!
-//! Step 3 takes the place of Raft's pre-vote, and the election is started like a leadership transfer, so voters grant it although the
+//! Step 2 takes the place of Raft's pre-vote, and the election is started like a leadership transfer, so voters grant it although the
 //! old leader's lease has not expired. A follower that is mistaken changes nothing in Raft. In particular it keeps its leader lease,
 //! which openraft would not restore for the rest of the term. If any step fails, the regular election timeout still applies.
 //!
@@ -19,238 +16,201 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use remuda_wire::raft::v1 as peer;
-use tokio::sync::watch;
 
 use super::node::Node;
-use super::settings::Timing;
 use super::types::{LogId, ReplicaId, Vote, term_of};
 
-/// How many probes in a row must fail before the leader counts as lost. The first may fail only because it used a connection that
-/// was reset together with the append streams.
-const FAILED_PROBE_THRESHOLD: u32 = 3;
-/// The shortest pause between two probes. The pause grows while the leader stays disconnected.
-const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(3);
-/// The longest pause between two probes.
-const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a probe may take. This is below the connect timeout, so that a host that drops packets never looks like a failure.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+mod link;
+mod monitor;
 
-/// Tracks the leader's append streams to this replica, and whether their closing suggests that the leader has crashed.
-#[derive(Debug, Default)]
-pub(super) struct LeaderLink(watch::Sender<LinkState>);
+use link::Report;
+pub(super) use link::{LeaderLink, OpenStream};
+use monitor::{Fault, LeaderMonitor};
 
-/// The state of the leader's replication streams to this follower, and whether the leader seems to have crashed.
-#[derive(Debug, Default, Clone, Copy)]
-pub(super) struct LinkState {
-    /// The highest term of any append stream so far.
-    term: u64,
-    /// The number of open append streams from the leader of `term`.
-    open_streams: usize,
-    /// Increases whenever the leader connects or disconnects, which makes the results of earlier probes obsolete.
-    generation: u64,
-    verdict: LeaderLiveness,
-}
+/// The shortest pause between two probes or polls. The pause grows while the fault lasts.
+const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(3);
+/// The longest pause between two probes or polls.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a majority waits for the remaining voters, so that two replicas do not each believe that they have the longest log.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long a leader gets to hand over, as a multiple of the failover timeout. Leaders before release 0.3.0 ignore the request.
+const HANDOVER_TIMEOUTS: u32 = 2;
 
-/// A follower's assessment of whether its leader's process is still running.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum LeaderLiveness {
-    /// Nothing suggests that the leader has crashed.
-    #[default]
-    Trusted,
-    /// The leader's append streams have closed, and it has not responded to a probe since.
-    Suspected,
-    /// Probes of the leader's peer port have failed too. `last_log` is the end of this replica's log.
-    Lost { last_log: Option<LogId> },
-}
-
-/// Counts an append stream as open until it is dropped.
-#[derive(Debug)]
-pub(super) struct OpenStream {
-    link: Arc<LeaderLink>,
-    term: u64,
-}
-
-impl LeaderLink {
-    /// Records that the leader of `term` has opened an append stream.
-    pub(super) fn open_stream(self: &Arc<Self>, term: u64) -> OpenStream {
-        self.0.send_if_modified(|state| {
-            if term < state.term {
-                return false;
-            }
-            let open_streams = if term == state.term { state.open_streams + 1 } else { 1 };
-            *state =
-                LinkState { term, open_streams, generation: state.generation + 1, verdict: LeaderLiveness::Trusted };
-            true
-        });
-        OpenStream { link: Arc::clone(self), term }
-    }
-
-    /// Subscribes to changes in the leader's connection to this replica.
-    pub(super) fn subscribe(&self) -> watch::Receiver<LinkState> {
-        self.0.subscribe()
-    }
-
-    /// Returns `true` if the leader of `term` may have crashed.
-    pub(super) fn suspects(&self, term: u64) -> bool {
-        let state = self.0.borrow();
-        state.term == term && state.verdict != LeaderLiveness::Trusted
-    }
-
-    /// Returns the report that tells other replicas that this one considers its leader crashed, or `None` if it does
-    /// not.
-    pub(super) fn report(&self) -> Option<peer::LostLeader> {
-        let state = *self.0.borrow();
-        let LeaderLiveness::Lost { last_log } = state.verdict else { return None };
-        Some(peer::LostLeader {
-            term: state.term,
-            last_log_term: last_log.as_ref().map_or(0, term_of),
-            last_log_index: last_log.map_or(0, |id| id.index),
-        })
-    }
-
-    /// Records whether the leader seems to have crashed, unless it has connected or disconnected since the connection
-    /// counter had the value `generation`.
-    fn set_leader_liveness(&self, generation: u64, verdict: LeaderLiveness) {
-        self.0.send_if_modified(|state| {
-            let changes = state.generation == generation && state.verdict != verdict;
-            if changes {
-                state.verdict = verdict;
-            }
-            changes
-        });
-    }
-}
-
-impl Drop for OpenStream {
-    fn drop(&mut self) {
-        self.link.0.send_if_modified(|state| {
-            if state.term != self.term {
-                return false;
-            }
-            state.open_streams -= 1;
-            if state.open_streams > 0 {
-                return false;
-            }
-            state.generation += 1;
-            state.verdict = LeaderLiveness::Suspected;
-            true
-        });
-    }
-}
-
-/// Investigates each disconnection of a leader, until the node stops.
-pub(super) async fn run(node: Node, timing: Timing) {
+/// Watches each leader in turn, and hands over this replica's own leadership on request, until the node stops.
+pub(super) async fn run(node: Node) {
+    let link = &node.inner.leader_link;
     let watching = async {
-        let mut link = node.inner.leader_link.subscribe();
+        let mut monitored = None;
         loop {
-            let state = *link.borrow_and_update();
-            let investigation = async {
-                if state.verdict == LeaderLiveness::Suspected {
-                    probe_leader_and_fail_over(&node, state, timing).await;
+            let watch_leader = async {
+                if let Some(term) = monitored {
+                    tokio::join!(probe_leader(&node, term), replace_faulty_leader(&node, term));
                 }
                 std::future::pending().await
             };
-            tokio::select! {
+            monitored = tokio::select! {
                 biased;
-                // The sender lives as long as the node.
-                _ = link.wait_for(|now| now.generation != state.generation) => {}
-                () = investigation => {}
-            }
+                next = link.monitored_term_changed(monitored) => next,
+                never = watch_leader => never,
+            };
         }
     };
     tokio::select! {
         biased;
         _ = node.stopped() => {}
         () = watching => {}
+        () = hand_over_on_request(&node) => {}
     }
 }
 
-/// Probes a leader that has disconnected, and starts an election if this replica is to succeed it. Returns when the leader's term is
-/// over, or when regular elections have had time to begin.
-async fn probe_leader_and_fail_over(node: &Node, link: LinkState, timing: Timing) {
-    let started = Instant::now();
-    let set_verdict = |verdict| node.inner.leader_link.set_leader_liveness(link.generation, verdict);
-    let mut failed_probes = 0;
-    while started.elapsed() < timing.election_max * 2 {
-        // Raft handles this request after all entries of the closed streams, so the log does not grow any more.
-        let state = node.read_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await;
-        let Ok((vote, last_log)) = state else { return };
-        if vote.leader_id.term != link.term {
-            return;
+/// Probes the leader of `term` whenever the monitor asks for it. Returns if the term is over.
+async fn probe_leader(node: &Node, term: u64) {
+    let link = &node.inner.leader_link;
+    loop {
+        link.wait_until(LeaderMonitor::needs_probe).await;
+        let Some((vote, _)) = read_vote_and_log(node, term).await else { return };
+        let leader = vote.leader_id.voted_for;
+        let started = Instant::now();
+        while link.read(LeaderMonitor::needs_probe) {
+            link.update(|monitor, now| monitor.probe_sent(term, now));
+            // Any kind of failure counts, because a proxy in front of a dead process accepts connections and then closes them. A
+            // replica that responds but does not lead has been restarted, and so has this one if it was the leader.
+            let is_alive = leader != node.replica_id().0
+                && node.status_of(leader).await.is_ok_and(|status| status.role == "LEADER" || status.term > term);
+            link.update(
+                |monitor, _| if is_alive { monitor.response_received(term) } else { monitor.probe_failed(term) },
+            );
+            pause_before_retry(started).await;
         }
-        match probe_replica(node, vote.leader_id.voted_for).await {
-            ProbeResult::Responded(status) if status.role == "LEADER" || status.term > link.term => {
-                // Keep probing: a leader that is shutting down closes its streams before its port.
-                failed_probes = 0;
-                set_verdict(LeaderLiveness::Trusted);
-            }
-            ProbeResult::TimedOut => {
-                failed_probes = 0;
-                set_verdict(LeaderLiveness::Suspected);
-            }
-            // A replica that responds but does not lead has been restarted.
-            ProbeResult::Responded(_) | ProbeResult::Failed => failed_probes += 1,
-        }
-        if failed_probes >= FAILED_PROBE_THRESHOLD {
-            set_verdict(LeaderLiveness::Lost { last_log });
-            // Waiting for the slower voters keeps two replicas from each believing that they have the longest log.
-            let wait_for_all = started.elapsed() < timing.election_min / 4;
-            if should_replace_leader(node, vote, wait_for_all).await {
-                start_election(node, vote, last_log).await;
-            }
-        }
-        tokio::time::sleep((started.elapsed() / 4).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)).await;
-    }
-    set_verdict(LeaderLiveness::Trusted);
-}
-
-/// The result of asking a replica for its status.
-enum ProbeResult {
-    Responded(Box<peer::StatusResponse>),
-    Failed,
-    TimedOut,
-}
-
-async fn probe_replica(node: &Node, replica: ReplicaId) -> ProbeResult {
-    match tokio::time::timeout(PROBE_TIMEOUT, node.status_of(replica)).await {
-        Ok(Ok(status)) => ProbeResult::Responded(Box::new(status)),
-        Ok(Err(_)) => ProbeResult::Failed,
-        Err(_) => ProbeResult::TimedOut,
     }
 }
 
-/// Polls the other voters. Returns `true` if this replica should replace the leader that `vote` names.
-async fn should_replace_leader(node: &Node, vote: Vote, wait_for_all: bool) -> bool {
+/// Whenever the leader of `term` is faulty, tries to replace it together with the other voters. Returns if the term is over.
+async fn replace_faulty_leader(node: &Node, term: u64) {
+    let link = &node.inner.leader_link;
+    loop {
+        link.wait_until(|monitor, now| monitor.fault(now).is_some()).await;
+        let lost_at = Instant::now();
+        let mut handover_requested_at = None;
+        while let Some(fault) = link.read(LeaderMonitor::fault) {
+            let Some((vote, last_log)) = read_vote_and_log(node, term).await else { return };
+            let lost_leader = peer::LostLeader {
+                term,
+                last_log_term: last_log.as_ref().map_or(0, term_of),
+                last_log_index: last_log.map_or(0, |id| id.index),
+            };
+            link.set_report(Some(Report { lost_leader, wants_leadership: handover_requested_at.is_some() }));
+            let successor = find_successor(node, vote, fault, lost_at).await;
+            // The poll has measured the network, which may show that the leader is no slower than the others.
+            if let (Some(successor), Some(fault)) = (successor, link.read(LeaderMonitor::fault)) {
+                let is_handover_pending = fault.leader_replicates() && {
+                    link.set_report(Some(Report { lost_leader, wants_leadership: true }));
+                    handover_requested_at.get_or_insert_with(Instant::now).elapsed()
+                        < link.timeout() * HANDOVER_TIMEOUTS
+                };
+                if successor == node.replica_id().0 && !is_handover_pending {
+                    start_election(node, vote, last_log, fault).await;
+                }
+            }
+            pause_before_retry(lost_at).await;
+        }
+        link.set_report(None);
+    }
+}
+
+/// Transfers this replica's leadership to each follower that asks for it.
+async fn hand_over_on_request(node: &Node) {
+    let mut requests = node.inner.answers.handover_requests();
+    while requests.changed().await.is_ok() {
+        let Some(request) = *requests.borrow_and_update() else { continue };
+        if node.election().is_none_or(|elected| elected.term != request.term) {
+            continue;
+        }
+        tracing::warn!(term = request.term, "a majority cannot reach this leader, or finds that it keeps pausing");
+        let deadline = Instant::now() + node.inner.leader_link.timeout() * HANDOVER_TIMEOUTS;
+        // A leader that cannot be reached does not hear from its successor either.
+        if let Err(error) = node.transfer_leader(Some(remuda_registry::ReplicaId(request.follower)), deadline).await {
+            tracing::info!(%error, "the handover was not confirmed");
+        }
+    }
+}
+
+async fn pause_before_retry(first_attempt_at: Instant) {
+    tokio::time::sleep((first_attempt_at.elapsed() / 4).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL)).await;
+}
+
+/// Returns this replica's vote and the end of its log, after Raft has handled all messages so far. Returns `None` if `term` is
+/// over or Raft has stopped.
+async fn read_vote_and_log(node: &Node, term: u64) -> Option<(Vote, Option<LogId>)> {
+    loop {
+        let (vote, last_log) =
+            node.read_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.ok()?;
+        if vote.leader_id.term >= term {
+            return (vote.leader_id.term == term).then_some((vote, last_log));
+        }
+        // The first message of the term is still on its way to Raft.
+        tokio::time::sleep(MAX_RETRY_INTERVAL).await;
+    }
+}
+
+/// Polls the other voters. Returns the replica that should replace the leader that `vote` names, or `None` unless a majority has
+/// lost it.
+async fn find_successor(node: &Node, vote: Vote, fault: Fault, lost_at: Instant) -> Option<ReplicaId> {
     let me = node.replica_id().0;
     let term = vote.leader_id.term;
     let membership = node.raft().server_metrics().borrow_watched().membership_config.clone();
-    let voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
-    if !voters.contains(&me) {
-        return false;
+    let mut others: BTreeSet<ReplicaId> = membership.voter_ids().collect();
+    let needed = others.len() / 2;
+    // A single voter elects itself anyway.
+    if !others.remove(&me) || others.is_empty() {
+        return None;
     }
-    let others = voters.into_iter().filter(|id| *id != me && *id != vote.leader_id.voted_for);
-    let probes = join_all(others.map(|id| async move { (id, probe_replica(node, id).await) })).await;
-    let mut reports: BTreeMap<_, _> = node.inner.leader_link.report().map(|own| (me, own)).into_iter().collect();
-    for (id, probe) in probes {
-        match probe {
-            ProbeResult::Responded(status) if status.term > term => return false,
-            ProbeResult::Responded(status) => match status.lost_leader.filter(|report| report.term == term) {
-                Some(report) => drop(reports.insert(id, report)),
-                None if wait_for_all => return false,
-                None => {}
-            },
-            ProbeResult::TimedOut if wait_for_all => return false,
-            ProbeResult::TimedOut | ProbeResult::Failed => {}
+    // A crashed leader may have been restarted, and then counts like any other voter.
+    if fault != Fault::Crashed {
+        others.remove(&vote.leader_id.voted_for);
+    }
+    let statuses = poll_voters(node, others, needed, term).await;
+    let mut reports = BTreeMap::from([(me, node.inner.leader_link.report()?)]);
+    for (id, status) in statuses {
+        match status.lost_leader.filter(|report| report.term == term) {
+            _ if status.term > term => return None,
+            Some(report) => drop(reports.insert(id, report)),
+            None if lost_at.elapsed() < STRAGGLER_TIMEOUT => return None,
+            None => {}
         }
     }
-    choose_successor(&reports, membership.get_joint_config()) == Some(me)
+    choose_successor(&reports, membership.get_joint_config())
+}
+
+/// Tells `voters` that this replica has lost the leader of `term`, and returns their statuses. Once `needed` of them have
+/// responded, the rest get only a short time.
+async fn poll_voters(
+    node: &Node,
+    voters: BTreeSet<ReplicaId>,
+    needed: usize,
+    term: u64,
+) -> Vec<(ReplicaId, peer::StatusResponse)> {
+    let started = Instant::now();
+    let calls = voters.into_iter().map(|id| async move { (id, node.request_status(id, term).await) });
+    let mut calls: FuturesUnordered<_> = calls.collect();
+    let mut statuses = Vec::new();
+    while statuses.len() < needed {
+        let Some((id, result)) = calls.next().await else { return statuses };
+        statuses.extend(result.map(|status| (id, status)));
+    }
+    node.inner.leader_link.record_latency(started.elapsed());
+    let deadline = tokio::time::Instant::now() + STRAGGLER_TIMEOUT;
+    while let Ok(Some((id, result))) = tokio::time::timeout_at(deadline, calls.next()).await {
+        statuses.extend(result.map(|status| (id, status)));
+    }
+    statuses
 }
 
 /// Chooses the voter with the longest log among those that have lost the leader, and of equal logs the lowest id. Returns `None`
@@ -268,12 +228,19 @@ fn choose_successor(
     best.map(|(id, _)| *id)
 }
 
-/// Starts an election that overrides the voters' leader leases. openraft ignores the request if the vote has changed meanwhile.
-async fn start_election(node: &Node, vote: Vote, last_log: Option<LogId>) {
+/// Starts an election that overrides the voters' leader leases.
+async fn start_election(node: &Node, vote: Vote, last_log: Option<LogId>, fault: Fault) {
     let term = vote.leader_id.term;
-    tracing::warn!(leader = vote.leader_id.voted_for, term, "a majority has lost the leader: starting an election");
-    let request = TransferLeaderRequest::new(vote, node.replica_id().0, last_log);
+    let leader = vote.leader_id.voted_for;
+    tracing::warn!(leader, term, ?fault, "a majority has lost the leader: starting an election");
     // The driver reports it if Raft has stopped.
+    if !vote.is_committed() {
+        // This replica follows nobody in this term. If it was the leader, the voters' leases do not apply to it.
+        let _ = node.raft().trigger().elect(false).await;
+        return;
+    }
+    // openraft ignores this request if the vote has changed meanwhile.
+    let request = TransferLeaderRequest::new(vote, node.replica_id().0, last_log);
     if let Ok(Err(error)) = node.raft().handle_transfer_leader(request).await {
         tracing::debug!(%error, term, "the election did not start");
     }
@@ -306,26 +273,5 @@ mod tests {
         assert_eq!(choose(&two, &[&[1, 2, 3, 4]]), None);
         assert_eq!(choose(&two, &[&[1, 2, 3, 4, 5]]), None);
         assert_eq!(choose(&two, &[&[1, 2, 3], &[1, 2, 4]]), None, "a joint membership needs both majorities");
-    }
-
-    #[test]
-    fn the_leader_is_suspected_only_while_all_its_streams_are_closed() {
-        let link = Arc::new(LeaderLink::default());
-        let former_leader = link.open_stream(6);
-        let heartbeats = link.open_stream(7);
-        let entries = link.open_stream(7);
-        drop(former_leader);
-        drop(heartbeats);
-        assert!(!link.suspects(7));
-        drop(entries);
-        assert!(link.suspects(7));
-        let _late = link.open_stream(6);
-        assert!(link.suspects(7), "a stream of an earlier term says nothing about this leader");
-
-        let generation = link.0.borrow().generation;
-        let _reconnected = link.open_stream(7);
-        link.set_leader_liveness(generation, LeaderLiveness::Lost { last_log: None });
-        assert!(!link.suspects(7), "a probe from before the reconnection is obsolete");
-        assert_eq!(link.report(), None);
     }
 }

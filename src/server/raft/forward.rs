@@ -40,6 +40,7 @@ impl Node {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
             let call = client.read_index(peer::ReadIndexRequest { caller: Some(caller), timeout_ms });
+            let call = self.inner.leader_link.observe_call(leader.term, call);
             let mut leadership = self.leadership();
             let replaced = async { leadership.wait_for(|now| now.leader.as_ref() != Some(&leader)).await.is_ok() };
             tokio::select! {
@@ -77,6 +78,7 @@ impl Node {
         };
         let (mut client, caller) = self.peer_client(leader.id.0).map_err(|_| no_leader())?;
         let call = client.relay(peer::RelayRequest { caller: Some(caller), beats, waiting });
+        let call = self.inner.leader_link.observe_call(leader.term, call);
         match tokio::time::timeout_at(deadline.into(), call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(_)) => Err(no_leader()),
@@ -130,9 +132,15 @@ impl Node {
 
     /// Asks another member for its status.
     pub(super) async fn status_of(&self, id: u64) -> Result<peer::StatusResponse, String> {
+        self.request_status(id, 0).await
+    }
+
+    /// Asks another member for its status, and tells it that this replica has lost the leader of `lost_leader_term`, unless that
+    /// is 0.
+    pub(super) async fn request_status(&self, id: u64, lost_leader_term: u64) -> Result<peer::StatusResponse, String> {
         let (mut client, caller) = self.peer_client(id)?;
         let sent_at = Instant::now();
-        let call = client.status(peer::StatusRequest { caller: Some(caller) });
+        let call = client.status(peer::StatusRequest { caller: Some(caller), lost_leader_term });
         let result = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
         let status = result.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
         self.inner.wall_clocks.record_sample(id, status.wall_unix_ms, sent_at, Instant::now());
@@ -145,7 +153,10 @@ impl Node {
     pub(super) fn own_status(&self) -> peer::StatusResponse {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let (applied, digest) = run_blocking(|| self.inner.shared.standing());
-        let age = self.inner.clock.contact_age();
+        let age = self.contact_age();
+        // A follower that receives heartbeats but no entries, or that cannot call the leader, makes no progress either.
+        let cut_off_for = self.inner.clock.commit_stall().max(self.inner.leader_link.unreachable_for());
+        let cut_off_ms = u64::try_from(cut_off_for.as_millis()).unwrap_or(u64::MAX);
         peer::StatusResponse {
             role: format!("{:?}", metrics.state).to_uppercase(),
             term: metrics.current_term,
@@ -164,7 +175,7 @@ impl Node {
             certificate_problem: run_blocking(|| self.inner.transport.problem()).unwrap_or_default(),
             host: self.inner.host.get().map(|probe| probe()),
             wall_unix_ms: wall_ms(),
-            stalled_ms: self.inner.stalled_ms.load(Ordering::Relaxed),
+            stalled_ms: self.inner.stalled_ms.load(Ordering::Relaxed).max(cut_off_ms),
             lost_leader: self.inner.leader_link.report(),
         }
     }

@@ -146,7 +146,7 @@ fn choose_promotion(
     let is_ready = |id: &ReplicaId| {
         progress.get(id).is_some_and(|member| member.was_in_step && member.caught_up && member.is_in_step())
     };
-    let (ready, behind): (Vec<ReplicaId>, Vec<ReplicaId>) = membership.learner_ids().partition(is_ready);
+    let (ready, behind): (Vec<ReplicaId>, Vec<ReplicaId>) = membership.non_write_voter_ids().partition(is_ready);
     let mut count = ready.len().min(limits::MAX_VOTERS.saturating_sub(voters.len()));
     if !behind.is_empty() && (voters.len() + count).is_multiple_of(2) {
         count = count.saturating_sub(1);

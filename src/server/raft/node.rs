@@ -85,7 +85,7 @@ pub(super) struct Inner {
     pub(super) stalled_ms: AtomicU64,
     /// The record of the latest request that each follower has acknowledged.
     pub(super) answers: Arc<Answers>,
-    /// Tells a follower whether its leader may have crashed.
+    /// Tells a follower whether its leader is faulty.
     pub(super) leader_link: Arc<LeaderLink>,
     pub(super) parties: Arc<Parties>,
     pub(super) channels: Arc<Channels>,
@@ -207,6 +207,17 @@ impl Node {
     /// Returns the clock that tracks the cluster's logical time and this replica's contact with the leader.
     pub fn clock(&self) -> &Clock {
         &self.inner.clock
+    }
+
+    /// Returns how long ago this replica last had evidence that it can serve calls, or `None` if it never had any. That takes a
+    /// leader that has a quorum, commits entries and responds to this replica.
+    pub(crate) fn contact_age(&self) -> Option<Duration> {
+        self.inner.clock.contact_age().map(|age| age.max(self.inner.leader_link.unreachable_for()))
+    }
+
+    /// Returns `true` if this replica has been out of contact for so long that a faulty leader may have been replaced.
+    pub(crate) fn may_be_outdated(&self) -> bool {
+        self.contact_age().is_none_or(|age| age > self.inner.leader_link.timeout())
     }
 
     /// Returns the wall-clock time that most replicas agree on, since this replica's own clock may be wrong. The result

@@ -204,8 +204,8 @@ impl Node {
         results
     }
 
-    /// Returns where the leader is. Waits a moment if none is known or the known one may have crashed, so that an election costs
-    /// its callers no retry.
+    /// Returns where the leader is. Waits a moment if none is known or the known one is suspected, so that an election costs
+    /// its callers no retry. A replica that has been out of contact for longer than an election takes does not wait.
     pub(super) async fn leader_location(&self, deadline: Instant) -> Option<LeaderLocation> {
         let mut leadership = self.leadership();
         let mut link = self.inner.leader_link.subscribe();
@@ -226,8 +226,9 @@ impl Node {
                 }
             }
         };
-        let wait_until = deadline.min(Instant::now() + LEADER_WAIT_TIMEOUT);
-        tokio::time::timeout_at(wait_until.into(), located).await.ok()?
+        let is_cut_off = self.contact_age().is_some_and(|age| age > self.inner.clock.lease() * 2);
+        let wait = if is_cut_off { Duration::ZERO } else { LEADER_WAIT_TIMEOUT };
+        tokio::time::timeout_at(deadline.min(Instant::now() + wait).into(), located).await.ok()?
     }
 
     /// Waits until this replica accepts commands, if it has just won an election. Its followers learn of the election, and forward
@@ -266,7 +267,13 @@ impl Node {
         let frame = frame.into();
         let account_secret_sha256 = secret.into();
         let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
-        let sent = tokio::time::timeout_at(deadline.into(), self.send_to_leader(leader, proposal)).await;
+        let term = leader.term;
+        let call = self.inner.leader_link.observe_call(term, self.send_to_leader(leader, proposal));
+        let sent = tokio::select! {
+            biased;
+            sent = tokio::time::timeout_at(deadline.into(), call) => sent,
+            () = self.wait_until_replaced(term) => Ok(Err(outcome_unknown("the leader was replaced before it responded"))),
+        };
         match sent.unwrap_or_else(|_| Err(outcome_unknown("the deadline passed before the leader answered"))) {
             Ok(results) => {
                 let mut results: Vec<_> = results.iter().map(|bytes| proposal_response::decode(bytes)).collect();
@@ -275,6 +282,14 @@ impl Node {
             }
             Err(error) => vec![Err(error); count],
         }
+    }
+
+    /// Waits until the leader of `term` has been replaced, but at least for as long as a healthy leader may need to respond to a
+    /// call after it has handed over.
+    async fn wait_until_replaced(&self, term: u64) {
+        tokio::time::sleep(self.inner.leader_link.timeout() / 2).await;
+        // The sender lives as long as the node.
+        let _ = self.leadership().wait_for(|now| now.term > term).await;
     }
 
     /// Sends `proposal` to the leader and returns the encoded results. Uses the shared proposal stream, or a unary call

@@ -1,19 +1,15 @@
-//! Tracks the latest time at which a quorum is known to have followed this leader. Linearizable reads, the cluster's
-//! logical clock and the leader's membership reports all depend on it.
+//! Tracks what a leader learns from its followers' responses: the latest time at which a quorum is known to have followed it, and
+//! whether they find it faulty. The cluster's logical clock and the leader's membership reports depend on this.
 //!
-//! openraft tracks this too, but less precisely. It lets a response cover every request that ends at the same entry or
-//! earlier. A request that carries only a commit index ends at the same entry as the request before it, so the response
-//! to the older request also counts for the newer one. A leader that was paused could then find old responses when it
-//! resumes, although another leader has been elected meanwhile, and would serve stale reads.
-//!
-//! Here, each response counts only for its own request, as of the time just before that request was sent.
+//! Each response counts only for its own request, as of the time just before that request was sent. A leader that was paused
+//! therefore does not take the old responses that it finds for recent ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 use super::types::{ReplicaId, StoredMembership, TypeConfig};
 
@@ -26,11 +22,20 @@ pub struct Sent {
     pub at: Instant,
 }
 
+/// A follower's request to take over from the leader of `term`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HandoverRequest {
+    pub(super) follower: ReplicaId,
+    pub(super) term: u64,
+}
+
 /// Records the most recent request that each follower has acknowledged.
 #[derive(Debug, Default)]
 pub struct Answers {
     newest: Mutex<BTreeMap<ReplicaId, Sent>>,
-    changed: Notify,
+    /// The followers whose last response said that they cannot reach the leader, with that leader's term.
+    cannot_reach_leader: Mutex<BTreeMap<ReplicaId, u64>>,
+    handover: watch::Sender<Option<HandoverRequest>>,
 }
 
 impl Answers {
@@ -45,8 +50,6 @@ impl Answers {
         if (known.term, known.at) < (sent.term, sent.at) {
             *known = sent;
         }
-        drop(newest);
-        self.changed.notify_one();
     }
 
     /// Returns the age of the last request that `follower` acknowledged in `term`, or `None` if it has acknowledged
@@ -75,9 +78,31 @@ impl Answers {
         membership.get_joint_config().iter().map(by_majority).min().flatten()
     }
 
-    /// Waits until the next response is recorded. Only one task may wait at a time.
-    pub async fn changed(&self) {
-        self.changed.notified().await;
+    /// Records whether `follower` says that its calls to the leader of `term` get no response.
+    pub(super) fn record_cannot_reach_leader(&self, follower: ReplicaId, term: u64, cannot_reach: bool) {
+        let mut followers = self.cannot_reach_leader.lock();
+        if cannot_reach {
+            followers.insert(follower, term);
+        } else {
+            followers.remove(&follower);
+        }
+    }
+
+    /// Returns `true` if a majority of the voters says that it cannot reach the leader of `term`.
+    pub(super) fn is_leader_unreachable(&self, term: u64, membership: &StoredMembership) -> bool {
+        let followers = self.cannot_reach_leader.lock();
+        let count = membership.voter_ids().filter(|id| followers.get(id) == Some(&term)).count();
+        count > membership.voter_ids().count() / 2
+    }
+
+    /// Passes a follower's request on to the subscribers of [`Answers::handover_requests`].
+    pub(super) fn request_handover(&self, request: HandoverRequest) {
+        self.handover.send_replace(Some(request));
+    }
+
+    /// Subscribes to the followers' requests to take over.
+    pub(super) fn handover_requests(&self) -> watch::Receiver<Option<HandoverRequest>> {
+        self.handover.subscribe()
     }
 }
 
@@ -114,6 +139,18 @@ mod tests {
         assert!(answers.age(2, 3).is_some_and(|age| age >= Duration::from_secs(900)) && answers.age(2, 4).is_none());
         answer(2, 3, 80);
         assert_eq!(followed(3, &[&[1, 2, 3]]), Some(at(100)), "answers over two connections may cross");
+    }
+
+    #[test]
+    fn the_leader_is_unreachable_only_while_a_majority_says_so() {
+        let answers = Answers::default();
+        let is_unreachable = |term| answers.is_leader_unreachable(term, &members(&[&[1, 2, 3]]));
+        answers.record_cannot_reach_leader(2, 3, true);
+        assert!(!is_unreachable(3));
+        answers.record_cannot_reach_leader(3, 3, true);
+        assert!(is_unreachable(3) && !is_unreachable(4));
+        answers.record_cannot_reach_leader(2, 3, false);
+        assert!(!is_unreachable(3));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! A leader may have been deposed without knowing it. Before a read, a quorum therefore confirms its leadership, at a
 //! revision that includes every write acknowledged before the read began. Reads that arrive during a confirmation wait
-//! for the next one. Leader leases are not used, because a follower that restarts forgets that it granted one.
+//! for the next one. Leader leases are not used, because `failover` replaces a leader before its lease has expired.
 //!
 //! # Invariants
 //! * The confirmation for a read began after the read arrived.
@@ -10,13 +10,11 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use remuda_registry::Revision;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Raft;
-use super::quorum::Answers;
 use super::types::term_of;
 use super::view::ReadError;
 
@@ -75,39 +73,14 @@ async fn run(
 /// Confirms with a quorum that this replica is the leader, and returns a revision that includes every acknowledged
 /// write.
 ///
-/// openraft's own confirmation may rely on a response to an earlier request (see `quorum`). This function therefore
-/// also waits until a quorum has acknowledged requests sent after the call began. openraft sends those as heartbeats
-/// for each confirmation.
-///
 /// # Errors
 /// Returns [`ReadError::NoLeader`] if this replica is not the leader.
-pub async fn ask_quorum(raft: &Raft, answers: &Answers) -> ReadConfirmation {
-    let asked = Instant::now();
-    let no_leader = ReadError::NoLeader { hint: None };
-    let (revision, term) = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-        Ok(linearizer) => {
-            // This id belongs to the current leader's term, because it is the leader's first entry or a later one.
-            let id = linearizer.read_log_id().log_id();
-            (Revision(id.index), term_of(id))
-        }
-        Err(_) => return Err(no_leader),
-    };
-    let mut metrics = raft.server_metrics();
-    loop {
-        // The metrics may lack the latest membership change. That is safe, because the majorities before and after a
-        // change overlap.
-        let now = metrics.borrow_watched().clone();
-        if answers.followed_at(now.id, term, &now.membership_config) >= Some(asked) {
-            return Ok((revision, term));
-        }
-        if now.vote.leader_id.term > term {
-            return Err(no_leader);
-        }
-        tokio::select! {
-            () = answers.changed() => {}
-            changed = metrics.changed() => if changed.is_err() { return Err(ReadError::Stopping) },
-        }
-    }
+pub async fn ask_quorum(raft: &Raft) -> ReadConfirmation {
+    let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+    let read_log_id = confirmed.map_err(|_| ReadError::NoLeader { hint: None })?.read_log_id();
+    // This id belongs to the current leader's term, because it is the leader's first entry or a later one.
+    let id = read_log_id.log_id();
+    Ok((Revision(id.index), term_of(id)))
 }
 
 #[cfg(test)]

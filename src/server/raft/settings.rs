@@ -73,7 +73,7 @@ impl NodeSettings {
 /// Raft's heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// The interval between heartbeats. It is also their timeout, so it should exceed the disk's slowest sync.
+    /// The interval between heartbeats.
     pub heartbeat: Duration,
     /// The minimum time without contact with a leader before an election starts.
     pub election_min: Duration,
@@ -85,9 +85,21 @@ impl Default for Timing {
     fn default() -> Timing {
         Timing {
             heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(200),
-            election_max: Duration::from_millis(400),
+            election_min: Duration::from_millis(1_000),
+            election_max: Duration::from_millis(1_200),
         }
+    }
+}
+
+impl Timing {
+    /// Returns how long followers that are fast themselves tolerate a silent or stalled leader. See `failover`.
+    pub(super) fn failover_timeout(self) -> Duration {
+        (self.election_min / 2).max(self.heartbeat * 5)
+    }
+
+    /// Returns how long a leader waits for acknowledgements before it gives up on its quorum, or on a stream to a follower.
+    pub(super) fn acknowledgement_timeout(self) -> Duration {
+        self.election_max.max(self.failover_timeout() * 2)
     }
 }
 
@@ -106,8 +118,11 @@ pub(super) fn openraft_config(settings: &NodeSettings) -> Result<Config, ConfigE
         heartbeat_min_interval: Some(millis(timing.heartbeat) / 2),
         // A rejoining replica must not raise the term.
         enable_pre_vote: Some(true),
-        // A restarted leader may have sent entries that it never stored, so it must win a new election.
+        // A restarted leader that campaigned at once would compete with the successor that `failover` has chosen.
         enable_leader_restore: Some(false),
+        // `failover` replaces a leader before its lease has expired, so every read must be confirmed by a quorum.
+        enable_local_lease_read: Some(false),
+        enable_relaxed_read: Some(false),
         // Without this, the heartbeats of a leader that has lost its quorum would keep the others from starting an
         // election.
         quorum_loss_probe_interval: Some(millis(timing.election_max) * 2),
@@ -118,7 +133,7 @@ pub(super) fn openraft_config(settings: &NodeSettings) -> Result<Config, ConfigE
         // openraft keeps the whole log until the driver asks it to purge (see `purge.rs`).
         max_in_snapshot_log_to_keep: u64::MAX,
         install_snapshot_timeout: 60_000,
-        backoff: "50ms 100ms 200ms ...1s".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...1s".to_owned()),
         ..Config::default()
     };
     config.validate()

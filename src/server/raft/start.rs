@@ -27,6 +27,7 @@ use super::batch::Batcher;
 use super::bootstrap::Founders;
 use super::clock::Clock;
 use super::data_dir::{DataDir, DataDirError};
+use super::failover::LeaderLink;
 use super::introduction::Introduction;
 use super::members::reconciler::{self, Reconciler};
 use super::net::addresses::{self, PeerAddresses};
@@ -176,7 +177,7 @@ impl Node {
         *slot.write() = Some(node.clone());
         server.disarm();
         tokio::spawn(driver::run(node.clone()));
-        tokio::spawn(failover::run(node.clone(), settings.timing));
+        tokio::spawn(failover::run(node.clone()));
         tokio::spawn(addresses::run_discovery(node.clone()));
         tokio::spawn(reconciler::run(node.clone()));
         if let Some(members) = members {
@@ -264,9 +265,9 @@ async fn build_node(
     let identity = opened.folder.identity;
     let cluster = opened.shared.read(cluster_of);
     parties.learn(cluster, opened.shared.membership());
-    let clock = Arc::new(Clock::new(settings.timing.election_max));
+    let clock = Arc::new(Clock::new(settings.timing.acknowledgement_timeout()));
     let metrics = opened.shared.metrics().clone();
-    let stall = StallTimeout { after: settings.timing.election_max * 2, count: metrics.append_stalls.clone() };
+    let stall = StallTimeout { after: clock.lease(), count: metrics.append_stalls.clone() };
     let answers = Arc::new(Answers::default());
     let purge = Arc::new(PurgePolicy::new(settings.log_keep));
     let network = Network {
@@ -280,13 +281,14 @@ async fn build_node(
         pending: metrics.pending.clone(),
     };
     let handle = opened.log.handle();
+    let (stored_term, _) = opened.log.promises();
     let machine = StateMachine::new(Arc::clone(&opened.shared), handle.clone());
     let raft = Raft::build(identity.replica, config, network, opened.log, machine).await;
     let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
-    let asked = (raft.clone(), Arc::clone(&answers));
+    let confirming = raft.clone();
     let quorum_confirmations = ReadIndex::start(move || {
-        let (raft, answers) = asked.clone();
-        Box::pin(async move { ask_quorum(&raft, &answers).await })
+        let raft = confirming.clone();
+        Box::pin(async move { ask_quorum(&raft).await })
     });
     let inner = Inner {
         batcher: Batcher::start(raft.clone(), Arc::clone(&clock), metrics),
@@ -298,7 +300,7 @@ async fn build_node(
         wall_clocks: WallClocks::new(identity.replica),
         stalled_ms: AtomicU64::new(0),
         answers,
-        leader_link: Arc::default(),
+        leader_link: Arc::new(LeaderLink::new(settings.timing.failover_timeout(), stored_term)),
         parties,
         channels,
         proposals: Proposals::default(),

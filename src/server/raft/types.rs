@@ -26,7 +26,6 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = Member,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
-        AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
 /// A replica's id within its cluster. It is never reused for another data directory. The replicas that create the
@@ -38,7 +37,7 @@ pub const ASSIGNED_FROM: ReplicaId = 1_000;
 /// A log entry, consisting of a log id and an [`EntryPayload`].
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
 /// The content of a log entry: blank, a membership or a [`Payload`].
-pub type EntryPayload = openraft::EntryPayload<Payload, ReplicaId, Member>;
+pub type EntryPayload = openraft::EntryPayload<Payload, Membership>;
 /// The term and index that identify a log entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// The leader part of a [`LogId`], which is just the term.

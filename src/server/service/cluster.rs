@@ -122,17 +122,16 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
     call!(ClusterService, list_needs, v1::ListNeedsRequest, v1::ListNeedsResponse, |service, request, deadline| {
         needs::list_operator_problems(&service.replica, &request, deadline)
     });
-    method!(ClusterService, get_time, v1::GetTimeRequest, v1::GetTimeResponse, |service, request| {
-        let deadline = Deadline::of(&request, Duration::ZERO);
+    method!(ClusterService, get_time, v1::GetTimeRequest, v1::GetTimeResponse, |service, _request| {
+        let replica = &service.replica;
         // Log time is valid only while it comes from a live leader.
-        while service.replica.check_contact().is_err() || service.replica.node.clock().now().0 == 0 {
-            if Instant::now() >= deadline {
-                return Err(service.replica.status(Failure::new(reasons::NO_LEADER, "no leader is known")));
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        if replica.check_contact().is_err() || replica.node.clock().now().0 == 0 {
+            return Err(replica.status(Failure::new(reasons::NO_LEADER, "no leader is known")));
         }
-        let revision = service.replica.node.applied().borrow().revision;
-        Ok(Response::new(v1::GetTimeResponse { header: Some(service.replica.header(revision, false)) }))
+        let revision = replica.node.applied().borrow().revision;
+        Ok(Response::new(v1::GetTimeResponse {
+            header: Some(replica.header(revision, replica.node.may_be_outdated())),
+        }))
     });
     method!(
         ClusterService,

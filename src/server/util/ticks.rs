@@ -1,7 +1,6 @@
 //! Aligns the timers of all periodic loops in the process.
 //!
-//! Waking an idle CPU costs far more than the work that these loops do, so they all wake at the same instants. Most
-//! remaining wakeups of an idle replica come from openraft's own timer, which ticks five times per heartbeat interval.
+//! Waking an idle CPU costs far more than the work that these loops do, so they all wake at the same instants.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -30,7 +30,7 @@ const FAULT_DURATION: Duration = Duration::from_secs(3);
 /// The granularity of log time. A grant is stamped with the previous tick, so up to this much of a lease may have
 /// passed when it begins. Clients subtract one tick for the same reason.
 const TICK: Duration = Duration::from_millis(100);
-/// How long log time may keep advancing after the last contact with a quorum: the leader lease plus one tick.
+/// How long log time may keep advancing after the last contact with a quorum: half the leader lease plus a few ticks.
 const LOG_TIME_OVERRUN: Duration = Duration::from_millis(900);
 
 /// Checks that a lease that its client keeps renewing survives `fault`, and for longer than its TTL afterward.

@@ -24,7 +24,11 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
     let stranger = [("account", "nobody".into()), ("account_secret_sha256", bytes(&[1; 32]))];
     vec![
         identify,
-        with_body("Append").any("quorum_age_ms", trusted).any("log_time_ms", trusted).any("published", trusted),
+        with_body("Append")
+            .any("quorum_age_ms", trusted)
+            .any("log_time_ms", trusted)
+            .any("published", trusted)
+            .any("commit_stall_ms", trusted),
         with_body("Vote"),
         with_body("PreVote"),
         snapshot(world),
@@ -49,7 +53,7 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .any("beats[].agent_id", "one that is not known has ended")
             .any("beats[].session", "one that is not known has ended")
             .any("beats[].age_ms", "an old one counts for nothing"),
-        call("Status", json!({})).member_caller_cases("caller"),
+        call("Status", json!({})).member_caller_cases("caller").any("lost_leader_term", "at most, it causes a probe"),
     ]
 }
 

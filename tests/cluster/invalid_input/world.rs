@@ -304,6 +304,9 @@ async fn caller(peer: &Channel, from: u64, to: u64) -> Result<Value> {
         callee_id: to,
         callee_store_id: known.store_id,
     };
-    peers.status(raft::StatusRequest { caller: Some(good) }).await.context("the good caller is refused")?;
+    peers
+        .status(raft::StatusRequest { caller: Some(good), ..Default::default() })
+        .await
+        .context("the good caller is refused")?;
     Ok(caller)
 }

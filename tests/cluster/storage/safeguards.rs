@@ -23,8 +23,7 @@ mod documented {
     pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
     /// The time within which a stalled replica must exit on a loaded machine, including the leadership transfer.
     pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
-    /// How long an append may go unacknowledged before its stream is closed. This is twice the longest election
-    /// timeout.
+    /// How long an append may go unacknowledged before its stream is closed. This is the longest election timeout.
     pub(super) const APPEND_TIMEOUT: Duration = Duration::from_millis(1200);
 }
 

@@ -2,15 +2,16 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::network::v2::RaftNetworkV2;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{AnyError, OptionalSend, RaftNetworkFactory};
 use prometheus_client::metrics::gauge::Gauge;
@@ -30,6 +31,10 @@ use crate::raft::state::SnapshotDir;
 use crate::raft::types::{Member, ReplicaId, TypeConfig, Vote};
 
 type Error = RPCError<TypeConfig>;
+
+/// The timeout of votes and leadership transfers, as a multiple of the minimum election timeout. A voter must sync its vote
+/// before it responds, and a late vote still counts until the candidate starts its next election.
+const CALL_TIMEOUT_FACTOR: u32 = 4;
 
 /// The factory that creates openraft's clients, one per follower and kind of traffic.
 #[derive(Clone)]
@@ -105,13 +110,16 @@ impl Peer {
         option: &RPCOption,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> Result<T, Error> {
-        let limit = option.soft_ttl();
-        let response = tokio::time::timeout(limit, call).await.map_err(|_| {
-            let text = format!("no answer within {} ms", limit.as_millis());
-            RPCError::Network(NetworkError::new(&AnyError::error(text)))
-        })?;
+        let response = with_timeout(option.hard_ttl() * CALL_TIMEOUT_FACTOR, call).await?;
         response.map(tonic::Response::into_inner).map_err(|status| stream::refused(&status))
     }
+}
+
+async fn with_timeout<T>(timeout: Duration, call: impl Future<Output = T>) -> Result<T, Error> {
+    tokio::time::timeout(timeout, call).await.map_err(|_| {
+        let text = format!("no response within {} ms", timeout.as_millis());
+        RPCError::Network(NetworkError::new(&AnyError::error(text)))
+    })
 }
 
 fn decode_error(error: DecodeError) -> Error {
@@ -126,7 +134,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         _request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
+    ) -> Result<AppendResult<TypeConfig>, Error> {
         Err(RPCError::Unreachable(Unreachable::new(&AnyError::error("entries can only be sent over an append stream"))))
     }
 
@@ -134,7 +142,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, Error>>, Error>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, Error>>, Error>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -142,16 +150,19 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             if self.purpose == Purpose::Heartbeat {
                 let mut heartbeats = std::mem::take(&mut self.heartbeats);
                 let client = || Ok((self.client()?, self.caller()));
-                let response = heartbeats.send(client, &self.follower(), &self.network.clock, input).await?;
+                let follower = self.follower();
+                // openraft sends no further heartbeat until this one has ended, and never cancels it.
+                let heartbeat = heartbeats.send(client, &follower, &self.network.clock, input);
+                let response = with_timeout(self.network.stall.after, heartbeat).await??;
                 self.heartbeats = heartbeats;
-                return Ok(futures_util::stream::iter(response.map(Ok)).boxed());
+                return Ok(futures_util::stream::iter(response.map(|result| Ok(result.map_err(Into::into)))).boxed());
             }
             let Network { clock, stall, pending, .. } = self.network.clone();
             // The leader is busy only if more than one command is pending, because the one just committed is still
             // counted.
             let input = (input, move || pending.get() > 1);
             let answers = stream::append(self.client()?, self.caller(), self.follower(), clock, input, stall).await?;
-            Ok(answers.boxed())
+            Ok(answers.map_ok(|result| result.map_err(Into::into)).boxed())
         })
     }
 

@@ -105,18 +105,24 @@ pub fn put_ask(request: &VoteRequest<TypeConfig>) -> Bytes {
     let mut out = vec![FORMAT_VERSION];
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
-    out.push(request.leadership_transfer.into());
+    out.push(request.leadership_transfer_from.is_some().into());
     out.into()
 }
 
 /// Decodes a request for a vote.
 ///
+/// The format marks a leadership transfer with a flag, and does not name the leader that authorized it. That leader's term is the
+/// one before the candidate's, and its id is decoded as 0.
+///
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
 pub fn take_ask(body: Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
     let mut input = strip_version(body)?;
-    let mut request = VoteRequest::new(take_vote(&mut input)?, take_log_id(&mut input)?);
-    request.leadership_transfer = take_flag(&mut input, "transfer mark")?;
+    let vote = take_vote(&mut input)?;
+    let mut request = VoteRequest::new(vote, take_log_id(&mut input)?);
+    let previous_term = vote.leader_id.term.saturating_sub(1);
+    request.leadership_transfer_from =
+        take_flag(&mut input, "transfer mark")?.then(|| Vote::new_committed(previous_term, 0));
     finish(&input)?;
     Ok(request)
 }
@@ -289,8 +295,8 @@ mod tests {
         {
             assert_eq!(take_appended(put_appended(&result)), Ok(result));
         }
-        for leadership_transfer in [false, true] {
-            let ask = VoteRequest { vote, last_log_id: Some(id), leadership_transfer };
+        for leadership_transfer_from in [None, Some(Vote::new_committed(4, 0))] {
+            let ask = VoteRequest { vote, last_log_id: Some(id), leadership_transfer_from };
             assert_eq!(take_ask(put_ask(&ask)), Ok(ask));
         }
         for granted in [false, true] {

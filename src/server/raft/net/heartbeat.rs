@@ -10,7 +10,7 @@
 use std::time::Instant;
 
 use futures_util::{Stream, StreamExt};
-use openraft::errors::{NetworkError, RPCError};
+use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use remuda_wire::raft::v1 as peer;
 use tokio::sync::mpsc;
@@ -18,7 +18,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::channel::PeerClient;
-use super::frame;
 use super::stream::{Follower, append_message, refused};
 use crate::raft::clock::Clock;
 use crate::raft::quorum::Sent;
@@ -70,9 +69,7 @@ impl HeartbeatStream {
         let Some(response) = open.responses.message().await.map_err(|status| refused(&status))? else {
             return Ok(None);
         };
-        let result =
-            frame::take_appended(response.body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        follower.answered(sent, &result);
+        let result = follower.receive(sent, response)?;
         if result.is_ok() {
             self.0 = Some(open);
         }

@@ -35,9 +35,9 @@ use crate::raft::types::{TypeConfig, term_of};
 use crate::raft::view::StopReason;
 use crate::util::method::method;
 
-/// How long a vote request waits for a starting replica. This is at most the minimum election timeout, which is also
-/// the request's own timeout.
-const VOTE_STARTUP_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a vote request waits for a starting replica. This is the default minimum election timeout, after which the
+/// candidate asks again.
+const VOTE_STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which a waiting vote request checks whether the replica has started.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -117,15 +117,18 @@ impl PeerService for Service {
         let accepted = Arc::clone(&incoming.received);
         let failed = Arc::clone(&incoming.failed);
         let clock = Arc::clone(node.clock_handle());
+        let leader_link = Arc::clone(&node.inner.leader_link);
         let call = track_call(&node)?;
         let answers = node.raft().stream_append(incoming.into_stream()).map(move |result| match result {
             Ok(result) => {
                 let _ = &call;
+                let result = result.map_err(Into::into);
                 let message = accepted.lock().pop_front();
                 if let Some(message) = message.filter(|_| !is_higher_vote(&result)) {
                     clock.record_contact(message.at, message.quorum_age, message.term, message.log_time);
+                    leader_link.record_latency(message.at.elapsed());
                 }
-                Ok(peer::AppendResponse { body: frame::put_appended(&result) })
+                Ok(peer::AppendResponse { body: frame::put_appended(&result), ..leader_link.feedback() })
             }
             Err(fatal) => Err(Status::unavailable(format!("the replica has stopped: {fatal}"))),
         });
@@ -137,8 +140,14 @@ impl PeerService for Service {
         let request = request.into_inner();
         service.wait_for_node().await?;
         let (node, _) = service.authorize_raft_caller(request.caller.as_ref())?;
-        let vote_request = frame::take_ask(request.body).map_err(decode_error)?;
+        let mut vote_request = frame::take_ask(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
+        if let Some(authorizing) = &mut vote_request.leadership_transfer_from {
+            // The request names only the term of the leader that authorized the transfer, and a term has at most one leader.
+            let own = node.read_raft_state(|state| *state.vote_ref()).await;
+            let own = own.map_err(|error| Status::unavailable(error.to_string()))?;
+            authorizing.leader_id.voted_for = own.leader_id.voted_for;
+        }
         let voted = node.raft().vote(vote_request).await.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(peer::VoteResponse { body: frame::put_voted(&voted) }))
     });
@@ -212,7 +221,9 @@ impl PeerService for Service {
     });
 
     method!(Service, status, peer::StatusRequest, peer::StatusResponse, |service, request| {
-        let (node, _) = service.authorize_member(request.into_inner().caller.as_ref())?;
+        let request = request.into_inner();
+        let (node, _) = service.authorize_member(request.caller.as_ref())?;
+        node.inner.leader_link.peer_lost_leader(request.lost_leader_term);
         Ok(Response::new(node.own_status()))
     });
 }
@@ -232,8 +243,8 @@ fn is_higher_vote(result: &openraft::raft::StreamAppendResult<TypeConfig>) -> bo
 
 /// Removes the commit index from `request` if it belongs to a later term than the request's vote.
 ///
-/// A leader that has lost and regained its leadership may send such a request, because openraft reads the two values at
-/// different times. The follower might still hold an entry at that index that the later term overwrote, and would apply
+/// A leader of release 0.2.0 or earlier that has lost and regained its leadership may send such a request, because it reads
+/// the two values at different times. The follower might still hold an entry at that index that the later term overwrote, and would apply
 /// it. Requests from the later term deliver the commit index again.
 fn strip_later_term_commit(mut request: AppendRequest) -> AppendRequest {
     request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
@@ -307,7 +318,8 @@ impl AppendRequests {
             }
         };
         let request = strip_later_term_commit(frame::take_append(message.body).map_err(decode_error)?);
-        self.open.get_or_insert_with(|| self.leader_link.open_stream(request.vote.leader_id.term));
+        let stream = self.open.get_or_insert_with(|| self.leader_link.open_stream(request.vote.leader_id.term));
+        stream.message_received(Duration::from_millis(message.commit_stall_ms));
         self.received.lock().push_back(AppendTiming {
             at: Instant::now(),
             quorum_age: Duration::from_millis(message.quorum_age_ms),

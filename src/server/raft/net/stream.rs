@@ -15,7 +15,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::AnyError;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
@@ -29,7 +28,7 @@ use tonic::{Code, Status, Streaming};
 use super::channel::PeerClient;
 use super::frame;
 use crate::raft::clock::Clock;
-use crate::raft::quorum::{Answers, Sent};
+use crate::raft::quorum::{Answers, HandoverRequest, Sent};
 use crate::raft::types::{ReplicaId, TypeConfig};
 
 type Error = RPCError<TypeConfig>;
@@ -55,8 +54,8 @@ impl StallTimeout {
     }
 }
 
-/// Builds the wire message for an append request, adding the cluster's logical time and the age of the leader's last
-/// quorum acknowledgement. Only the first message of a stream needs a `caller`.
+/// Builds the wire message for an append request, adding the cluster's logical time, the age of the leader's last
+/// quorum acknowledgement and the time for which it has been unable to commit. Only the first message of a stream needs a `caller`.
 pub fn append_message(
     clock: &Clock,
     request: &AppendEntriesRequest<TypeConfig>,
@@ -68,6 +67,7 @@ pub fn append_message(
         body: frame::put_append(request),
         quorum_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
         log_time_ms: time.0,
+        commit_stall_ms: u64::try_from(clock.commit_stall().as_millis()).unwrap_or(u64::MAX),
         ..Default::default()
     }
 }
@@ -82,9 +82,20 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Records the follower's response to the request `sent`.
-    pub fn answered(&self, sent: Sent, result: &StreamAppendResult<TypeConfig>) {
-        self.answers.record(self.id, sent, result);
+    /// Decodes and records the follower's response to the request `sent`.
+    pub(super) fn receive(
+        &self,
+        sent: Sent,
+        response: peer::AppendResponse,
+    ) -> Result<StreamAppendResult<TypeConfig>, Error> {
+        let result =
+            frame::take_appended(response.body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+        self.answers.record(self.id, sent, &result);
+        self.answers.record_cannot_reach_leader(self.id, sent.term, response.cannot_reach_leader);
+        if response.wants_leadership {
+            self.answers.request_handover(HandoverRequest { follower: self.id, term: sent.term });
+        }
+        Ok(result)
     }
 }
 
@@ -109,12 +120,11 @@ impl UnacknowledgedRequests {
         self.sent.lock().front().map(|sent| sent.at)
     }
 
-    /// Records the response to the oldest unacknowledged request.
-    fn answered(&self, result: &StreamAppendResult<TypeConfig>) {
+    /// Decodes and records the response to the oldest unacknowledged request.
+    fn receive(&self, response: peer::AppendResponse) -> Result<StreamAppendResult<TypeConfig>, Error> {
         let sent = self.sent.lock().pop_front();
-        if let Some(sent) = sent {
-            self.follower.answered(sent, result);
-        }
+        let unexpected = || RPCError::Network(NetworkError::new(&AnyError::error("a response has no request")));
+        self.follower.receive(sent.ok_or_else(unexpected)?, response)
     }
 }
 
@@ -199,7 +209,7 @@ impl Acknowledgements {
         loop {
             let deadline = self.outstanding.oldest_send_time().unwrap_or_else(Instant::now) + self.stall.after;
             match tokio::time::timeout_at(deadline.into(), self.responses.message()).await {
-                Ok(Ok(Some(response))) => return self.take(response.body).map(Some),
+                Ok(Ok(Some(response))) => return self.outstanding.receive(response).map(Some),
                 Ok(Ok(None)) => return Ok(None),
                 Ok(Err(status)) => return Err(refused(&status)),
                 // Keep waiting if no request is overdue. There may have been none when the wait began.
@@ -207,12 +217,6 @@ impl Acknowledgements {
                 Err(_) => return Err(self.stall.timeout_error()),
             }
         }
-    }
-
-    fn take(&self, body: Bytes) -> Result<StreamAppendResult<TypeConfig>, Error> {
-        let result = frame::take_appended(body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        self.outstanding.answered(&result);
-        Ok(result)
     }
 }
 
@@ -248,11 +252,15 @@ mod tests {
         outstanding.send(1);
         let between = Instant::now();
         outstanding.send(1);
-        let both_end_at = Ok(Some(log_id(1, 10)));
-        outstanding.answered(&both_end_at);
+        let body = frame::put_appended(&Ok(Some(log_id(1, 10))));
+        let response = peer::AppendResponse { body, ..Default::default() };
+        outstanding.receive(response.clone()).unwrap().unwrap();
         // The first response must not count for the second request, even if the leader was paused and read it late.
-        assert!(answers.followed_at(1, 1, &members).is_some_and(|at| at <= between), "a read would be stale");
-        outstanding.answered(&both_end_at);
+        assert!(
+            answers.followed_at(1, 1, &members).is_some_and(|at| at <= between),
+            "the quorum would seem too recent"
+        );
+        outstanding.receive(response.clone()).unwrap().unwrap();
         assert!(answers.followed_at(1, 1, &members).is_some_and(|at| at >= between));
     }
 

@@ -26,6 +26,14 @@ use crate::raft::{AppliedEntry, Hooks, Node, NodeSettings, Raft, RelaySink, Sink
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The default timeouts of a test cluster, with which a leader keeps its role when the machine stalls for a moment. Crashed
+/// leaders are replaced without a timeout.
+const STABLE_LEADER: Timing = Timing {
+    heartbeat: Duration::from_millis(100),
+    election_min: Duration::from_secs(5),
+    election_max: Duration::from_secs(6),
+};
+
 /// The port offset of a replica that has moved on its own. Proxies use the same offset.
 pub(super) const MOVED_PORT_OFFSET: u16 = 6;
 
@@ -109,7 +117,7 @@ impl Cluster {
             listed_by_name: false,
             _own: None,
             snapshot_threshold,
-            timing: Timing::default(),
+            timing: STABLE_LEADER,
             proxies: BTreeMap::new(),
             nodes,
             recorders,
@@ -119,6 +127,14 @@ impl Cluster {
     /// Starts a new cluster of three replicas.
     pub(super) async fn started(snapshot_threshold: u64) -> Cluster {
         let mut cluster = Cluster::new(snapshot_threshold);
+        cluster.start(&[1, 2, 3]).await;
+        cluster
+    }
+
+    /// Starts a new cluster of three replicas behind proxies, with the product's default timeouts.
+    pub(super) async fn with_default_timeouts() -> Cluster {
+        let mut cluster = Cluster { timing: Timing::default(), ..Cluster::new(10_000) };
+        cluster.add_proxies().await;
         cluster.start(&[1, 2, 3]).await;
         cluster
     }

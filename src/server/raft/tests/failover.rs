@@ -1,6 +1,7 @@
-//! Tests that a crashed leader is replaced at once, and that a live one is not.
+//! Tests that a faulty leader is replaced, and that a healthy one is not.
 //!
-//! The election timeout is far longer than any test waits, so every election here was started by `raft::failover`.
+//! Every election here was started by `raft::failover`: either the election timeout is far longer than any test waits, or the
+//! leader's heartbeats keep it from expiring.
 
 use std::time::{Duration, Instant};
 
@@ -34,8 +35,11 @@ async fn start(size: u64, behind_proxies: bool) -> Cluster {
     }
     cluster.timing = NO_TIMEOUTS;
     cluster.start(&ids).await;
-    let longest_log = cluster.nodes.values().max_by_key(|node| node.raft().data_metrics().borrow_watched().last_log);
-    longest_log.unwrap().raft().trigger().elect(false).await.unwrap();
+    // Three replicas always agree on a leader at once. Five that start together can split their votes three ways.
+    if size > 3 && tokio::time::timeout(TEST_TIMEOUT / 3, cluster.leader()).await.is_err() {
+        let last_log = |node: &&Node| node.raft().data_metrics().borrow_watched().last_log;
+        cluster.nodes.values().max_by_key(last_log).unwrap().raft().trigger().elect(false).await.unwrap();
+    }
     replicate(&cluster).await;
     cluster
 }
@@ -159,4 +163,55 @@ async fn followers_that_a_firewall_rejects_in_turn_cause_no_election() {
         assert!(!has_lost_leader(&cluster.nodes[&follower]));
     }
     assert!(cluster.nodes.values().all(|node| term(node) == before));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_leader_completes_the_majority_that_replaces_it() {
+    let mut cluster = start(3, false).await;
+    let (leader, [follower, _]) = roles(&cluster).await;
+    let before = term(&cluster.nodes[&leader]);
+    cluster.kill(follower).await;
+    cluster.kill(leader).await;
+    cluster.start(&[leader]).await;
+    replicate(&cluster).await;
+    assert!(cluster.nodes.values().all(|node| term(node) == before + 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_behind_a_firewall_is_replaced_although_it_reaches_its_followers() {
+    let mut cluster = Cluster::with_default_timeouts().await;
+    let (leader, [follower, _]) = roles(&cluster).await;
+    let before = term(&cluster.nodes[&leader]);
+    cluster.proxy(leader).reject().await;
+    assert!(commit(&cluster.nodes[&follower], Command::Tick).await.term > before);
+}
+
+/// Returns a command that does not fit into [`SMALL_MTU`].
+fn large_command() -> Command {
+    Command::DeletePool { pool: "absent".into(), etag: None, actor: "x".repeat(SMALL_MTU * 20).into() }
+}
+
+/// The size above which a faulty link loses packets. Heartbeats and a batch of small entries are well below it.
+const SMALL_MTU: usize = 8 << 10;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_cannot_commit_is_replaced_although_its_heartbeats_arrive() {
+    let cluster = Cluster::with_default_timeouts().await;
+    let (leader, [follower, _]) = roles(&cluster).await;
+    let before = term(&cluster.nodes[&leader]);
+    cluster.proxies.values().for_each(|proxy| proxy.lose_packets_above(SMALL_MTU));
+    propose(&cluster.nodes[&leader], large_command()).await.unwrap_err();
+    assert!(commit(&cluster.nodes[&follower], Command::Tick).await.term > before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_gets_heartbeats_but_no_entries_reports_that_it_is_stalled() {
+    let mut cluster = start(3, true).await;
+    let (leader, [faulty, healthy]) = roles(&cluster).await;
+    cluster.proxy(faulty).lose_packets_above(SMALL_MTU);
+    commit(&cluster.nodes[&leader], large_command()).await;
+    let stalled_ms = |id| cluster.nodes[&id].status().own.stalled_ms;
+    eventually("only that follower is stalled", || stalled_ms(faulty) >= 500 && stalled_ms(healthy) == 0).await;
+    assert!(cluster.nodes[&faulty].contact_age() >= Some(Duration::from_millis(500)));
+    assert_eq!(cluster.leader().await, leader);
 }

@@ -1,9 +1,11 @@
-//! A TCP proxy in front of a replica's peer port, which can reset its connections and refuse new ones.
+//! A TCP proxy in front of a replica's peer port, which can reset its connections, refuse new ones and lose large packets.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -16,12 +18,15 @@ pub(super) struct Proxy {
     listener: JoinSet<()>,
     /// Each connection ends when this token is cancelled.
     reset: Arc<Mutex<CancellationToken>>,
+    /// The size of the largest packet that reaches the target.
+    mtu: Arc<AtomicUsize>,
 }
 
 impl Proxy {
     /// Starts a proxy.
     pub(super) async fn start(address: SocketAddr, target: SocketAddr) -> Proxy {
-        let mut proxy = Proxy { address, target, listener: JoinSet::new(), reset: Arc::default() };
+        let mtu = Arc::new(AtomicUsize::new(usize::MAX));
+        let mut proxy = Proxy { address, target, listener: JoinSet::new(), reset: Arc::default(), mtu };
         proxy.accept().await;
         proxy
     }
@@ -31,12 +36,18 @@ impl Proxy {
         let listener = TcpListener::bind(self.address).await.unwrap();
         let target = self.target;
         let reset = self.reset.clone();
+        let mtu = self.mtu.clone();
         self.listener.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let reset = reset.lock().clone();
-                tokio::spawn(reset.run_until_cancelled_owned(forward(client, target)));
+                tokio::spawn(reset.run_until_cancelled_owned(forward(client, target, mtu.clone())));
             }
         });
+    }
+
+    /// Makes a connection hang from the moment that it carries more than `bytes` at once to the target.
+    pub(super) fn lose_packets_above(&self, bytes: usize) {
+        self.mtu.store(bytes, Ordering::Relaxed);
     }
 
     /// Resets all open connections.
@@ -51,12 +62,29 @@ impl Proxy {
     }
 }
 
-async fn forward(mut client: TcpStream, target: SocketAddr) {
+async fn forward(mut client: TcpStream, target: SocketAddr, mtu: Arc<AtomicUsize>) {
     let Ok(mut server) = TcpStream::connect(target).await else { return };
     for stream in [&client, &server] {
         // Either end may have closed already.
         let _ = stream.set_nodelay(true);
         let _ = stream.set_zero_linger();
     }
-    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
+    let requests = async {
+        let mut packet = vec![0; 64 << 10];
+        while let Ok(length @ 1..) = from_client.read(&mut packet).await {
+            if length > mtu.load(Ordering::Relaxed) {
+                // TCP delivers nothing that follows a lost packet.
+                tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
+                break;
+            }
+            to_server.write_all(&packet[..length]).await?;
+        }
+        std::io::Result::Ok(())
+    };
+    tokio::select! {
+        _ = requests => {}
+        _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
+    }
 }

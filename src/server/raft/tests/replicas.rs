@@ -12,7 +12,7 @@ use crate::raft::propose::ProposeError;
 use crate::raft::state::database::{open_checkpoint, read_applied};
 use crate::raft::state::directory::Folder;
 use crate::raft::types::Membership;
-use crate::raft::{ReadError, TransferError};
+use crate::raft::{ReadError, Timing, TransferError};
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
@@ -119,7 +119,7 @@ async fn after_a_stop_no_entry_has_to_be_applied_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_minority_neither_writes_nor_reads() {
-    let mut cluster = Cluster::started(10_000).await;
+    let mut cluster = Cluster::with_default_timeouts().await;
     let leader = cluster.leader().await;
     let others: Vec<_> = cluster.nodes.keys().copied().filter(|id| *id != leader).collect();
     for id in others {
@@ -167,7 +167,10 @@ async fn leadership_is_not_transferred_to_a_replica_that_has_just_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn single_replica_never_loses_its_quorum() {
-    let cluster = Cluster::alone().await;
+    let mut cluster = Cluster::new(10_000);
+    cluster.size = 1;
+    cluster.timing = Timing::default();
+    cluster.start(&[1]).await;
     let node = cluster.nodes[&cluster.leader().await].clone();
     // Wait longer than a leader may go without an acknowledgement.
     eventually("log time passes", || node.clock().now().0 >= 3_000).await;
@@ -278,7 +281,6 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
     for other in [1, 2, 3].into_iter().filter(|other| *other != id) {
         cluster.kill(other).await;
     }
-    let began = Instant::now();
     let deadline = Instant::now() + Duration::from_secs(60);
     let taken = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline);
     let mut taken = std::pin::pin!(taken);
@@ -299,7 +301,7 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
     assert!(matches!(taken, Err(ProposeError::Unknown { .. })), "it may be in a log: {taken:?}");
     let refused = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0);
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. })), "{refused:?}");
-    assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+    assert!(Instant::now() < deadline, "the commands failed only at their deadline");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,28 +12,50 @@ const NO_TIMEOUTS: &[&str] = &["raft.election_min_ms=60000", "raft.election_max_
 
 #[test]
 fn a_killed_leader_is_replaced_without_an_election_timeout() {
-    with_cluster(ClusterOptions::default(), async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
+    with_cluster(ClusterOptions::default(), async |cluster| replace_leader(cluster, &[0, 1], NO_TIMEOUTS).await);
 }
 
 #[test]
 fn upgraded_followers_replace_a_killed_leader_of_an_earlier_release_without_an_election_timeout() {
     let Some(program) = program_of("382ab7a2") else { return };
     let options = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
-    with_cluster(options, async |cluster| replace_leader(cluster, 2, NO_TIMEOUTS).await);
+    with_cluster(options, async |cluster| replace_leader(cluster, &[0, 1], NO_TIMEOUTS).await);
 }
 
 #[test]
 fn survivors_of_different_releases_replace_a_killed_leader_after_the_election_timeout() {
-    let Some(program) = program_of("382ab7a2") else { return };
-    let options = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
-    with_cluster(options, async |cluster| replace_leader(cluster, 1, &[]).await);
+    survive_in_a_mixed_cluster("382ab7a2", 0, &[]);
 }
 
-/// Restarts `upgraded` followers with this build and `settings`, kills the leader, and checks that the cluster continues.
-async fn replace_leader(cluster: &mut Cluster, upgraded: usize, settings: &[&str]) -> Result<()> {
+#[test]
+#[ignore = "slow; `make test-clusters` runs it"]
+fn survivors_of_the_first_releases_and_this_one_replace_a_killed_leader() {
+    for release in ["23df20b", "00c7b759"] {
+        survive_in_a_mixed_cluster(release, 0, &[]);
+    }
+}
+
+/// The survivor with the lower id is the candidate, so each release must honor the other's request to override the leader's lease.
+#[test]
+fn survivors_of_release_0_2_and_this_one_replace_a_killed_leader_without_an_election_timeout() {
+    for upgraded in [0, 1] {
+        survive_in_a_mixed_cluster("deefe304", upgraded, NO_TIMEOUTS);
+    }
+}
+
+/// Kills the leader of a cluster of `release`, after upgrading the follower at the position `upgraded`.
+fn survive_in_a_mixed_cluster(release: &str, upgraded: usize, settings: &[&str]) {
+    let Some(program) = program_of(release) else { return };
+    let options = ClusterOptions { program: Some(program), ..ClusterOptions::default() };
+    with_cluster(options, async |cluster| replace_leader(cluster, &[upgraded], settings).await);
+}
+
+/// Restarts the followers at the positions `upgraded` with this build and `settings`, kills the leader, and checks that the cluster continues.
+async fn replace_leader(cluster: &mut Cluster, upgraded: &[usize], settings: &[&str]) -> Result<()> {
     let leader = cluster.leader(None).await?;
-    for follower in (0..cluster.replicas.len()).filter(|replica| *replica != leader).take(upgraded) {
-        let replica = &mut cluster.replicas[follower];
+    let followers: Vec<_> = (0..cluster.replicas.len()).filter(|replica| *replica != leader).collect();
+    for position in upgraded {
+        let replica = &mut cluster.replicas[followers[*position]];
         replica.kill()?;
         replica.upgrade(program::path().to_owned());
         replica.settings(settings);

@@ -1,14 +1,9 @@
 //! Tests a leader that loses entries it has already sent, and then restarts immediately.
 //!
 //! A leader sends entries while it is still writing them itself. Two followers form a quorum, so what they acknowledge
-//! is committed even if the leader dies before its own sync. With openraft's default, `enable_leader_restore`, a
-//! restarted leader continues under its old vote without an election, from the end of its *local* log. It then reuses
-//! the committed entry's log id for a different entry. The followers see a log id that they already have and
-//! acknowledge it, so the divergence goes unnoticed.
-//!
-//! Remuda therefore disables leader restore, so that a restarted replica must win an election or follow. Both settings
-//! are tested here, with real logs and an in-process network. If the default ever stops diverging, openraft has fixed
-//! the problem.
+//! is committed even if the leader dies before its own sync. If the restarted leader continued under its old vote,
+//! it would reuse the committed entry's log id for a different entry, and the followers would not notice. It must
+//! therefore win an election or follow. This is tested with real logs and an in-process network.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +16,7 @@ use openraft::OptionalSend;
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
@@ -69,7 +64,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         Ok(self.raft()?.append_entries(request).await.map_err(unreachable_error)?)
     }
 
@@ -107,14 +102,14 @@ struct Replica {
 }
 
 /// Starts a replica on the log in `directory`. It starts an election only when the test triggers one.
-async fn start(id: ReplicaId, directory: &Path, network: &InProcessNetwork, restore: bool) -> Replica {
+async fn start(id: ReplicaId, directory: &Path, network: &InProcessNetwork) -> Replica {
     let config = Config {
         heartbeat_interval: 50,
         election_timeout_min: 300,
         election_timeout_max: 600,
         enable_pre_vote: Some(true),
         enable_elect: false,
-        enable_leader_restore: Some(restore),
+        enable_leader_restore: Some(false),
         ..Config::default()
     };
     let log = open_when_free(directory).await;
@@ -170,13 +165,13 @@ async fn write(replicas: &[&Replica], text: &str) {
 }
 
 /// Runs the scenario and returns the payloads that the restarted leader and one follower have applied.
-async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
+async fn lose_the_tail() -> (Vec<String>, Vec<String>) {
     let directories: Vec<TempDir> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let network = InProcessNetwork::default();
     let mut replicas = Vec::new();
     for (id, directory) in (1..).zip(&directories) {
         LogStore::create(directory.path(), Identity { replica: id, store: StoreId(id.into()) }).unwrap();
-        replicas.push(start(id, directory.path(), &network, restore).await);
+        replicas.push(start(id, directory.path(), &network).await);
     }
     let members = (1..=3).map(|id: ReplicaId| (id, Member { store_id: StoreId(id.into()), ..Member::default() }));
     replicas[0].raft.initialize(members.collect::<BTreeMap<_, _>>()).await.unwrap();
@@ -201,19 +196,13 @@ async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
     write_slowly.abort();
     leader.raft.shutdown().await.unwrap();
     drop(leader);
-    let back = start(1, directories[0].path(), &network, restore).await;
-    if restore {
-        write(&[&back], "another").await;
-    } else {
-        replicas.iter().chain([&back]).for_each(|replica| replica.raft.runtime_config().elect(true));
-        write(&[&replicas[0], &replicas[1], &back], "another").await;
-    }
+    let back = start(1, directories[0].path(), &network).await;
+    replicas.iter().chain([&back]).for_each(|replica| replica.raft.runtime_config().elect(true));
+    write(&[&replicas[0], &replicas[1], &back], "another").await;
     let another = |replica: &Replica| payloads(replica).iter().any(|text| text.ends_with(": another"));
     wait_for("the next entry at the restarted replica", || another(&back)).await;
-    if !restore {
-        wait_for("the next entry everywhere", || replicas.iter().all(another)).await;
-        assert_eq!(payloads(&replicas[0]), payloads(&replicas[1]), "the two followers");
-    }
+    wait_for("the next entry everywhere", || replicas.iter().all(another)).await;
+    assert_eq!(payloads(&replicas[0]), payloads(&replicas[1]), "the two followers");
     let end = (payloads(&back), payloads(&replicas[0]));
     for replica in replicas.iter().chain([&back]) {
         replica.raft.shutdown().await.unwrap();
@@ -221,25 +210,10 @@ async fn lose_the_tail(restore: bool) -> (Vec<String>, Vec<String>) {
     end
 }
 
-fn run(restore: bool) -> (Vec<String>, Vec<String>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(lose_the_tail(restore))
-}
-
-#[test]
-fn without_leader_restore_a_lost_tail_comes_back_from_the_others() {
-    let (restarted, follower) = run(false);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_tail_comes_back_from_the_others() {
+    let (restarted, follower) = lose_the_tail().await;
     assert_eq!(restarted, follower);
     let texts: Vec<&str> = restarted.iter().filter_map(|text| text.split(": ").nth(1)).collect();
     assert_eq!(texts, ["kept", "committed", "another"], "what was committed stays, what comes later follows");
-}
-
-#[test]
-fn with_leader_restore_replicas_diverge() {
-    let (restarted, follower) = run(true);
-    println!("restarted leader: {restarted:?}\nfollower: {follower:?}");
-    let index = |log: &[String], text: &str| log.iter().find_map(|entry| entry.strip_suffix(text).map(str::to_owned));
-    let left = index(&restarted, ": another");
-    let right = index(&follower, ": committed");
-    assert!(left.is_some() && left == right, "the same index, two entries: {restarted:?} and {follower:?}");
 }

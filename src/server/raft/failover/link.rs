@@ -1,0 +1,186 @@
+//! Shares a follower's [`LeaderMonitor`] between the code that observes the leader and the tasks that act on its faults.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use remuda_wire::raft::v1 as peer;
+use tokio::sync::watch;
+
+use super::monitor::{Fault, LeaderMonitor};
+use crate::raft::clock::TICK;
+use crate::util::ticks;
+
+/// A follower's view of its leader's health.
+#[derive(Debug)]
+pub(in crate::raft) struct LeaderLink {
+    timeout: Duration,
+    state: watch::Sender<LinkState>,
+}
+
+/// The value behind a [`LeaderLink`].
+#[derive(Debug)]
+pub(in crate::raft) struct LinkState {
+    monitor: LeaderMonitor,
+    /// The latest report of a faulty leader. It counts only while the fault lasts.
+    report: Option<Report>,
+}
+
+/// What a follower tells the other replicas about a faulty leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Report {
+    /// The part for the other followers.
+    pub(super) lost_leader: peer::LostLeader,
+    /// Whether the leader is asked to hand over to this follower.
+    pub(super) wants_leadership: bool,
+}
+
+impl LinkState {
+    fn current_report(&self, now: Instant) -> Option<Report> {
+        let term = self.monitor.monitored_term();
+        self.report.filter(|report| Some(report.lost_leader.term) == term && self.monitor.fault(now).is_some())
+    }
+
+    /// Returns everything that a subscriber may be waiting for.
+    fn conclusions(&self, now: Instant) -> (Option<u64>, Option<Fault>, bool, bool) {
+        let term = self.monitor.monitored_term();
+        let is_suspected = term.is_some_and(|term| self.monitor.suspects(term, now));
+        (term, self.monitor.fault(now), self.monitor.needs_probe(now), is_suspected)
+    }
+}
+
+impl LeaderLink {
+    /// Creates the link of a replica that starts in `stored_term`, with the given failover timeout.
+    pub(in crate::raft) fn new(timeout: Duration, stored_term: u64) -> LeaderLink {
+        let monitor = LeaderMonitor::new(timeout, stored_term, Instant::now());
+        LeaderLink { timeout, state: watch::Sender::new(LinkState { monitor, report: None }) }
+    }
+
+    /// Returns the failover timeout.
+    pub(in crate::raft) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Records that the leader of `term` has opened an append stream.
+    pub(in crate::raft) fn open_stream(self: &Arc<Self>, term: u64) -> OpenStream {
+        self.update(|monitor, now| monitor.stream_opened(term, now));
+        OpenStream { link: Arc::clone(self), term }
+    }
+
+    /// Runs a call to the leader of `term`. If it does not succeed soon, the leader is probed.
+    pub(in crate::raft) async fn observe_call<T, E>(
+        &self,
+        term: u64,
+        call: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        self.update(|monitor, now| monitor.call_sent(term, now));
+        call.await.inspect(|_| self.update(|monitor, _| monitor.response_received(term)))
+    }
+
+    /// Records that `term` has begun.
+    pub(in crate::raft) fn term_began(&self, term: u64) {
+        self.update(|monitor, now| monitor.term_began(term, now));
+    }
+
+    /// Records that another follower considers the leader of `term` faulty.
+    pub(in crate::raft) fn peer_lost_leader(&self, term: u64) {
+        self.update(|monitor, now| monitor.peer_lost_leader(term, now));
+    }
+
+    /// Records how long something took that does not depend on the leader.
+    pub(in crate::raft) fn record_latency(&self, latency: Duration) {
+        self.update(|monitor, now| monitor.record_latency(latency, now));
+    }
+
+    /// Subscribes to changes in what is known about the leader. The mere passing of time notifies nobody.
+    pub(in crate::raft) fn subscribe(&self) -> watch::Receiver<LinkState> {
+        self.state.subscribe()
+    }
+
+    /// Returns `true` if a call to the leader of `term` would probably get no response.
+    pub(in crate::raft) fn suspects(&self, term: u64) -> bool {
+        self.read(|monitor, now| monitor.suspects(term, now))
+    }
+
+    /// Returns for how long the leader has left this follower's probes unanswered.
+    pub(in crate::raft) fn unreachable_for(&self) -> Duration {
+        self.read(LeaderMonitor::unreachable_for)
+    }
+
+    /// Returns the report that tells the other followers that this one considers its leader faulty, or `None` if it does not.
+    pub(in crate::raft) fn report(&self) -> Option<peer::LostLeader> {
+        self.state.borrow().current_report(Instant::now()).map(|report| report.lost_leader)
+    }
+
+    /// Returns an append response without a body, which tells the leader about its own fault, if it has one.
+    pub(in crate::raft) fn feedback(&self) -> peer::AppendResponse {
+        let now = Instant::now();
+        let state = self.state.borrow();
+        peer::AppendResponse {
+            cannot_reach_leader: state.monitor.fault(now) == Some(Fault::Unreachable),
+            wants_leadership: state.current_report(now).is_some_and(|report| report.wants_leadership),
+            ..Default::default()
+        }
+    }
+
+    pub(super) fn set_report(&self, report: Option<Report>) {
+        self.state.send_if_modified(|state| {
+            state.report = report;
+            false
+        });
+    }
+
+    pub(super) fn read<T>(&self, read: impl FnOnce(&LeaderMonitor, Instant) -> T) -> T {
+        read(&self.state.borrow().monitor, Instant::now())
+    }
+
+    /// Changes the monitor, and notifies the subscribers if that changes its conclusions.
+    pub(super) fn update(&self, change: impl FnOnce(&mut LeaderMonitor, Instant)) {
+        self.state.send_if_modified(|state| {
+            let now = Instant::now();
+            let before = state.conclusions(now);
+            change(&mut state.monitor, now);
+            state.conclusions(now) != before
+        });
+    }
+
+    /// Waits until the monitored term differs from `term`, and returns the new one.
+    pub(super) async fn monitored_term_changed(&self, term: Option<u64>) -> Option<u64> {
+        let mut changes = self.subscribe();
+        let state = changes.wait_for(|state| state.monitor.monitored_term() != term).await;
+        state.expect("the link owns the sender").monitor.monitored_term()
+    }
+
+    /// Waits until `condition` holds, whether through an observation or through the passing of time.
+    pub(super) async fn wait_until(&self, condition: impl Fn(&LeaderMonitor, Instant) -> bool) {
+        let mut changes = self.subscribe();
+        let mut ticks = ticks::aligned_interval(TICK);
+        while !self.read(&condition) {
+            let deadline = self.read(|monitor, now| monitor.next_deadline(now).unwrap_or(now + self.timeout));
+            tokio::select! {
+                _ = changes.changed() => {}
+                _ = ticks.tick() => {}
+                () = tokio::time::sleep_until(deadline.into()) => {}
+            }
+        }
+    }
+}
+
+/// Counts an append stream as open until it is dropped.
+#[derive(Debug)]
+pub(in crate::raft) struct OpenStream {
+    link: Arc<LeaderLink>,
+    term: u64,
+}
+
+impl OpenStream {
+    /// Records a message on this stream, in which the leader says for how long it has been unable to commit.
+    pub(in crate::raft) fn message_received(&self, commit_stall: Duration) {
+        self.link.update(|monitor, now| monitor.message_received(self.term, commit_stall, now));
+    }
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.link.update(|monitor, _| monitor.stream_closed(self.term));
+    }
+}
