@@ -56,16 +56,7 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
         ClusterCommand::Remove(args) => members::remove_replica(context, args).await,
         ClusterCommand::Status(args) => {
             let client = context.client()?;
-            let mut status = client.ask(GetClusterStatusRequest {}).await?;
-            let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
-            // The leader has the most complete status. The first response told the client who leads, so a second call
-            // goes there.
-            if status.leader_id != 0
-                && status.leader_id != served_by
-                && let Ok(leader_status) = client.ask(GetClusterStatusRequest {}).await
-            {
-                status = leader_status;
-            }
+            let status = fetch_status(&client).await?;
             output::print(context.output, &status)?;
             if let Some(problem) = detect_mixed_clusters(context, &client).await {
                 if args.check {
@@ -92,6 +83,33 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
             let answered = context.client()?.ask_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
             output::print(context.output, &answered.answer)
         }
+    }
+}
+
+/// Returns the cluster's status, as the leader reports it if the leader can be reached.
+pub(super) async fn fetch_status(client: &Client) -> Result<GetClusterStatusResponse, remuda_client::Error> {
+    let mut status = client.ask(GetClusterStatusRequest {}).await?;
+    let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
+    // The leader has the most complete status. The first response told the client who leads, so a second call
+    // goes there.
+    let at_leader = Patience { first: client.endpoints().leader(), ..Patience::default() };
+    if status.leader_id != 0
+        && status.leader_id != served_by
+        && let Ok(response) = client.ask_with(at_leader, GetClusterStatusRequest {}).await
+    {
+        status = response.answer;
+    }
+    Ok(status)
+}
+
+/// Describes the replicas that cannot serve calls, or returns `None` if all can.
+pub(super) fn describe_unavailable_replicas(status: &GetClusterStatusResponse) -> Option<String> {
+    const AVAILABILITY_CHECKS: [&str; 3] = [reasons::NO_LEADER.name, "NO_SPARE", "OUT_OF_STEP"];
+    let mut status = status.clone();
+    status.checks.retain(|check| AVAILABILITY_CHECKS.contains(&check.name.as_str()));
+    match check_health(&status, true) {
+        Err(Failure::Unhealthy(problem)) => Some(problem),
+        Ok(()) | Err(_) => None,
     }
 }
 

@@ -1,0 +1,56 @@
+//! Tests what users and operators see while a replica sends heartbeats but cannot be called, as behind a firewall.
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::failover::retried_writes::get;
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+
+async fn wait_for_readiness(cluster: &Cluster, replica: usize, expected: u16) -> Result<()> {
+    let has_status = async || Ok((get(cluster, replica, "/readyz")?.0 == expected).then_some(()));
+    until(&format!("/readyz to return {expected}"), limits::WAIT, has_status).await
+}
+
+/// Waits until `cluster status --check` and `needs` both exit with `status` and mention `problem`.
+async fn wait_for_checks(terminal: &Terminal, status: i32, problem: &str) -> Result<()> {
+    for command in [&["cluster", "status", "--check"][..], &["needs"]] {
+        until("the check to agree", limits::WAIT, async || {
+            let output = terminal.run(command).await?;
+            ensure!(output.status == status && output.err.contains(problem), "{command:?}: {output:?}");
+            Ok(Some(()))
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn health_checks_report_a_follower_that_cannot_call_its_leader() {
+    with_cluster(ClusterOptions { proxied: true, ..ClusterOptions::default() }, async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        let links = cluster.links.as_ref().context("the cluster has proxies")?;
+        let follower = (cluster.leader(None).await? + 1) % 3;
+        links.cut(|flow| flow.dialer == follower);
+        wait_for_readiness(cluster, follower, 503).await?;
+        wait_for_checks(&terminal, 10, "NO_SPARE").await?;
+        links.heal(|_| true);
+        wait_for_readiness(cluster, follower, 200).await?;
+        wait_for_checks(&terminal, 0, "").await
+    });
+}
+
+#[test]
+fn a_leader_that_no_follower_can_call_is_replaced_and_leases_continue() {
+    with_cluster(ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() }, async |cluster| {
+        let held = cluster.acquire().await?;
+        let leader = cluster.leader(None).await?;
+        let links = cluster.links.as_ref().context("the cluster has proxies")?;
+        links.cut(|flow| flow.touches(leader) && flow.dialer != leader);
+        cluster.leader(Some(leader)).await?;
+        wait_for_readiness(cluster, leader, 503).await?;
+        let returned = cluster.begin_return(&held).await?;
+        cluster.wait_for_return(&returned.return_name).await?;
+        links.heal(|_| true);
+        cluster.wait_for_convergence().await
+    });
+}
