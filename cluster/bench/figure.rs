@@ -43,6 +43,8 @@ pub(crate) enum Benchmark {
     Crash,
     /// The time without writes after the leader stops responding. Each round is one fault.
     Freeze,
+    /// The slowest acquire of Remuda's own client, which is connected to the leader when that stops responding.
+    ClientFreeze,
 }
 
 /// A system that can be benchmarked.
@@ -64,17 +66,19 @@ pub(crate) struct BenchmarkCase {
 
 /// The systems that can lease workers.
 const POOL_SYSTEMS: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
-/// The systems that can fail over. `etcd-tuned` is etcd with Remuda's election timeout.
+/// The systems that can fail over. `etcd-tuned` is etcd with a short election timeout.
 const REPLICATED_SYSTEMS: &[&str] = &["remuda", "earlier", "etcd", "etcd-tuned"];
 
 /// The benchmarks that compare Remuda with other systems and, if requested, with an earlier release.
-pub(crate) const COMPARISON_CASES: [BenchmarkCase; 6] = [
+pub(crate) const COMPARISON_CASES: [BenchmarkCase; 8] = [
     BenchmarkCase { figure: Benchmark::Sync, clients: &[1], systems: &["disk"] },
     BenchmarkCase { figure: Benchmark::Echo, clients: &[1, 64, 256], systems: &["echo"] },
     BenchmarkCase { figure: Benchmark::Change, clients: &[1, 64, 256], systems: POOL_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Cycle, clients: &[1, 16, 64, 256], systems: POOL_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Crash, clients: &[1], systems: REPLICATED_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Freeze, clients: &[1], systems: REPLICATED_SYSTEMS },
+    BenchmarkCase { figure: Benchmark::Failover, clients: &[1], systems: &["remuda", "earlier"] },
+    BenchmarkCase { figure: Benchmark::ClientFreeze, clients: &[1], systems: &["remuda", "earlier"] },
 ];
 
 /// The benchmarks that compare Remuda with and without TLS and accounts.
@@ -103,6 +107,7 @@ impl Benchmark {
             Self::Connection => "connection",
             Self::Crash => "crash",
             Self::Freeze => "freeze",
+            Self::ClientFreeze => "client-freeze",
         }
     }
 

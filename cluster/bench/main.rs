@@ -39,7 +39,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Parser, Subcommand};
 use tokio::runtime::Runtime;
 
-use etcd_members::{EtcdMembers, REMUDA_TIMEOUT_FLAGS};
+use etcd_members::{EtcdMembers, SHORT_TIMEOUT_FLAGS};
 use figure::{
     Benchmark, BenchmarkCase, COMPARISON_CASES, EARLIER_RELEASE_SYSTEMS, REMUDA_SYSTEMS, SECURE_SYSTEMS,
     SECURITY_CASES, System, slots,
@@ -228,7 +228,7 @@ fn start(
             "disk" => Box::new(disk::Disk::of(directory)),
             "echo" => Box::new(echo::Echo::start(directory, Arc::clone(runtime))?),
             "etcd" | "etcd-tuned" => {
-                let flags = if system == "etcd" { &[] } else { REMUDA_TIMEOUT_FLAGS };
+                let flags = if system == "etcd" { &[] } else { SHORT_TIMEOUT_FLAGS };
                 let members =
                     EtcdMembers::start(&etcd_executable(args)?, &directory.join(system), flags, Arc::clone(runtime))?;
                 Box::new(etcd::Etcd::new(members, args.workers, Arc::clone(runtime))?)

@@ -5,6 +5,7 @@
 //!   cycle        remuda bench cycle: acquire, return and the simulated agent's report, one commit each
 //!   read         remuda bench get: one unary call
 //!   failover     remuda bench acquire while the leader is killed: the slowest acquire is the write gap
+//!   client-freeze   the same while the leader is frozen
 //!   connection   remuda bench get with few and with many connections: the extra memory per connection
 //!   crash, freeze   UpdatePool through a follower, as described in `failover`
 //! ```
@@ -69,7 +70,8 @@ impl System for Remuda {
             Benchmark::Change => "acquire",
             Benchmark::Cycle => "cycle",
             Benchmark::Read => "get",
-            Benchmark::Failover => return failover_under_load(&mut replicas),
+            Benchmark::Failover => return failover_under_load(&mut replicas, Signal::KILL),
+            Benchmark::ClientFreeze => return failover_under_load(&mut replicas, Signal::STOP),
             Benchmark::Crash => return measure_failover(&mut replicas, Fault::Crash),
             Benchmark::Freeze => return measure_failover(&mut replicas, Fault::Freeze),
             Benchmark::Connection => return connection(&replicas, clients, time),
@@ -143,14 +145,14 @@ fn measure_failover(replicas: &mut Replicas, fault: Fault) -> Result<Measurement
     Ok(measured)
 }
 
-/// Measures the slowest acquire of Remuda's own client when the leader is killed.
-fn failover_under_load(replicas: &mut Replicas) -> Result<Measurement> {
+/// Measures the slowest acquire of Remuda's own client when the leader gets `signal`. The leader is restarted afterward.
+fn failover_under_load(replicas: &mut Replicas, signal: Signal) -> Result<Measurement> {
     let leader = replicas.wait_until_caught_up()?;
     let process = Pid::from_raw(i32::try_from(replicas.processes()[leader])?).context("a process has an id")?;
     let (report, killed) = run_load(replicas, &FAILOVER_ARGS, |_| {
         thread::spawn(move || {
             thread::sleep(KILL_DELAY);
-            kill_process(process, Signal::KILL)
+            kill_process(process, signal)
         })
     })?;
     killed.join().expect("killing does not panic")?;
