@@ -11,12 +11,15 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import remuda
 from remuda._image import label_value, stored_login
+from remuda._logins import default_files
 
+LOGIN_CASES = json.loads((Path(__file__).parents[2] / "registry_logins.json").read_text())
 PUSH = Path(__file__).parents[4] / "tests/cli/images/push.py"
 # The bcrypt hash of the password `ann-secret-1`.
 HTPASSWD = "ann:$2b$04$C.4RXvwvy0h9gCsx/Mp1zOBvdar7mucjCFbX2A0Gm3TqNDsri8f5G"
@@ -99,6 +102,30 @@ def test_label_is_the_same_as_the_command_lines() -> None:
         assert label_value(name) == "python-3.12-9f39de"
 
 
+@pytest.mark.parametrize("case", LOGIN_CASES, ids=lambda case: case["name"])
+def test_finds_the_logins_of_docker_and_podman(
+    case: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, contents in case["files"].items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(contents if isinstance(contents, str) else json.dumps(contents))
+    for name in ("REGISTRY_AUTH_FILE", "DOCKER_CONFIG", "XDG_CONFIG_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    for name, path in {"HOME": "", "XDG_RUNTIME_DIR": "run", **case.get("env", {})}.items():
+        monkeypatch.setenv(name, str(tmp_path / path))
+    for image, expected in case["logins"].items():
+        if ":" in expected:
+            assert ":".join(stored_login(image)) == expected, image
+        else:
+            with pytest.raises(remuda.Error, match=expected):
+                stored_login(image)
+
+
+def test_podmans_file_is_found_without_a_runtime_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("XDG_RUNTIME_DIR", raising=False)
+    assert Path(f"/run/containers/{os.getuid()}/auth.json") in default_files()
+
+
 def test_stored_login_can_come_from_a_credential_helper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     helper = tmp_path / "docker-credential-test"
     helper.write_text("""#!/bin/sh
@@ -108,8 +135,9 @@ def test_stored_login_can_come_from_a_credential_helper(tmp_path: Path, monkeypa
     (tmp_path / "config.json").write_text('{"auths": {"https://index.docker.io/v1/": {}}, "credsStore": "test"}')
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    for name in ("REGISTRY_AUTH_FILE", "XDG_RUNTIME_DIR"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delenv("REGISTRY_AUTH_FILE", raising=False)
+    for name in ("HOME", "XDG_RUNTIME_DIR", "XDG_CONFIG_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
     assert stored_login("acme/ci") == ("ann", "hub")
     with pytest.raises(remuda.Error, match="docker login localhost"):
         stored_login("localhost/ci")
