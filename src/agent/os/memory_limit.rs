@@ -2,7 +2,7 @@
 //! there.
 //!
 //! ```text
-//!   v2   <lease's group>/job/memory.max
+//!   v2   <lease's group>/job/memory.max                  in a fresh root, repeated in job/init/memory.max
 //!   v1   <mount>/<agent's group>/remuda-<instance>/<pool.worker>/memory.limit_in_bytes      reused across jobs
 //! ```
 //!
@@ -18,7 +18,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::cgroup::Cgroup;
+use super::cgroup::{Cgroup, enable_memory_accounting};
 use super::{kernel, mounts};
 
 /// A job's memory limit and the cgroup in which to set it.
@@ -52,6 +52,16 @@ impl MemoryLimit {
         fs::write(group.join("memory.limit_in_bytes"), &bytes).map_err(with_context)?;
         set_swap_limit(&bytes);
         Ok(())
+    }
+
+    /// Repeats the limit of the `job` cgroup on its `child`, because runtimes such as the JVM only read the limit of their
+    /// own cgroup. `job` itself must have no processes. Does nothing with v1.
+    pub(crate) fn repeat_in_child(&self, job: &Cgroup, child: &Cgroup) {
+        if self.v1.is_none() {
+            enable_memory_accounting(job.path());
+            // The job controls the cgroups below its own, and may have rearranged them. The limit on `job` still holds.
+            let _ = self.set(Some(child));
+        }
     }
 
     /// Moves this process into the limited v1 cgroup, which its children inherit. Does nothing with v2.

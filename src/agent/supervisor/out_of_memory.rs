@@ -51,7 +51,11 @@ impl Source {
             }
             Self::CgroupV2(group) => Counts {
                 kills: oom::cgroup_oom_kill_count(group),
-                at_own_limit: read(&group.join("memory.events.local"), "oom"),
+                // A fresh root repeats the limit on `init`, and the kernel counts the event where it is reached first.
+                at_own_limit: ["memory.events.local", "init/memory.events.local"]
+                    .into_iter()
+                    .filter_map(|file| read(&group.join(file), "oom"))
+                    .reduce(u64::saturating_add),
             },
             Self::KernelLog(_) => Counts { kills: oom::host_oom_kill_count().ok().flatten(), at_own_limit: None },
         }
@@ -122,5 +126,11 @@ mod tests {
         assert_eq!(watch.kills(), Some(OutOfMemory { kills: 1, limit_bytes: None }));
         count(4, 2);
         assert_eq!(watch.kills(), Some(OutOfMemory { kills: 2, limit_bytes: Some(200) }));
+
+        let watch = OomWatch::with_source(Source::CgroupV2(group.path().to_owned()), Some(200));
+        count(5, 2);
+        std::fs::create_dir(group.path().join("init")).unwrap();
+        std::fs::write(group.path().join("init/memory.events.local"), "oom 1\n").unwrap();
+        assert_eq!(watch.kills(), Some(OutOfMemory { kills: 1, limit_bytes: Some(200) }), "in a fresh root");
     }
 }

@@ -178,6 +178,7 @@ impl LeaseRootFs {
         let job = Cgroup::at(self.group.join("job"));
         // Create the cgroup again, since the job may have emptied and removed it.
         job.child("init").create().and_then(|()| job.child("init").enter()).context("cgroup")?;
+        self.spec.memory.iter().for_each(|limit| limit.repeat_in_child(&job, &job.child("init")));
         resource_limits::lift_hard_limits();
         resource_limits::set_job_limits(self.spec.processes)
     }

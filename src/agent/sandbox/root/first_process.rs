@@ -65,6 +65,7 @@ fn run_root_init() -> io::Result<()> {
     // Move to a child cgroup, because a cgroup with processes cannot delegate controllers, and the job must be able to
     // limit its containers.
     job.child("init").enter().context("cgroup")?;
+    spec.memory.iter().for_each(|limit| limit.repeat_in_child(&job, &job.child("init")));
     resource_limits::set_job_limits(spec.processes)?;
     switch_root(&spec)?;
     set_up_system_files(&spec)?;
