@@ -12,6 +12,8 @@ use sha2::{Digest as _, Sha256};
 pub const DOCKER_HUB: &str = "docker.io";
 /// The entry of `root.allowed_images` that allows every image.
 pub const ANY_IMAGE: &str = "*";
+/// The text that an agent appends to a command's `NOT_FOUND` failure if the job runs in an image.
+pub const NOT_FOUND_IN_IMAGE: &str = " in the image";
 
 /// The maximum length of a registry and repository together, as in Docker.
 const MAX_REPOSITORY_BYTES: usize = 255;
@@ -115,10 +117,9 @@ impl ImageName {
 
 /// Returns `true` if `entry` is valid in `root.allowed_images`: `*`, or a normalized registry with an optional path.
 pub fn is_allowlist_entry(entry: &str) -> bool {
-    let mut parts = entry.split('/');
-    let registry = parts.next().unwrap_or_default();
+    let registry = entry.split('/').next().unwrap_or_default();
     let is_normalized = looks_like_registry(registry) && normalize_registry(registry) == registry;
-    let is_prefix = is_normalized && is_registry(registry) && parts.all(is_path_component);
+    let is_prefix = is_normalized && is_registry_with_path(entry);
     entry == ANY_IMAGE || (is_prefix && entry.len() <= MAX_REPOSITORY_BYTES)
 }
 
@@ -128,6 +129,12 @@ pub fn is_registry(text: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     let is_port = |port: &str| !port.starts_with(['+', '0']) && port.parse::<u16>().is_ok();
     host.split('.').all(is_label) && port.is_none_or(is_port)
+}
+
+/// Returns `true` if `text` has the form `HOST[:PORT][/PATH]`, where the path is the start of a repository's name.
+pub fn is_registry_with_path(text: &str) -> bool {
+    let mut parts = text.split('/');
+    parts.next().is_some_and(is_registry) && parts.all(is_path_component)
 }
 
 /// Returns `true` if `text` is `sha256:` followed by 64 lower-case hexadecimal digits.

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use remuda_wire::image::NOT_FOUND_IN_IMAGE;
 use rustix::process::WaitOptions;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
@@ -285,7 +286,9 @@ impl Supervisor {
         let reason = if spec.containment.root.is_some() { "no root" } else { "not contained" };
         let (code, failure) = match refused {
             SpawnError::Command(error) if error.kind() == io::ErrorKind::NotFound => {
-                (EXIT_NOT_FOUND, format!("NOT_FOUND: {program}: {error}"))
+                let has_image = spec.containment.root.as_ref().is_some_and(|root| root.spec.image.is_some());
+                let place = if has_image { NOT_FOUND_IN_IMAGE } else { "" };
+                (EXIT_NOT_FOUND, format!("NOT_FOUND: {program}: {error}{place}"))
             }
             SpawnError::MissingInterpreter(explanation) => {
                 (EXIT_NOT_FOUND, format!("NOT_FOUND: {program} {explanation}"))

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use remuda_wire::agent::v1::ExitStatus;
+use remuda_wire::image::NOT_FOUND_IN_IMAGE;
 
 use super::local_program::missing_on_worker_hint;
 use crate::commands::jobs::describe_out_of_memory;
@@ -77,7 +78,14 @@ pub(super) fn exit_notes(exit: &ExitStatus) -> Vec<String> {
 /// Returns a hint for a command that was not found.
 fn not_found_hint(failure: &str) -> Option<String> {
     let (program, _) = failure.strip_prefix("NOT_FOUND: ")?.rsplit_once(": ")?;
-    common_mistake_hint(program).map(str::to_owned).or_else(|| missing_on_worker_hint(program))
+    let mistake = common_mistake_hint(program).map(str::to_owned);
+    if !failure.ends_with(NOT_FOUND_IN_IMAGE) {
+        return mistake.or_else(|| missing_on_worker_hint(program));
+    }
+    // This machine's programs are no help in an image, which gets none of the agent's tools.
+    let hint = "the image lacks that program, and its ENTRYPOINT is not run: choose an image that has it, or install \
+                it first, as in -- sh -c 'pip install pytest && pytest'";
+    mistake.filter(|_| !Path::new(program).is_absolute()).or_else(|| Some(hint.to_owned()))
 }
 
 /// Returns a hint if `program` looks like a common mistake, such as a shell line or a local file.
@@ -157,6 +165,12 @@ mod tests {
             assert_eq!(missing(other), None);
         }
         assert_eq!(not_found_hint("NOT_EXECUTABLE: a b: Permission denied (os error 13)"), None);
+        for (program, advice) in
+            [("sh", "ENTRYPOINT"), ("/bin/sh", "ENTRYPOINT"), ("nosuch", "ENTRYPOINT"), ("cd", "builtin")]
+        {
+            let hint = not_found_hint(&format!("NOT_FOUND: {program}: No such file or directory{NOT_FOUND_IN_IMAGE}"));
+            assert!(hint.is_some_and(|hint| hint.contains(advice)), "{program}");
+        }
         // Older agents do not include the program's name.
         assert_eq!(not_found_hint("NOT_FOUND: No such file or directory (os error 2)"), None);
     }
