@@ -2,7 +2,7 @@
 //!
 //! This runs only inside the unpacker, whose `/` is the image, so it follows symlinks like any other program.
 //!
-//! Owners, modes, times, links, FIFOs, file capabilities and `user.*` attributes are kept. Device nodes are skipped, and
+//! Owners, modes, times, links, holes, FIFOs, file capabilities and `user.*` attributes are kept. Device nodes are skipped, and
 //! owners that a fresh root does not have become `nobody`.
 
 use std::cell::Cell;
@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, BufRead as _, BufReader, BufWriter, ErrorKind, Read, Write as _};
+use std::io::{self, BufRead as _, BufReader, BufWriter, ErrorKind, Read, Seek as _, SeekFrom, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
@@ -22,6 +22,7 @@ use tar::EntryType;
 
 use super::PullError;
 use super::PullErrorKind::{DiskFull, Invalid, TooLarge};
+use super::sparse::SparseFile;
 use crate::sandbox::root::MAPPED_UID_COUNT;
 
 /// The prefix of an entry that deletes the file with the rest of its name from the layers beneath.
@@ -160,6 +161,8 @@ impl Extractor {
 
     fn apply_entry(&mut self, name: &Path, entry: &mut tar::Entry<'_, impl Read>) -> io::Result<()> {
         self.check_disk(ENTRY_BYTES)?;
+        let sparse = SparseFile::read(name, entry)?;
+        let name = sparse.as_ref().map_or(name, |sparse| &sparse.name);
         let path = absolute_path(name)?;
         let kind = entry.header().entry_type();
         let (Some(parent), Some(file_name)) = (path.parent(), path.file_name()) else { return Ok(()) };
@@ -182,7 +185,13 @@ impl Extractor {
             EntryType::Fifo => replace(&path, || Ok(rustix::fs::mknodat(CWD, &path, FileType::Fifo, Mode::RUSR, 0)?))?,
             EntryType::Link => return self.create_hard_link(&absolute_path(&link)?, &path),
             EntryType::Char | EntryType::Block => return remove(&path),
-            _ => self.write_file(&replace(&path, || File::create_new(&path))?, entry)?,
+            _ => {
+                let file = replace(&path, || File::create_new(&path))?;
+                match &sparse {
+                    Some(sparse) => self.write_sparse_file(&file, sparse, entry)?,
+                    None => self.write_data(&file, entry.size(), entry)?,
+                }
+            }
         }
         self.set_metadata(path, kind, entry)
     }
@@ -203,9 +212,20 @@ impl Extractor {
         Ok(real)
     }
 
-    fn write_file(&mut self, file: &File, entry: &mut tar::Entry<'_, impl Read>) -> io::Result<()> {
+    fn write_sparse_file(&mut self, mut file: &File, sparse: &SparseFile, entry: &mut impl Read) -> io::Result<()> {
+        for extent in &sparse.extents {
+            // Even the shortest extent takes a block on the disk.
+            self.count(ENTRY_BYTES).and_then(|()| self.check_disk(ENTRY_BYTES))?;
+            file.seek(SeekFrom::Start(extent.offset))?;
+            self.write_data(file, extent.length, entry)?;
+        }
+        file.set_len(sparse.size)
+    }
+
+    /// Writes the next `length` bytes of an entry at the file's current position.
+    fn write_data(&mut self, file: &File, length: u64, entry: &mut impl Read) -> io::Result<()> {
         let mut writer = BufWriter::with_capacity(BUFFER_BYTES, file);
-        let mut left = entry.size();
+        let mut left = length;
         while left > 0 {
             let part = left.min(DISK_CHECK_BYTES);
             self.check_disk(part)?;

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) mod download;
 mod extract;
 mod pull;
+mod sparse;
 pub(crate) mod store;
 pub(crate) mod unpack;
 
