@@ -130,9 +130,9 @@ const TOOLS_VALUE_FORMAT: Form = Form::List {
 };
 const IMAGE_BYTES_RANGE: Form = Form::Number { min: limits::IMAGE_BYTES_MIN, max: limits::IMAGE_BYTES_MAX };
 const REGISTRY_VALUE_FORMAT: Form = Form::Text(|text| {
-    remuda_wire::image::is_registry(text)
+    remuda_wire::image::is_registry_with_path(text)
         .then_some(())
-        .ok_or_else(|| format!("must be of the form host or host:port, without https://, not {text:?}"))
+        .ok_or_else(|| format!("must be of the form host[:port][/path], without https://, not {text:?}"))
 });
 const WORKER_COUNT_RANGE: Form = Form::Number { min: 1, max: limits::WORKERS_MAX as u64 };
 const FIRST_UID_RANGE: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
@@ -228,9 +228,14 @@ remuda_daemon::settings! {
         /// used for an image that a job chooses.
         #[serde(skip_serializing_if = "Option::is_none")]
         registry_auth_file: Option<PathBuf> = Form::Path, Unset::Allowed;
-        /// The `host[:port]` of a registry from which to pull Docker Hub's images. It never receives a login.
+        /// The `host[:port][/path]` of a registry from which to pull Docker Hub's images. It never receives a login
+        /// for Docker Hub.
         #[serde(skip_serializing_if = "Option::is_none")]
         docker_hub_mirror: Option<String> = REGISTRY_VALUE_FORMAT, Unset::Allowed;
+        /// File with the login for `docker_hub_mirror`, in the format that `docker login` writes. It is used for all
+        /// of Docker Hub's images, including those that jobs choose.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        docker_hub_mirror_auth_file: Option<PathBuf> = Form::Path, Unset::Allowed;
         /// End all jobs and stop the agent when its standard input closes. This ties the agent to a parent process that
         /// holds it open.
         exit_with_parent: bool = Form::Flag, Unset::Default("false");

@@ -156,6 +156,10 @@ impl Agent {
         let (door, certificate) =
             build_connection_acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
         let endpoint = config.execution_address(listener.local_addr()?);
+        if let Some(templates) = context.cleaner.templates() {
+            let active = records.iter().filter(|(_, record)| record.facts.retired.is_none());
+            templates.resume(active.map(|(name, record)| format!("pools/{}/workers/{name}", record.pool)));
+        }
         let workers = Workers::start(records, context);
         let status = watch::Sender::default();
         let leaving = CancellationToken::new();

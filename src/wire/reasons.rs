@@ -242,8 +242,8 @@ reasons! {
         "The unpacked image is larger than the agent's `image_bytes` setting, or than the free space on the worker's disk."
         "Use a smaller image, or ask an operator to raise `image_bytes` or to free disk space."
     IMAGE_PULL_FAILED Aborted Absent 0
-        "The worker's host could not download the image, because the registry was unreachable, failing or too slow."
-        "Try again. If it keeps failing, check that the host can reach the registry and trusts its certificate."
+        "The worker's host could not download the image, because the registry was unreachable, failing or too slow, or rejected the request."
+        "After HTTP 429 or 5xx, try again later. Otherwise check that the host can reach the registry and trusts its certificate. Plain HTTP works only with the name `localhost`."
     ROOT_UNAVAILABLE FailedPrecondition Absent 0
         "The lease cannot get the requested root: its pool has no fresh roots, its root is already chosen, or creating it failed."
         "Use a pool that sets `root.from` or `root.image`, and request the root once, before the lease's first command."

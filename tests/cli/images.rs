@@ -14,7 +14,7 @@ use crate::fixture::root_host::RootHost;
 /// Runs a script with the helpers defined, and compares its output. Skips it if this machine lacks a tool.
 fn shows(lines: &str, expected: &str) -> Result<()> {
     let Some(host) = RootHost::bare()? else { return Ok(()) };
-    let support_check = "type docker-registry podman skopeo umoci python3 openssl curl jq";
+    let support_check = "type docker-registry podman skopeo umoci bsdtar python3 openssl curl jq";
     if !host.machine.types(support_check)?.status.success() {
         ensure!(std::env::var_os("CI").is_none(), "may not be skipped here: {support_check}");
         eprintln!("skipped: the image tests need the tools that `.ci/deps integration` installs");
@@ -31,6 +31,7 @@ fn every_command_that_leases_a_worker_takes_an_image() -> Result<()> {
         remuda run --job first --image $image . -- cat /version README 2>&1 | sed "s/$(cat ~/digest)/DIGEST/"
         remuda jobs first | grep -o "image .*" | sed "s/  */ /; s/$(cat ~/digest)/DIGEST/"
         echo cached; remuda run --wait 20s --image $OPEN/ci@$(cat ~/digest) -- cat /version
+        remuda run --wait 20s --image $image -- git 2>&1 | grep -o '^hint: the image lacks that program'
         echo detached; remuda run -d --job night --wait 20s --image $image -- cat /version; remuda logs -f night
         echo acquired; remuda acquire --wait 20s --image $image -- remuda exec -- cat /version
         all_free; remuda acquire --count 2 --image $image > /dev/null 2>&1
@@ -40,7 +41,7 @@ fn every_command_that_leases_a_worker_takes_an_image() -> Result<()> {
         runners=$!; when 'remuda logs $(remuda jobs -o json | jq -r ".jobs[] | select(.state == \"STATE_RUNNING\") | .jobId") | grep one'
         kill $runners; wait $runners; echo done"#;
     let expected = "remuda: pulling localhost:5000/ci:1 ({})\nremuda: pulled localhost:5000/ci:1@DIGEST\none\nx\n\
-        image localhost:5000/ci:1@DIGEST\ncached\none\ndetached\nnight\none\nacquired\none\none\none\nshell\none\nrunner\ndone\n";
+        image localhost:5000/ci:1@DIGEST\ncached\none\nhint: the image lacks that program\ndetached\nnight\none\nacquired\none\none\none\nshell\none\nrunner\ndone\n";
     shows(lines, expected)
 }
 
@@ -57,8 +58,23 @@ fn pool_builds_its_template_on_an_image() -> Result<()> {
         echo "back to a directory"; set_root root.from=$HOME/system root.prepare=[]; job 'ls /version 2> /dev/null; id -un'"#;
     let expected = "one\nprepared yes\n/started\nyes\nlocalhost:5002/ci:1@DIGEST as of {}\n\
         a job's image has neither prepare nor start, nor the host's login\none\n125 IMAGE_ACCESS_DENIED\na moved tag\n\
-        a missing image\nfailed: root.image: cannot pull localhost:5000/ci:2: the registry has no such image\ntwo\n\
+        a missing image\nfailed: root.image: cannot pull localhost:5000/ci:2: the registry has no such image (HTTP 404 MANIFEST_UNKNOWN)\ntwo\n\
         back to a directory\nroot\n";
+    shows(lines, expected)
+}
+
+/// The agent checks a pool's tag every five minutes and when it starts, so each step restarts it. No job runs before a
+/// change has been reported.
+#[test]
+fn restarted_agent_checks_the_pools_tag_and_reports_failures() -> Result<()> {
+    let lines = r#"cluster; push ci:1 base 'file version one'; set_root root.image=$FAULTY/ci:1
+        restart_until() { kill_agent TERM; agent; when "remuda pool get default --toml | grep '^# root on.*$1'"; free; }
+        report() { fact root | grep -o '; [^;]*: .*'; job 'cat /version'; }
+        fault 503; restart_until 'possibly outdated'; report
+        push ci:1 base 'file version two'; fault no-blobs; restart_until 'new root failed'; report
+        fault; restart_until 'up to date'; fact root | grep -c $(cat ~/digest); report"#;
+    let expected = "; its tag could not be checked: the registry is failing (HTTP 503)\none\n\
+        ; a new one has failed: root.image: cannot pull localhost:5003/ci:1: the registry is failing (HTTP 503)\none\n1\ntwo\n";
     shows(lines, expected)
 }
 

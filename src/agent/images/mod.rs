@@ -7,6 +7,9 @@
 //!          └──> `store`: renames the finished layer into place, pins it and later evicts it
 //! ```
 //!
+//! `lookups` remembers which image each name referred to. In the downloader, `repository` fetches and verifies manifests
+//! and blobs, `manifest` parses them, and `registry` sends the HTTP requests.
+//!
 //! # Invariants
 //!
 //! * The agent's own process never parses what a registry sends.
@@ -19,9 +22,15 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) mod download;
 mod extract;
+mod lookups;
+mod manifest;
 mod pull;
+mod registry;
+mod repository;
 mod sparse;
 pub(crate) mod store;
+#[cfg(test)]
+mod tests;
 pub(crate) mod unpack;
 
 pub(crate) use pull::{ImagePuller, PullProgress};

@@ -10,7 +10,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use remuda_client::execution::RegistryLogin;
@@ -23,9 +23,11 @@ use tokio::process::Child;
 use tokio::sync::{Notify, watch};
 
 use super::PullError;
-use super::PullErrorKind::{AccessDenied, DiskFull, Failed, Invalid, NotFound, TooLarge, Unavailable};
-use super::download::{Blob, DOWNLOADER_ARGUMENT, Reply, Request, ResolvedImage, Setup};
+use super::PullErrorKind::{AccessDenied, DiskFull, Failed, Invalid, NotFound, TooLarge};
+use super::download::{DOWNLOADER_ARGUMENT, Reply, Request, Setup};
 use super::extract::{ExtractLimits, Extracted};
+use super::lookups::{AskDownloader, LookupKey, Lookups};
+use super::manifest::{Blob, ResolvedImage};
 use super::store::{self, Layer};
 use super::unpack::{self, UnpackResult, UnpackSpec};
 use crate::directories::aside;
@@ -42,14 +44,6 @@ const PULL_DIRECTORY: &str = "pull";
 mod limits {
     use std::time::Duration;
 
-    /// How long access to an image that is named by its digest is granted without asking the registry again.
-    pub(super) const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
-    /// How long to wait for a registry before using its last response instead.
-    pub(super) const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
-    /// The maximum age of a response that is used during an outage.
-    pub(super) const MAX_RESPONSE_AGE: Duration = Duration::from_secs(24 * 3600);
-    /// The number of responses that are remembered, which bounds the agent's memory.
-    pub(super) const MAX_RESPONSES: usize = 256;
     /// The interval for polling a layer that another job is pulling, and the deletion of evicted layers.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
     /// How long a pull that ran out of disk space waits for evicted layers to be deleted.
@@ -68,12 +62,13 @@ pub(crate) struct PullProgress {
     /// The size of the blobs that the store lacked.
     pub(crate) total_bytes: u64,
     pub(crate) warning: Option<String>,
+    /// The reason why the registry could not be asked, if the pull uses the image that the name last referred to.
+    pub(crate) outage: Option<PullError>,
 }
 
 /// Pulls images for all of an agent's workers.
 pub(crate) struct ImagePuller {
-    /// The registries' last responses and their times, by a hash of the image's name and the login.
-    responses: Mutex<HashMap<blake3::Hash, (Instant, ResolvedImage)>>,
+    lookups: Lookups,
     /// Each pool's minimums of free disk space, in the form of [`limits::DEFAULT_MIN_FREE`].
     min_free: Mutex<HashMap<String, [u64; 3]>>,
     /// A signal that wakes the background task that syncs new layers and deletes evicted ones.
@@ -82,7 +77,7 @@ pub(crate) struct ImagePuller {
 
 impl ImagePuller {
     pub(crate) fn new(maintenance: &Arc<Notify>) -> Self {
-        Self { responses: Mutex::default(), min_free: Mutex::default(), maintenance: Arc::clone(maintenance) }
+        Self { lookups: Lookups::default(), min_free: Mutex::default(), maintenance: Arc::clone(maintenance) }
     }
 
     /// Notes how much disk space a pool's health check requires. Pulls leave twice as much free.
@@ -99,14 +94,21 @@ impl ImagePuller {
         login: Option<RegistryLogin>,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
-        if let Some(mirror) = mirror_for(lease, name) {
-            // A login is meant for Docker Hub itself, where it is only used for images that the mirror does not offer.
-            match self.pull_from(mirror, lease, (name, None), progress).await {
+        if let Some(mut mirror) = Source::mirror(lease.roots().host(), name) {
+            mirror.read_mirror_login(lease.roots().host()).await?;
+            // The caller's login is meant for Docker Hub itself, where it is only used for images that the mirror does
+            // not offer.
+            match self.pull_from(mirror, lease, name, progress).await {
                 Err(error) if login.is_some() && matches!(error.kind, NotFound | AccessDenied) => {}
                 pulled => return pulled,
             }
         }
-        self.pull_from(name.registry(), lease, (name, login), progress).await
+        self.pull_from(Source::origin(name, login), lease, name, progress).await
+    }
+
+    /// Returns the digest that a registry last reported for this name, even if that image could not be pulled.
+    pub(crate) fn last_digest(&self, name: &ImageName) -> Option<String> {
+        self.lookups.last_digest(name)
     }
 
     /// Returns the image that this name and login referred to last, if the store still has its layers, and pins them.
@@ -117,14 +119,10 @@ impl ImagePuller {
         name: &ImageName,
         login: Option<&RegistryLogin>,
     ) -> Option<Image> {
-        let login = login.map(|login| (login.username.clone(), login.password.clone()));
-        let from_mirror = mirror_for(lease, name).map(|mirror| (mirror, None));
-        let (registry, resolved) =
-            from_mirror.into_iter().chain([(name.registry(), login)]).find_map(|(registry, login)| {
-                let (_, resolved) = self.responses.lock().get(&response_key(registry, name, login.as_ref()))?.clone();
-                Some((registry, resolved))
-            })?;
-        let (layers, image) = locate_in_store(lease.roots().host(), registry, name, &resolved).ok()?;
+        let host = lease.roots().host();
+        let mut sources = Source::mirror(host, name).into_iter().chain([Source::origin(name, login.cloned())]);
+        let (resolved, source) = sources.find_map(|source| Some((self.lookups.last_image(source.key)?, source)))?;
+        let (layers, image) = locate_in_store(host, &source.registry, name, &resolved).ok()?;
         let directory = create_pull_directory(lease).ok()?;
         layers.iter().all(|layer| matches!(layer.pin(&directory), Ok(Some(_)))).then_some(image)
     }
@@ -136,24 +134,23 @@ impl ImagePuller {
 
     async fn pull_from(
         &self,
-        registry: &str,
+        Source { registry, repository, login, key }: Source,
         lease: &LeasePaths,
-        (name, login): (&ImageName, Option<RegistryLogin>),
+        name: &ImageName,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
         let cgroup = lease.group().ok_or_else(|| io::Error::other("no cgroup"))?.child(PULL_DIRECTORY);
         let setup = Setup {
             cgroup: cgroup.path().to_owned(),
             uid: lease.roots().claim_fresh_root_uid_range()?,
-            registry: registry.to_owned(),
-            repository: name.repository().to_owned(),
-            tag: name.tag().map(str::to_owned),
-            digest: name.digest().map(str::to_owned),
-            login: login.map(|login| (login.username, login.password)),
+            registry,
+            repository,
+            reference: name.digest().or(name.tag()).unwrap_or_default().to_owned(),
+            login,
         };
         let directory = create_pull_directory(lease)?;
         let mut pull = Pull { puller: self, lease, directory, cgroup, setup, downloader: None, progress };
-        let resolved = pull.resolve(name).await?;
+        let resolved = pull.resolve(key, name).await?;
         let mut pulled = pull.fetch_layers(name, &resolved).await;
         if pulled.as_ref().is_err_and(|error| error.kind == DiskFull) && self.make_room(lease).await? {
             pull.downloader = None;
@@ -195,14 +192,45 @@ impl ImagePuller {
     }
 }
 
-/// Returns the mirror that is asked for this image before its own registry.
-fn mirror_for<'a>(lease: &'a LeasePaths, name: &ImageName) -> Option<&'a str> {
-    lease.roots().host().job_defaults().images.docker_hub_mirror.as_deref().filter(|_| name.registry() == DOCKER_HUB)
+/// A repository from which an image can be pulled, and the login for it.
+struct Source {
+    registry: String,
+    repository: String,
+    login: Option<(String, String)>,
+    key: LookupKey,
 }
 
-/// Returns the key under which a registry's response for this image and login is remembered.
-fn response_key(registry: &str, name: &ImageName, login: Option<&(String, String)>) -> blake3::Hash {
-    blake3::hash(serde_json::json!([registry, name.to_string(), login]).to_string().as_bytes())
+impl Source {
+    /// Returns the repository that the image's name gives.
+    fn origin(name: &ImageName, login: Option<RegistryLogin>) -> Self {
+        let login = login.map(|login| (login.username, login.password));
+        let key = LookupKey::new(name.registry(), name, login.as_ref());
+        Self { registry: name.registry().to_owned(), repository: name.repository().to_owned(), login, key }
+    }
+
+    /// Returns the mirror that is asked for this image before its own registry, still without a login. All callers
+    /// share the mirror's login, so it is not part of the key.
+    fn mirror(host: &Host, name: &ImageName) -> Option<Self> {
+        let mirror = host.job_defaults().images.docker_hub_mirror.as_ref().filter(|_| name.registry() == DOCKER_HUB)?;
+        let location = format!("{mirror}/{}", name.repository());
+        let (registry, repository) = location.split_once('/')?;
+        let key = LookupKey::new(mirror, name, None);
+        Some(Self { registry: registry.to_owned(), repository: repository.to_owned(), login: None, key })
+    }
+
+    /// Takes the login from the agent's `docker_hub_mirror_auth_file`, if that is set.
+    async fn read_mirror_login(&mut self, host: &Host) -> Result<(), PullError> {
+        let Some(file) = host.job_defaults().images.mirror_auth_file.clone() else { return Ok(()) };
+        let (registry, repository) = (self.registry.clone(), self.repository.clone());
+        let read = move || match RegistryLogin::from_file_for_repository(&file, &registry, &repository) {
+            Ok(Some(login)) => Ok((login.username, login.password)),
+            Ok(None) => Err(format!("{} has no login for {registry}/{repository}", file.display())),
+            Err(error) => Err(error.message().to_owned()),
+        };
+        let login = tokio::task::spawn_blocking(read).await.map_err(io::Error::from)?;
+        self.login = Some(login.map_err(|why| Failed.because(format_args!("docker_hub_mirror_auth_file: {why}")))?);
+        Ok(())
+    }
 }
 
 fn create_pull_directory(lease: &LeasePaths) -> io::Result<PathBuf> {
@@ -250,39 +278,15 @@ impl Drop for Pull<'_> {
 
 impl Pull<'_> {
     /// Looks up what an image's name refers to, for this pull's login.
-    async fn resolve(&mut self, name: &ImageName) -> Result<ResolvedImage, PullError> {
-        let key = response_key(&self.setup.registry, name, self.setup.login.as_ref());
-        let last = self.puller.responses.lock().get(&key).cloned();
-        let last = match last.filter(|(at, _)| at.elapsed() < limits::MAX_RESPONSE_AGE) {
-            Some((at, last)) if name.digest().is_some() && at.elapsed() < limits::ACCESS_RECHECK_INTERVAL => {
-                return Ok(last);
-            }
-            last => last.map(|(_, last)| last),
-        };
-        let request = Request::Resolve { known: last.as_ref().map(|last| last.digest.clone()) };
-        let timeout = if last.is_some() { limits::OUTAGE_TIMEOUT } else { Duration::MAX };
-        let reply = tokio::time::timeout(timeout, self.ask(&request)).await;
-        let reply = reply.unwrap_or_else(|_| Err(Unavailable.because("the registry did not respond within 5 seconds")));
-        let resolved = match (reply, last) {
-            (Ok(Reply::Resolved(resolved)), _) | (Ok(Reply::Done), Some(resolved)) => resolved,
-            (Ok(reply), _) => return Err(Failed.because(format_args!("the downloader replied with {reply:?}"))),
-            (Err(error), Some(last)) if error.kind == Unavailable => {
-                let warning = format!("{error}; using {name} as it was last seen, {}", last.digest);
-                self.progress.send_modify(|progress| progress.warning = Some(warning));
-                self.downloader = None;
-                return Ok(last);
-            }
-            (Err(error), _) => {
-                self.puller.responses.lock().remove(&key);
-                return Err(error);
-            }
-        };
-        let mut responses = self.puller.responses.lock();
-        responses.insert(key, (Instant::now(), resolved.clone()));
-        if responses.len() > limits::MAX_RESPONSES
-            && let Some(oldest) = responses.iter().min_by_key(|(_, (at, _))| *at).map(|(key, _)| *key)
-        {
-            responses.remove(&oldest);
+    async fn resolve(&mut self, key: LookupKey, name: &ImageName) -> Result<ResolvedImage, PullError> {
+        let (resolved, outage) = self.puller.lookups.resolve(key, name, self).await?;
+        if let Some(error) = outage {
+            self.progress.send_modify(|progress| {
+                progress.warning = Some(format!("{error}; using {name} as it was last seen, {}", resolved.digest));
+                progress.outage = Some(error);
+            });
+            // The downloader exits after a failure.
+            self.downloader = None;
         }
         Ok(resolved)
     }
@@ -406,7 +410,9 @@ impl Pull<'_> {
         };
         Ok(self.downloader.insert(downloader))
     }
+}
 
+impl AskDownloader for Pull<'_> {
     /// Sends a request to the downloader and returns its final reply, publishing its progress in the meantime.
     async fn ask(&mut self, request: &Request) -> Result<Reply, PullError> {
         let progress = self.progress;
@@ -445,12 +451,6 @@ impl Downloader {
         // The supervisor executable has no HTTP client, which keeps it quick to start.
         let mut command = Launcher::new("/proc/self/exe", [HIDDEN, DOWNLOADER_ARGUMENT]).bare_command();
         command.stdin(OwnedFd::from(theirs)).stdout(writer);
-        if setup.is_local() {
-            // A proxy would receive the login in plain text.
-            for name in ["HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"] {
-                command.env_remove(name);
-            }
-        }
         let socket = BufReader::new(UnixStream::from_std(socket)?);
         let mut downloader = Self { _process: spawn_helper(command, lease)?, socket, output };
         downloader.send(setup).await?;

@@ -5,7 +5,7 @@
 //!   a round: test the template from before the agent started ──> is the newest one stale? ──> build ──> test ──> current
 //! ```
 //!
-//! A round runs when the settings change, when a return finds that the source's packages have changed, and every few
+//! A round runs when the agent starts, when the settings change, when a return finds that the source's packages have changed, and every few
 //! minutes. The registry learns the result through receipts: a free worker whose last receipt is out of date asks to be
 //! checked again.
 //!
@@ -22,7 +22,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use remuda_wire::convert::root::{FAILED, MAKING, source};
+use remuda_wire::convert::root::{FAILED, MAKING, UNCHECKED, source};
+use remuda_wire::image::ImageName;
 use remuda_wire::v1::{CleaningPlan, RootSettings, root_settings};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -35,9 +36,13 @@ use super::waiting::WaitingRoots;
 use super::{host_limits, lease};
 use crate::host::{Host, Roots};
 use crate::images::{ImagePuller, PullErrorKind};
+use crate::os::record;
 use crate::processes::{StepControl, StepError, Target, log_and_continue};
 use crate::sandbox::RootSpec;
 use crate::sandbox::root::Image;
+
+/// The file in a worker's persistent (`kept`) directory that holds the template status of its last cleaning receipt.
+const REPORTED_STATUS_FILE: &str = "reported-root.json";
 
 mod limits {
     use std::time::Duration;
@@ -94,6 +99,8 @@ struct TemplateStatus {
     is_building: bool,
     /// The error from the last attempt to refresh the template, if it failed.
     failure: Option<String>,
+    /// The reason why the last refresh could not ask the registry whether the tag of the pool's image has moved.
+    failed_check: Option<String>,
     /// A cheap indicator of changes in the template's source, taken at the start of the last refresh.
     source_change_indicator: String,
     /// The description of what does not work in the roots on this host, taken at the same time.
@@ -115,6 +122,29 @@ impl TemplateManager {
         Arc::new(Self { host, images, pools: Mutex::default(), waiting: Arc::default(), deletion_trigger, tasks, stop })
     }
 
+    /// Continues to maintain the templates that an earlier agent process left for the pools of these workers, with the
+    /// settings that they were built with. Free workers would otherwise not learn of a change until their next job.
+    pub(crate) fn resume(self: &Arc<Self>, workers: impl Iterator<Item = String>) {
+        // Open all workers first, because each task releases the templates of the pools that seem to have none.
+        let workers: Vec<Roots> = workers.filter_map(|worker| self.host.roots(&worker).ok()).collect();
+        if !self.host.state().join(store::TEMPLATES_DIRECTORY).exists() {
+            return;
+        }
+        for worker in workers {
+            let Some(stored) = self.stored_template(worker.pool()) else { continue };
+            self.apply_settings(worker.pool(), 0, Some(&stored.settings));
+            // Earlier releases did not save the status, so their workers are checked once.
+            let reported = record::read(&worker.kept().join(REPORTED_STATUS_FILE)).ok().flatten().unwrap_or_default();
+            if let Some(pool) = self.pools.lock().get_mut(worker.pool()) {
+                pool.reported.insert(worker.worker().to_owned(), (reported, Instant::now()));
+            }
+        }
+    }
+
+    fn stored_template(&self, pool: &str) -> Option<CurrentTemplate> {
+        CurrentTemplate::load(&builder::template_builder_paths(&self.host, pool).ok()?)
+    }
+
     /// Applies a pool's settings for fresh root file systems, unless a newer version (`generation`) of the pool's
     /// settings is already known.
     pub(crate) fn apply_settings(self: &Arc<Self>, pool: &str, generation: u64, settings: Option<&RootSettings>) {
@@ -134,7 +164,7 @@ impl TemplateManager {
         known.keeper.take().inspect(|keeper| keeper.cancel.cancel());
         known.status.send_modify(|status| {
             status.current.take_if(|_| settings.is_none());
-            (status.is_building, status.failure) = (true, None);
+            (status.is_building, status.failure, status.failed_check) = (true, None, None);
         });
         let refresh_requested = Arc::new(Notify::new());
         let cancel = self.stop.child_token();
@@ -245,10 +275,19 @@ impl TemplateManager {
             }
             self.waiting.record_passed_trial(worker_paths.worker());
         }
-        if let Some(pool) = self.pools.lock().get_mut(worker_paths.pool()) {
-            pool.reported.insert(worker_paths.worker().to_owned(), (description.clone(), Instant::now()));
-        }
+        self.note_reported(worker_paths, &description);
         Ok(Ok(description))
+    }
+
+    /// Records the template status that a worker's cleaning receipt is about to report.
+    fn note_reported(&self, worker_paths: &Roots, description: &str) {
+        let report = (description.to_owned(), Instant::now());
+        let worker = worker_paths.worker().to_owned();
+        let last = self.pools.lock().get_mut(worker_paths.pool()).and_then(|pool| pool.reported.insert(worker, report));
+        if last.is_none_or(|(last, _)| last != description) {
+            // Without the file, the worker is checked once more after the agent restarts.
+            let _ = record::write_unsynced(&worker_paths.kept().join(REPORTED_STATUS_FILE), &description);
+        }
     }
 
     /// Returns the specification of the pool's root for a job on this worker. `settings` come from the job's lease.
@@ -270,8 +309,7 @@ impl TemplateManager {
     fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<CurrentTemplate>> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
-        let stored = || CurrentTemplate::load(&builder::template_builder_paths(&self.host, pool).ok()?).map(Arc::new);
-        status.current.or_else(stored).ok_or_else(|| {
+        status.current.or_else(|| self.stored_template(pool).map(Arc::new)).ok_or_else(|| {
             let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
             io::Error::other(format!("this host has no fresh root file system for the pool yet: {why}"))
         })
@@ -389,24 +427,34 @@ fn as_one_line(error: &impl ToString) -> String {
 }
 
 /// Pulls the image that the pool's `root.image` now refers to. Returns `None` if the pool has no image. While the
-/// registry is down, this returns the image of the `newest` template.
+/// registry is down, this returns the image of the `newest` template, unless the tag is known to have moved.
 async fn current_image(
     builder: &TemplateBuilder,
     settings: &RootSettings,
-    puller: &ImagePuller,
+    (puller, status): (&ImagePuller, &watch::Sender<TemplateStatus>),
     newest: Option<&Template>,
 ) -> Result<Option<Image>, StepError> {
     if settings.image.is_empty() {
         return Ok(None);
     }
-    match (builder.pull_image(settings, puller).await?, newest) {
-        (Ok(image), _) => Ok(Some(image)),
-        (Err(error), Some(newest)) if error.kind == PullErrorKind::Unavailable => {
+    let name: ImageName = settings.image.parse().map_err(io::Error::other)?;
+    let pulled = builder.pull_image(&name, settings, puller).await?;
+    let previous = newest.and_then(|newest| newest.image.as_ref());
+    let previous = previous.filter(|image| puller.last_digest(&name).is_none_or(|digest| digest == image.digest));
+    let (image, outage) = match (pulled, previous) {
+        (Ok(pulled), _) => pulled,
+        (Err(error), Some(previous)) if error.kind == PullErrorKind::Unavailable => {
             tracing::warn!(image = settings.image, %error, "cannot check whether a pool's image has changed");
-            Ok(newest.image.clone())
+            (previous.clone(), Some(error))
         }
-        (Err(error), _) => Err(io::Error::other(format!("root.image: cannot pull {}: {error}", settings.image)).into()),
-    }
+        (Err(error), _) => {
+            return Err(io::Error::other(format!("root.image: cannot pull {}: {error}", settings.image)).into());
+        }
+    };
+    // An image that is named by its digest cannot be outdated.
+    let failed_check = outage.filter(|_| name.digest().is_none()).map(|error| as_one_line(&error));
+    status.send_modify(|status| status.failed_check = failed_check);
+    Ok(Some(image))
 }
 
 /// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
@@ -442,7 +490,7 @@ async fn rebuild_if_outdated(
         tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
     let newest = store::newest_template(&directory, &key);
-    let image = current_image(builder, settings, puller, newest.as_ref()).await?;
+    let image = current_image(builder, settings, (puller, status), newest.as_ref()).await?;
     // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, TemplateSource::resolve(&settings.from, &host)) {
         (Some(newest), _) if image.is_some() => newest.image == image,
@@ -500,7 +548,7 @@ impl TemplateStatus {
         let next = match &self.failure {
             Some(failure) => format!("{FAILED}{failure}"),
             None if self.is_building => MAKING.to_owned(),
-            None => String::new(),
+            None => self.failed_check.as_ref().map(|why| format!("{UNCHECKED}{why}")).unwrap_or_default(),
         };
         Some(format!("{from} as of {made}{prepared}; {network} network{}{next}", self.host_limits))
     }

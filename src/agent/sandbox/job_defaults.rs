@@ -50,6 +50,7 @@ pub(crate) struct ImageSettings {
     pub(crate) max_bytes: Option<u64>,
     pub(crate) auth_file: Option<PathBuf>,
     pub(crate) docker_hub_mirror: Option<String>,
+    pub(crate) mirror_auth_file: Option<PathBuf>,
 }
 
 impl JobDefaults {
@@ -72,6 +73,7 @@ impl JobDefaults {
                 max_bytes: config.image_bytes,
                 auth_file: config.registry_auth_file.clone(),
                 docker_hub_mirror: config.docker_hub_mirror.clone(),
+                mirror_auth_file: config.docker_hub_mirror_auth_file.clone(),
             },
             env: config.env.clone(),
             tools: config.tools.iter().map(|tool| check_tool(tool, &config.state_dir)).collect::<io::Result<_>>()?,

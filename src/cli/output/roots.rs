@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, stream};
 use remuda_client::Client;
-use remuda_wire::convert::root::{FAILED, MAKING};
+use remuda_wire::convert::root::{FAILED, MAKING, UNCHECKED};
 use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
 use crate::output::formatting::{format_count, join_names_with_limit};
@@ -75,7 +75,10 @@ fn describe_root_status(result: Option<v1::StepResult>) -> String {
         (Outcome::Done, None) if result.evidence.ends_with(MAKING) => {
             "outdated; the new root is being built".to_owned()
         }
-        (Outcome::Done, None) => "up to date".to_owned(),
+        (Outcome::Done, None) => match result.evidence.split_once(UNCHECKED) {
+            Some((_, why)) => format!("possibly outdated; the image's tag could not be checked: {why}"),
+            None => "up to date".to_owned(),
+        },
         _ => format!("none: {}", result.evidence),
     }
 }

@@ -24,6 +24,9 @@ pub const MAKING: &str = "; a new one is being made";
 /// The text that an agent appends to its report of the root file system in use, when building its replacement has
 /// failed. The error message follows it.
 pub const FAILED: &str = "; a new one has failed: ";
+/// The text that an agent appends to its report of the root file system in use, when it could not ask the registry
+/// whether the tag of the pool's image has moved. The error message follows it.
+pub const UNCHECKED: &str = "; its tag could not be checked: ";
 
 /// The default timeout for building the template of jobs' root file systems. It allows for a download and for
 /// installing the packages of a large build.

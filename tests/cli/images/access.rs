@@ -43,12 +43,34 @@ fn agent_fetches_only_what_the_pool_allows() -> Result<()> {
         echo "the host's firewall"; nft 'add table inet t; add chain inet t out { type filter hook output priority 0; }
             add rule inet t out meta skuid >= 2147483648 tcp dport 5003 reject with tcp reset'; refused $FAULTY/acme/other:1
         echo "plain HTTP and unknown certificates"; set_root 'root.allowed_images=["*"]'; refused 127.0.0.1:5000/acme/ci:1
+        grep -o 'does not use TLS' ~/error
         hosted_registry; cp ~/servers/token.pem $SSL_CERT_FILE
         refused $HOSTED/acme/ci:1; grep -o certificate: ~/error"#;
     let expected = "a short name\nmirrored\n0\nthe allowlist\n125 IMAGE_NOT_ALLOWED\n0\nallowed\nstill\n\
         the URLs of a layer\n125 IMAGE_INVALID\n0\nthe body of an error\n125 IMAGE_PULL_FAILED\n125 IMAGE_ACCESS_DENIED\n\
         125 IMAGE_NOT_FOUND\n125 IMAGE_PULL_FAILED\nthe host's firewall\n125 IMAGE_PULL_FAILED\n\
-        plain HTTP and unknown certificates\n125 IMAGE_PULL_FAILED\n125 IMAGE_PULL_FAILED\ncertificate:\n";
+        plain HTTP and unknown certificates\n125 IMAGE_PULL_FAILED\ndoes not use TLS\n125 IMAGE_PULL_FAILED\ncertificate:\n";
+    shows(lines, expected)
+}
+
+#[test]
+fn common_private_setups_work() -> Result<()> {
+    let lines = r#"cluster 1 "docker_hub_mirror = \"$BASIC/hub\"
+            docker_hub_mirror_auth_file = \"$HOME/mirror.json\""; basic_registry
+        skopeo_login() { skopeo login --tls-verify=false -u ann -p ann-secret-1 "$@" > /dev/null; }
+        echo "a mirror with a path and a login"; push hub/library/python:3.12 base 'file v mirrored'
+        refused python:3.12; grep -o docker_hub_mirror_auth_file ~/error; skopeo_login --authfile ~/mirror.json $BASIC/hub
+        in_image python:3.12 'cat /v'; refused $BASIC/hub/library/python:3.12
+        echo "a login for a namespace, without XDG_RUNTIME_DIR"; mount -t tmpfs run /run; skopeo_login $BASIC/team
+        push team/ci:1 base 'file v team'; in_image $BASIC/team/ci:1 'cat /v' --registry-auth; refused $BASIC/team2/ci:1 --registry-auth
+        echo "a shared layer without HEAD"; in_image $FAULTY/team/ci:1 true; fault no-head; in_image $FAULTY/hub/library/python:3.12 'cat /v'
+        echo "a self-signed certificate"; openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=own \
+            -addext subjectAltName=IP:127.0.0.1 -keyout ~/servers/own.key -out ~/servers/own.pem 2> /dev/null
+        registry own $HOSTED '' 'tls: {certificate: own.pem, key: own.key}'; refused $HOSTED/team/ci:1; grep -o self-signed ~/error
+        cat ~/servers/own.pem >> $SSL_CERT_FILE; in_image $HOSTED/team/ci:1 'cat /v'"#;
+    let expected = "a mirror with a path and a login\n125 IMAGE_PULL_FAILED\ndocker_hub_mirror_auth_file\nmirrored\n\
+        125 IMAGE_ACCESS_DENIED\na login for a namespace, without XDG_RUNTIME_DIR\nteam\n125\n\
+        a shared layer without HEAD\nmirrored\na self-signed certificate\n125 IMAGE_PULL_FAILED\nself-signed\nteam\n";
     shows(lines, expected)
 }
 
@@ -57,10 +79,13 @@ fn outage_uses_the_last_response_but_a_refusal_does_not() -> Result<()> {
     let lines = r#"cluster; push ci:1 base 'file v one'; in_image $FAULTY/ci:1 'cat /v'
         push ci:1 base 'file v two'; in_image $FAULTY/ci:1 'cat /v'
         for outage in 503 429 silent; do fault $outage; in_image $FAULTY/ci:1 'cat /v' | sed 's/;.*//'; done
+        echo "not once the tag is known to have moved"; push ci:2 base 'file v old'; fault; in_image $FAULTY/ci:2 'cat /v'
+        push ci:2 base 'file v new'; fault no-get; refused $FAULTY/ci:2; fault 503; refused $FAULTY/ci:2
         echo "not for another login"; fault 503; login $FAULTY; refused $FAULTY/ci:1 --registry-auth
         echo "not after a refusal"; fault 401; refused $FAULTY/ci:1; fault 503; refused $FAULTY/ci:1"#;
     let expected = "one\ntwo\nwarning: the registry is failing (HTTP 503)\ntwo\n\
         warning: the registry's rate limit is exceeded (HTTP 429)\ntwo\nwarning: the registry did not respond within 5 seconds\ntwo\n\
+        not once the tag is known to have moved\nold\n125 IMAGE_PULL_FAILED\n125 IMAGE_PULL_FAILED\n\
         not for another login\n125 IMAGE_PULL_FAILED\nnot after a refusal\n125 IMAGE_ACCESS_DENIED\n125 IMAGE_PULL_FAILED\n";
     shows(lines, expected)
 }

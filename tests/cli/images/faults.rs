@@ -36,9 +36,9 @@ fn missing_or_corrupt_image_fails_only_its_job() -> Result<()> {
 fn oversized_image_fails_only_its_job() -> Result<()> {
     let lines = r#"try bad:1 'zeros bomb 20000000'; try bad:1 'random r 6000000'; try bad:1 "$(seq -s ';' -f 'file f%g' 1500)"
         more=(); for number in $(seq 129); do more+=('dir d'); done; try bad:1 "${more[@]}"
-        fault endless; refused $FAULTY/good:1; grep -o 'ran out of memory' ~/error"#;
+        fault endless; refused $FAULTY/good:1; grep -o 'larger than 4 MiB' ~/error"#;
     let expected =
-        "125 IMAGE_TOO_LARGE\n".repeat(3) + "125 IMAGE_INVALID\n125 IMAGE_PULL_FAILED\nran out of memory\n0\nworks\n";
+        "125 IMAGE_TOO_LARGE\n".repeat(3) + "125 IMAGE_INVALID\n125 IMAGE_PULL_FAILED\nlarger than 4 MiB\n0\nworks\n";
     shows(&format!("{STRICT_POOL}\n{lines}\n{STILL_WORKS}"), &expected)
 }
 

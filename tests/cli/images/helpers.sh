@@ -4,8 +4,8 @@
 #   $OPEN     without a login          $FAULTY   the same behind a proxy that injects `fault NAME` (see servers.py)
 #   $BASIC    for the user ann only    $HOSTED   with TLS, tokens and redirected blobs, like a hosted registry
 OPEN=localhost:5000 HOSTED=127.0.0.1:5001 BASIC=localhost:5002 FAULTY=localhost:5003
-unset ${!DOCKER_@} REGISTRY_AUTH_FILE XDG_RUNTIME_DIR {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
-export SSL_CERT_FILE=~/servers/ca.pem PYTHONDONTWRITEBYTECODE=1
+unset ${!DOCKER_@} REGISTRY_AUTH_FILE XDG_RUNTIME_DIR XDG_CONFIG_HOME {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
+export SSL_CERT_FILE=~/servers/ca.pem PYTHONDONTWRITEBYTECODE=1 REMUDA_TEST_PULL_RETRY_MS=1
 STATE=~/state SERVERS=()
 
 # registry NAME ADDRESS [SETTINGS [HTTP_SETTINGS]]: starts a registry, and sets REGISTRY to its process ID.

@@ -59,6 +59,10 @@ class Proxy(Handler):
             time.sleep(0.05)
         if fault.isdigit():
             self.respond(int(fault), b"the-secret-of-an-internal-service")
+        elif (fault == "no-blobs" and "/blobs/" in self.path) or (fault == "no-get" and self.command == "GET"):
+            self.respond(503, b"")
+        elif fault == "no-head" and self.command == "HEAD":
+            self.respond(401, b"")
         elif fault == "endless" and "/manifests/" in self.path:
             self.send_response(200)
             self.end_headers()

@@ -125,7 +125,7 @@ impl Executions {
         let ready = result.transpose()?.is_some();
         let image = ready.then(|| requested::ready_root(&lease)?.image).flatten();
         let image = image.as_ref().map(Image::pinned_name).unwrap_or_default();
-        let PullProgress { downloaded_bytes, total_bytes, warning } = preparation.progress.borrow().clone();
+        let PullProgress { downloaded_bytes, total_bytes, warning, .. } = preparation.progress.borrow().clone();
         Ok(PrepareRootResponse { ready, image, downloaded_bytes, total_bytes, warning: warning.unwrap_or_default() })
     }
 

@@ -1,0 +1,159 @@
+//! Finds out which image a name refers to, and remembers the registries' responses for the next job and for outages.
+//!
+//! A lookup has two steps: checking the name's current digest, and reading that image's manifests if the digest is new.
+//!
+//! # Invariants
+//!
+//! * Only a failure of the first step falls back to a remembered image, and only for the login that was given it.
+//! * An image is never the fallback once any later response has reported another digest for its name.
+
+use std::collections::HashMap;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use remuda_wire::image::ImageName;
+
+use super::PullError;
+use super::PullErrorKind::{Failed, Unavailable};
+use super::download::{Reply, Request};
+use super::manifest::ResolvedImage;
+use super::registry::Challenge;
+
+mod limits {
+    use std::time::Duration;
+
+    /// How long access to an image that is named by its digest is granted without asking the registry again.
+    pub(super) const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
+    /// The maximum age of a response that is used during an outage.
+    pub(super) const MAX_RESPONSE_AGE: Duration = Duration::from_secs(24 * 3600);
+    /// The number of responses that are remembered, which bounds the agent's memory.
+    pub(super) const MAX_RESPONSES: usize = 256;
+}
+
+/// A way to reach the downloader of a pull.
+pub(super) trait AskDownloader {
+    /// Sends a request to the downloader, and returns its final reply.
+    fn ask(&mut self, request: &Request) -> impl Future<Output = Result<Reply, PullError>> + Send;
+}
+
+/// Identifies a registry, an image's name and a login, without revealing the password.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct LookupKey(blake3::Hash);
+
+impl LookupKey {
+    pub(super) fn new(registry: &str, name: &ImageName, login: Option<&(String, String)>) -> Self {
+        Self(blake3::hash(serde_json::json!([registry, name.to_string(), login]).to_string().as_bytes()))
+    }
+}
+
+/// A registry's last response for one name and login.
+#[derive(Clone)]
+struct Lookup {
+    name: ImageName,
+    asked_at: Instant,
+    digest: String,
+    /// The image with that digest, or `None` if it has not been read yet or the registry has since refused the login.
+    image: Option<ResolvedImage>,
+    /// The registry's challenge, which saves the next lookup a request.
+    challenge: Option<Challenge>,
+}
+
+/// The last responses of all registries.
+#[derive(Default)]
+pub(super) struct Lookups(Mutex<HashMap<LookupKey, Lookup>>);
+
+impl Lookups {
+    /// Returns the image that a name refers to. If that is a remembered one because the registry is unavailable, also
+    /// returns the registry's error.
+    pub(super) async fn resolve(
+        &self,
+        key: LookupKey,
+        name: &ImageName,
+        downloader: &mut impl AskDownloader,
+    ) -> Result<(ResolvedImage, Option<PullError>), PullError> {
+        let last = self.usable(key);
+        if let Some(Lookup { asked_at, image: Some(image), .. }) = &last
+            && name.digest().is_some()
+            && asked_at.elapsed() < limits::ACCESS_RECHECK_INTERVAL
+        {
+            return Ok((image.clone(), None));
+        }
+        let asked_at = Instant::now();
+        let has_fallback = last.as_ref().is_some_and(|last| last.image.is_some());
+        let request = Request::Check { has_fallback, challenge: last.as_ref().and_then(|last| last.challenge.clone()) };
+        let (digest, challenge) = match downloader.ask(&request).await {
+            Ok(Reply::Checked { digest, challenge }) => (digest, challenge),
+            Ok(reply) => return Err(unexpected_reply_error(&reply)),
+            Err(error) => {
+                self.update(key, |last| {
+                    // The token service may have moved.
+                    last.challenge = None;
+                    last.image.take_if(|_| error.kind != Unavailable);
+                });
+                // Another job may have learned in the meantime that the tag has moved.
+                return self.last_image(key).map(|image| (image, Some(error.clone()))).ok_or(error);
+            }
+        };
+        let image = last.and_then(|last| last.image).filter(|image| image.digest == digest);
+        self.insert(
+            key,
+            Lookup { name: name.clone(), asked_at, digest: digest.clone(), image: image.clone(), challenge },
+        );
+        if let Some(image) = image {
+            return Ok((image, None));
+        }
+        let image = match downloader.ask(&Request::Resolve { digest }).await? {
+            Reply::Resolved(image) => image,
+            reply => return Err(unexpected_reply_error(&reply)),
+        };
+        self.update(key, |last| {
+            if last.digest == image.digest {
+                last.image = Some(image.clone());
+            }
+        });
+        Ok((image, None))
+    }
+
+    /// Returns the image that a name and login referred to last, unless it is too old or known to be outdated.
+    pub(super) fn last_image(&self, key: LookupKey) -> Option<ResolvedImage> {
+        self.usable(key)?.image
+    }
+
+    /// Returns the digest that was last reported for a name, to any login.
+    pub(super) fn last_digest(&self, name: &ImageName) -> Option<String> {
+        newest(&self.0.lock(), name).map(|lookup| lookup.digest.clone())
+    }
+
+    fn usable(&self, key: LookupKey) -> Option<Lookup> {
+        let lookups = self.0.lock();
+        let lookup = lookups.get(&key).filter(|lookup| lookup.asked_at.elapsed() < limits::MAX_RESPONSE_AGE)?;
+        (newest(&lookups, &lookup.name)?.digest == lookup.digest).then(|| lookup.clone())
+    }
+
+    fn update(&self, key: LookupKey, change: impl FnOnce(&mut Lookup)) {
+        if let Some(lookup) = self.0.lock().get_mut(&key) {
+            change(lookup);
+        }
+    }
+
+    /// Remembers a response, unless that of a later request has overtaken it.
+    fn insert(&self, key: LookupKey, lookup: Lookup) {
+        let mut lookups = self.0.lock();
+        if lookups.get(&key).is_none_or(|known| known.asked_at <= lookup.asked_at) {
+            lookups.insert(key, lookup);
+        }
+        if lookups.len() > limits::MAX_RESPONSES
+            && let Some(oldest) = lookups.iter().min_by_key(|(_, lookup)| lookup.asked_at).map(|(key, _)| *key)
+        {
+            lookups.remove(&oldest);
+        }
+    }
+}
+
+fn newest<'a>(lookups: &'a HashMap<LookupKey, Lookup>, name: &ImageName) -> Option<&'a Lookup> {
+    lookups.values().filter(|lookup| lookup.name == *name).max_by_key(|lookup| lookup.asked_at)
+}
+
+fn unexpected_reply_error(reply: &Reply) -> PullError {
+    Failed.because(format_args!("the downloader replied with {reply:?}"))
+}
