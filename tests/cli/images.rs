@@ -72,7 +72,8 @@ fn restarted_agent_checks_the_pools_tag_and_reports_failures() -> Result<()> {
         report() { fact root | grep -o '; [^;]*: .*'; job 'cat /version'; }
         fault 503; restart_until 'possibly outdated'; report
         push ci:1 base 'file version two'; fault no-blobs; restart_until 'new root failed'; report
-        fault; restart_until 'up to date'; fact root | grep -c $(cat ~/digest); report"#;
+        push ci:1 base 'random r 200000; file version two'; fault stall; restart_until 'being built'
+        fault; when "remuda pool get default --toml | grep 'up to date'"; fact root | grep -c $(cat ~/digest); report"#;
     let expected = "; its tag could not be checked: the registry is failing (HTTP 503)\none\n\
         ; a new one has failed: root.image: cannot pull localhost:5003/ci:1: the registry is failing (HTTP 503)\none\n1\ntwo\n";
     shows(lines, expected)

@@ -72,13 +72,13 @@ pub(super) fn template_builder_paths(host: &Arc<Host>, pool: &str) -> io::Result
 
 impl TemplateBuilder {
     /// Pulls the pool's `root.image`, with the host's login. The layers stay pinned until the builder is cleared.
-    /// If the registry is unavailable and the image is the one last seen, also returns the registry's error.
     pub(super) async fn pull_image(
         &self,
         name: &ImageName,
         settings: &RootSettings,
         puller: &ImagePuller,
-    ) -> Result<Result<(Image, Option<PullError>), PullError>, StepError> {
+        progress: &watch::Sender<PullProgress>,
+    ) -> Result<Result<Image, PullError>, StepError> {
         let auth_file = self.roots.host().job_defaults().images.auth_file.clone();
         let image = name.clone();
         let login = run_blocking(move || {
@@ -87,15 +87,13 @@ impl TemplateBuilder {
         });
         let login = login.await?;
         let lease = self.new_build_lease().await?;
-        let progress = watch::Sender::new(PullProgress::default());
         let timeout = processes::duration_or(settings.timeout.as_ref(), ROOT_CREATION_TIMEOUT);
-        let pull = tokio::time::timeout(timeout, puller.pull(&lease, name, login, &progress));
+        let pull = tokio::time::timeout(timeout, puller.pull(&lease, name, login, progress));
         let pulled = self.cancel.run_until_cancelled(pull).await.ok_or(StepError::Cancelled)?;
-        let PullProgress { warning, outage, .. } = progress.borrow().clone();
-        if let Some(warning) = warning {
+        if let Some(warning) = &progress.borrow().warning {
             tracing::warn!(image = settings.image, ?warning, "pulled a pool's image with a warning");
         }
-        Ok(pulled.map_err(|_| StepError::TimedOut)?.map(|image| (image, outage)))
+        pulled.map_err(|_| StepError::TimedOut)
     }
 
     /// Builds a root file system template, on top of `image` if the pool has one. The caller must hold the lock for

@@ -35,7 +35,7 @@ use super::store::{self, CurrentTemplate, Template};
 use super::waiting::WaitingRoots;
 use super::{host_limits, lease};
 use crate::host::{Host, Roots};
-use crate::images::{ImagePuller, PullErrorKind};
+use crate::images::{ImagePuller, PullErrorKind, PullProgress};
 use crate::os::record;
 use crate::processes::{StepControl, StepError, Target, log_and_continue};
 use crate::sandbox::RootSpec;
@@ -97,6 +97,9 @@ struct TemplateStatus {
     current: Option<Arc<CurrentTemplate>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_building: bool,
+    /// Whether the first refresh after the agent's restart is still running. Until it finds a change or ends, the
+    /// workers' earlier reports are the best that is known.
+    is_resuming: bool,
     /// The error from the last attempt to refresh the template, if it failed.
     failure: Option<String>,
     /// The reason why the last refresh could not ask the registry whether the tag of the pool's image has moved.
@@ -132,6 +135,10 @@ impl TemplateManager {
         }
         for worker in workers {
             let Some(stored) = self.stored_template(worker.pool()) else { continue };
+            self.pools.lock().entry(worker.pool().to_owned()).or_insert_with(|| PoolTemplateState {
+                status: watch::Sender::new(TemplateStatus { is_resuming: true, ..TemplateStatus::default() }),
+                ..PoolTemplateState::default()
+            });
             self.apply_settings(worker.pool(), 0, Some(&stored.settings));
             // Earlier releases did not save the status, so their workers are checked once.
             let reported = record::read(&worker.kept().join(REPORTED_STATUS_FILE)).ok().flatten().unwrap_or_default();
@@ -322,7 +329,8 @@ impl TemplateManager {
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
             let status = pool.status.borrow();
             let description = status.description();
-            if description.is_some() || status.failure.is_some() {
+            let has_news = status.is_building || !status.is_resuming;
+            if has_news && (description.is_some() || status.failure.is_some()) {
                 let is_old = |(reported, at): &(String, Instant)| {
                     Some(reported) != description.as_ref() || at.elapsed() > limits::MAX_TEMPLATE_REPORT_AGE
                 };
@@ -364,7 +372,7 @@ impl TemplateManager {
         if let Some(failure) = &failure {
             tracing::warn!(pool, failure, "cannot build the pool's fresh root file system");
         }
-        status.send_modify(|status| (status.is_building, status.failure) = (false, failure));
+        status.send_modify(|status| (status.is_building, status.is_resuming, status.failure) = (false, false, failure));
     }
 
     /// Releases the templates of the pool `pool_without_template` and of pools with no worker on this host, then
@@ -438,11 +446,20 @@ async fn current_image(
         return Ok(None);
     }
     let name: ImageName = settings.image.parse().map_err(io::Error::other)?;
-    let pulled = builder.pull_image(&name, settings, puller).await?;
+    let (progress, mut observed) = watch::channel(PullProgress::default());
+    let report_download = async {
+        let _ = observed.wait_for(|progress| progress.total_bytes > 0).await;
+        status.send_modify(|status| status.is_building = true);
+        std::future::pending().await
+    };
+    let pulled = tokio::select! {
+        pulled = builder.pull_image(&name, settings, puller, &progress) => pulled?,
+        never = report_download => never,
+    };
     let previous = newest.and_then(|newest| newest.image.as_ref());
     let previous = previous.filter(|image| puller.last_digest(&name).is_none_or(|digest| digest == image.digest));
     let (image, outage) = match (pulled, previous) {
-        (Ok(pulled), _) => pulled,
+        (Ok(image), _) => (image, progress.borrow().outage.clone()),
         (Err(error), Some(previous)) if error.kind == PullErrorKind::Unavailable => {
             tracing::warn!(image = settings.image, %error, "cannot check whether a pool's image has changed");
             (previous.clone(), Some(error))
