@@ -218,11 +218,6 @@ impl Driver {
             self.membership = (*metrics.membership_config).clone();
             self.node.parties().learn(cluster, self.membership.membership().clone());
         }
-        // Hit the failpoint only once the joint membership is committed. An earlier crash could lose it and leave no
-        // change to finish.
-        if metrics.committed_membership_config.get_joint_config().len() > 1 {
-            failpoint::hit("members.joint");
-        }
         let elected = self.node.election();
         match elected {
             Some(elected) => {

@@ -79,6 +79,11 @@ impl StateMachine {
             EntryPayload::Normal(payload) => {
                 Some(Frame::decode(payload.bytes()).map_err(|error| undecodable_entry_error(&id, payload, &error))?)
             }
+            EntryPayload::Membership(membership) if membership.get_joint_config().len() > 1 => {
+                // The joint membership is committed, and the leader has not yet proposed the final one.
+                failpoint::hit("members.joint");
+                None
+            }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
         let mut registry = self.shared.lock_for_write();
