@@ -30,7 +30,7 @@ fn survivors_of_different_releases_replace_a_killed_leader_after_the_election_ti
 #[test]
 #[ignore = "slow; `make test-clusters` runs it"]
 fn survivors_of_the_first_releases_and_this_one_replace_a_killed_leader() {
-    for release in ["23df20b", "00c7b759"] {
+    for release in ["0.1.0", "00c7b759"] {
         survive_in_a_mixed_cluster(release, 0, &[]);
     }
 }
@@ -39,7 +39,7 @@ fn survivors_of_the_first_releases_and_this_one_replace_a_killed_leader() {
 #[test]
 fn survivors_of_release_0_2_and_this_one_replace_a_killed_leader_without_an_election_timeout() {
     for upgraded in [0, 1] {
-        survive_in_a_mixed_cluster("deefe304", upgraded, NO_TIMEOUTS);
+        survive_in_a_mixed_cluster("0.2.0", upgraded, NO_TIMEOUTS);
     }
 }
 
