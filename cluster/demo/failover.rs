@@ -168,7 +168,7 @@ impl Subject {
     }
 
     fn term(&self) -> Result<u64> {
-        let response = self.runtime.block_on(self.client.ask(v1::ListPoolsRequest::default()))?;
+        let response = self.runtime.block_on(self.client.request(v1::ListPoolsRequest::default()))?;
         Ok(response.header.context("the response has no header")?.term)
     }
 }

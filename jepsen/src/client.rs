@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use remuda_client::{Client, Patience, Secret};
+use remuda_client::{Client, CallOptions, Secret};
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
 use remuda_tests::guarantees::in_turn;
 use remuda_wire::v1;
@@ -298,9 +298,9 @@ impl Worker {
             priority,
             ..Default::default()
         };
-        let patience = if wait_ms > 0 { self.waiting(wait) } else { self.patience() };
+        let call_options = if wait_ms > 0 { self.waiting(wait) } else { self.call_options() };
         self.invoke(&call)?;
-        let answered = self.client.write_with(patience, request).await;
+        let answered = self.client.write_with(call_options, request).await;
         let (answer, node) = match &answered {
             Ok(answered) => answer::granted(&answered.answer)?,
             Err(error) => answer::failed(error),
@@ -354,8 +354,8 @@ impl Worker {
             v1::Renewal { worker: held.worker.clone(), epoch: held.epoch, secret: held.secret.to_vec(), ttl: None };
         let request = v1::RenewLeasesRequest { renewals: vec![renewal] };
         self.invoke(&call)?;
-        let patience = self.patience().with_effect();
-        let (answer, node) = match self.client.ask_with(patience, request).await {
+        let call_options = self.call_options().with_effect();
+        let (answer, node) = match self.client.request_with(call_options, request).await {
             Ok(answered) => {
                 self.record_renewal(&answered.answer)?;
                 answer::renewed(&answered.answer)?
@@ -394,7 +394,7 @@ impl Worker {
         let call =
             Call::Return { worker: short_name(&held.worker), job: held.job.clone(), epoch: held.epoch, declared };
         self.invoke(&call)?;
-        let answered = self.client.write_with(self.patience(), held.return_request(outcome)).await;
+        let answered = self.client.write_with(self.call_options(), held.return_request(outcome)).await;
         let attempt = answered.as_ref().map_or(1, |answered| answered.attempt);
         let (answer, node) = match &answered {
             Ok(answered) => answer::returned(&answered.answer)?,
@@ -433,7 +433,7 @@ impl Worker {
         let consistency = v1::Consistency::Stale.into();
         let read = stale.then_some(v1::ReadOptions { consistency, min_revision: self.seen });
         self.invoke(&call)?;
-        let asked = self.client.ask_with(self.patience(), v1::GetWorkerRequest { name, read }).await;
+        let asked = self.client.request_with(self.call_options(), v1::GetWorkerRequest { name, read }).await;
         let (answer, node) = match &asked {
             Ok(answered) => answer::seen(&answered.answer, condition)?,
             Err(error) => answer::failed(error),
@@ -455,10 +455,10 @@ impl Worker {
         }
     }
 
-    fn patience(&self) -> Patience {
+    fn call_options(&self) -> CallOptions {
         match self.role {
-            Role::SendOnce(_) => Patience::once(limits::SINGLE_ATTEMPT_TIMEOUT),
-            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => Patience::within(limits::SHORT_TIMEOUT),
+            Role::SendOnce(_) => CallOptions::once(limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => CallOptions::within(limits::SHORT_TIMEOUT),
             Role::Retrying
             | Role::Crowd
             | Role::Repeater
@@ -469,20 +469,20 @@ impl Worker {
             | Role::SharedPoolAgent
             | Role::Sharer(_)
             | Role::Scenario(_)
-            | Role::FakeAgent => Patience::within(limits::CALL_TIMEOUT),
+            | Role::FakeAgent => CallOptions::within(limits::CALL_TIMEOUT),
             // Switch to another replica quickly, or the short lease may expire.
             Role::Holder => {
-                Patience { total: limits::CALL_TIMEOUT, attempt: limits::SHORT_TIMEOUT, ..Patience::default() }
+                CallOptions { total: limits::CALL_TIMEOUT, attempt: limits::SHORT_TIMEOUT, ..CallOptions::default() }
             }
-            Role::Keeper => Patience::within(limits::KEEPER_TIMEOUT),
+            Role::Keeper => CallOptions::within(limits::KEEPER_TIMEOUT),
         }
     }
 
-    fn waiting(&self, wait: Duration) -> Patience {
+    fn waiting(&self, wait: Duration) -> CallOptions {
         match self.role {
-            Role::SendOnce(_) => Patience::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
+            Role::SendOnce(_) => CallOptions::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
             Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => {
-                Patience::within(wait + limits::SHORT_TIMEOUT)
+                CallOptions::within(wait + limits::SHORT_TIMEOUT)
             }
             Role::Retrying
             | Role::Crowd
@@ -496,7 +496,7 @@ impl Worker {
             | Role::SharedPoolAgent
             | Role::Sharer(_)
             | Role::Scenario(_)
-            | Role::Keeper => Patience::waiting(wait),
+            | Role::Keeper => CallOptions::waiting(wait),
         }
     }
 

@@ -33,7 +33,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_wire::v1;
 
 pub(crate) use disk::{Disk, throttle};
@@ -301,7 +301,7 @@ impl Cluster {
         loop {
             let request =
                 v1::CreatePoolRequest { pool_id: name.into(), spec: Some(spec.clone()), ..Default::default() };
-            match self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await {
+            match self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is("POOL_EXISTS") => return Ok(()),
                 Err(error) if began.elapsed() > limits::SETTLE_TIMEOUT => {
@@ -345,7 +345,7 @@ impl Cluster {
 
     /// Transfers leadership to another replica and returns the new leader's slot.
     pub(crate) async fn transfer(&self) -> Result<u64> {
-        let ask = self.client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), v1::TransferLeaderRequest { to: 0 });
+        let ask = self.client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), v1::TransferLeaderRequest { to: 0 });
         self.slot_of(ask.await?.answer.leader_id).context("the new leader has an unknown replica id")
     }
 
@@ -415,7 +415,7 @@ impl Cluster {
     /// Returns the cluster's current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<u64> {
         let request = v1::ListPoolsRequest { page_size: 1, ..Default::default() };
-        let answered = self.client.ask_with(Patience::within(limits::REQUEST_TIMEOUT), request).await?;
+        let answered = self.client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await?;
         answered.answer.header.map(|header| header.revision).context("the response has no header")
     }
 }

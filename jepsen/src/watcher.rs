@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use remuda_client::{Client, From, Part, WatchOptions};
+use remuda_client::{Client, WatchStart, WatchItem as ClientWatchItem, WatchOptions};
 use remuda_tests::guarantees::history::WatchItem;
 use remuda_wire::json::to_json;
 use tokio::time::{Instant, timeout_at};
@@ -41,9 +41,9 @@ impl EventFile {
         Ok(self.out.write_all(&line)?)
     }
 
-    fn take(&mut self, part: Part) -> Result<()> {
+    fn take(&mut self, part: ClientWatchItem) -> Result<()> {
         match part {
-            Part::Events { events, token } => {
+            ClientWatchItem::Events { events, token } => {
                 self.last = events.first().map_or(self.last, |event| event.revision);
                 self.token = Some(token);
                 let events =
@@ -51,11 +51,11 @@ impl EventFile {
                 let events = events.collect();
                 self.put(&WatchItem::Batch(events))
             }
-            Part::Bookmark { revision, token } => {
+            ClientWatchItem::Bookmark { revision, token } => {
                 (self.last, self.token) = (revision, Some(token));
                 self.put(&WatchItem::Bookmark(revision))
             }
-            Part::Workers { .. } => Ok(()),
+            ClientWatchItem::Workers { .. } => Ok(()),
         }
     }
 }
@@ -64,7 +64,7 @@ impl EventFile {
 pub(crate) async fn watch_continuously(client: Client, file: impl AsRef<Path>) -> Result<()> {
     let mut event_file = EventFile::create(file.as_ref())?;
     event_file.put(&WatchItem::From(0))?;
-    let mut changes = client.watch(WatchOptions { from: From::Revision(1), ..Default::default() });
+    let mut changes = client.watch(WatchOptions { from: WatchStart::Revision(1), ..Default::default() });
     while let Some(Ok(part)) = changes.next().await {
         event_file.take(part)?;
     }
@@ -80,10 +80,10 @@ pub(crate) async fn watch_with_reconnects(
     let mut event_file = EventFile::create(file.as_ref())?;
     loop {
         let (from, after) = match event_file.token.clone().filter(|_| stream.chance(600)) {
-            Some(token) => (From::Token(token), event_file.last),
+            Some(token) => (WatchStart::Token(token), event_file.last),
             None => {
                 let first = event_file.last.saturating_sub(stream.below(MAX_REWIND_REVISIONS)).max(1);
-                (From::Revision(first), first - 1)
+                (WatchStart::Revision(first), first - 1)
             }
         };
         event_file.put(&WatchItem::From(after))?;

@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn statuses_follow_from_code_and_outcome() {
-        let status = |code, outcome| Failure::Call(Error::own("X", code, outcome, "x")).status();
+        let status = |code, outcome| Failure::Call(Error::local("X", code, outcome, "x")).status();
         assert_eq!(status(Code::NotFound, Outcome::Absent), 3);
         assert_eq!(status(Code::FailedPrecondition, Outcome::Absent), 4);
         assert_eq!(status(Code::AlreadyExists, Outcome::Absent), 4);
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(status(Code::DeadlineExceeded, Outcome::Unknown), 8);
         assert_eq!(status(Code::InvalidArgument, Outcome::Absent), 2);
         assert_eq!(status(Code::Internal, Outcome::Unknown), 1);
-        let broken = Error::own("TRANSPORT", Code::ResourceExhausted, Outcome::Unknown, "x");
+        let broken = Error::local("TRANSPORT", Code::ResourceExhausted, Outcome::Unknown, "x");
         assert_eq!(Failure::Call(broken).status(), 8, "a broken connection is not a capacity error");
         assert_eq!(Failure::Interrupted.status(), 130);
         assert_eq!(Failure::Unhealthy(String::new()).status(), 10);
@@ -381,7 +381,7 @@ mod tests {
     #[test]
     fn a_hint_says_whether_a_command_can_be_repeated() {
         let hint = |reason, outcome| {
-            hint_for_error(&Error::own(reason, Code::DeadlineExceeded, outcome, "x")).unwrap_or_default()
+            hint_for_error(&Error::local(reason, Code::DeadlineExceeded, outcome, "x")).unwrap_or_default()
         };
         assert!(hint("DEADLINE_PASSED", Outcome::Unknown).contains("may have taken effect"));
         assert!(hint("DEADLINE_PASSED", Outcome::Absent).contains("no effect"));
@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn stale_lease_hint_does_not_suggest_draining() {
         let hint = |reason| {
-            hint_for_error(&Error::own(reason, Code::FailedPrecondition, Outcome::Absent, "x")).unwrap_or_default()
+            hint_for_error(&Error::local(reason, Code::FailedPrecondition, Outcome::Absent, "x")).unwrap_or_default()
         };
         assert!(hint("STALE_LEASE").contains("Stop the job") && !hint("STALE_LEASE").contains("drain"));
         assert!(hint("WRONG_SECRET").contains("drain"));
@@ -405,7 +405,7 @@ mod tests {
             evidence: String::new(),
         };
         assert_eq!(Failure::Return(maintenance).status(), 10);
-        let stale = Error::own("STALE_LEASE", Code::FailedPrecondition, Outcome::Absent, "x");
+        let stale = Error::local("STALE_LEASE", Code::FailedPrecondition, Outcome::Absent, "x");
         assert_eq!(Failure::Return(WorkerReturnError::Stale(stale)).status(), 4);
     }
 }

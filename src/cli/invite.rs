@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use remuda_client::{Error, Login, Patience, reason};
+use remuda_client::{Error, Login, CallOptions, reason};
 use remuda_daemon::files;
 use remuda_transport::make;
 use remuda_wire::reasons;
@@ -205,7 +205,7 @@ pub(crate) fn is_same_ca(first: &str, second: &str) -> bool {
 
 /// Asks the cluster in an invite for the invite's account, which proves that the invite works from this machine.
 pub(crate) async fn verify(invite: &Login, timeout: Duration) -> Result<Account, Failure> {
-    let response = invite.builder().build()?.ask_with(Patience::within(timeout), WhoAmIRequest {}).await;
+    let response = invite.builder().build()?.request_with(CallOptions::within(timeout), WhoAmIRequest {}).await;
     let account = response.map_err(|error| explain_rejection(invite, error))?.answer.account;
     account.ok_or_else(|| Failure::other("the cluster did not report the invite's account"))
 }
@@ -226,7 +226,7 @@ fn explain_rejection(invite: &Login, error: Error) -> Failure {
         (format!("cannot check the invite with its cluster at {endpoints}"), hint)
     };
     let message = format!("{problem}: {}", error.message());
-    let error = Error::own(error.reason(), error.code(), remuda_client::Outcome::Absent, message);
+    let error = Error::local(error.reason(), error.code(), remuda_client::Outcome::Absent, message);
     Failure::ClientSetup { error, hint: hint.to_owned() }
 }
 

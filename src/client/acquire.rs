@@ -28,7 +28,7 @@ use crate::error::{Error, Outcome, reason};
 use crate::lease::{Lease, LeaseKey, Secret, duration_to_proto};
 use crate::name::{JobId, WorkerId};
 use crate::requests::{self, RequestTicket};
-use crate::retry::{Patience, is_transient};
+use crate::retry::{CallOptions, is_transient};
 
 /// Timeouts and retry limits for acquires.
 mod limits {
@@ -210,7 +210,7 @@ impl Client {
     pub async fn acquire_unheld(&self, acquire: &Acquire) -> Result<(LeaseKey, v1::Lease), Error> {
         let (lease, granted) = self.acquire_one(acquire).await?;
         let key = lease.key().clone();
-        self.let_go(&lease);
+        self.stop_renewing(&lease);
         Ok((key, granted))
     }
 
@@ -220,7 +220,7 @@ impl Client {
     /// Returns `LEASE_NOT_FOUND` if the worker is not leased. Also fails if no replica responds.
     pub async fn lease(&self, worker: &WorkerId) -> Result<v1::Lease, Error> {
         let request = v1::GetLeaseRequest { worker: worker.to_string(), read: None };
-        self.ask(request).await?.lease.ok_or_else(|| Error::incomplete_response("lease"))
+        self.request(request).await?.lease.ok_or_else(|| Error::incomplete_response("lease"))
     }
 
     /// Sends an acquire under a single request id, and retries it until it is granted, refused or abandoned.
@@ -239,16 +239,16 @@ impl Client {
             self.allocate_unsequenced_ticket(window).await
         };
         let ticket = ticket.map_err(AfterFailedAcquire::Failed)?;
-        let secret = Secret::random_of(&self.inner.endpoints.cluster_id());
+        let secret = Secret::random_for_cluster(&self.inner.endpoints.cluster_id());
         request.secret_sha256 = secret.sha256();
         let mut cancel = CancelAcquireOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
         let ticket = cancel.ticket.as_ref().expect("the ticket is only removed once the acquire has ended");
-        let patience = if wait.is_zero() {
-            Patience::default()
+        let call_options = if wait.is_zero() {
+            CallOptions::default()
         } else {
-            Patience::waiting(wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
+            CallOptions::waiting(wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
         };
-        let answered = match self.write_with_ticket(ticket, patience, &request).await {
+        let answered = match self.write_with_ticket(ticket, call_options, &request).await {
             Ok(answered) => answered.answer,
             Err(error) => return Err(self.handle_failed_acquire(&mut cancel, acquire, error, wait).await),
         };
@@ -262,20 +262,20 @@ impl Client {
         }
         cancel.ticket = None;
         let leases = std::mem::take(&mut cancel.leases);
-        let Some(ended) = leases.iter().find_map(|lease| lease.standing().ended) else {
+        let Some(ended) = leases.iter().find_map(|lease| lease.status().ended) else {
             let described = |(lease, granted): (Lease, v1::Lease)| (lease.with_metadata_from(&granted), granted);
             return Ok(leases.into_iter().zip(granted).map(described).collect());
         };
         // One lease has already ended, and the acquire is all-or-nothing, so return the others. If this future is
         // dropped in the meantime, they expire instead.
-        let others: Vec<_> = leases.iter().filter(|lease| lease.standing().ended.is_none()).collect();
-        others.iter().for_each(|lease| self.let_go(lease));
+        let others: Vec<_> = leases.iter().filter(|lease| lease.status().ended.is_none()).collect();
+        others.iter().for_each(|lease| self.stop_renewing(lease));
         for lease in others {
             let _ = self.return_unused(lease.key()).await;
         }
         // The claim arrived too late and the cluster took the worker back. A waiting acquire continues to wait.
         Err(if wait.is_zero() {
-            AfterFailedAcquire::Failed(Error::own(
+            AfterFailedAcquire::Failed(Error::local(
                 &ended.reason,
                 Code::FailedPrecondition,
                 Outcome::Absent,
@@ -338,7 +338,7 @@ impl Client {
             acquire_not_after_ms: acquire.not_after_ms(),
             request: None,
         };
-        Ok(self.write_with(Patience::within(limits::CANCEL_TIMEOUT), request).await?.answer.met)
+        Ok(self.write_with(CallOptions::within(limits::CANCEL_TIMEOUT), request).await?.answer.met)
     }
 }
 
@@ -363,7 +363,7 @@ fn check_granted_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
         return Ok(());
     }
     let message = "the replicas run an earlier release, which leases one worker at a time";
-    Err(Error::own("UPGRADE_UNFINISHED", Code::FailedPrecondition, Outcome::Absent, message))
+    Err(Error::local("UPGRADE_UNFINISHED", Code::FailedPrecondition, Outcome::Absent, message))
 }
 
 /// Returns `true` if an acquire request waited in the pool's queue until its time ran out. `error` alone may not show
@@ -379,7 +379,7 @@ fn no_worker_error(acquire: &Acquire) -> Error {
     } else {
         format!("no worker of {} became free within {:?}", acquire.pool, acquire.wait)
     };
-    Error::own(reason::NO_AVAILABLE_WORKER, Code::ResourceExhausted, Outcome::Absent, message)
+    Error::local(reason::NO_AVAILABLE_WORKER, Code::ResourceExhausted, Outcome::Absent, message)
 }
 
 /// A guard that cancels an acquire if its future is dropped, or fails, before the acquire completes.
@@ -397,7 +397,7 @@ impl Drop for CancelAcquireOnDrop {
         for lease in &self.leases {
             // Cancelling does not end a lease that a renewal has already claimed. Stop renewing such a lease so that it
             // expires.
-            client.let_go(lease);
+            client.stop_renewing(lease);
         }
         // Nothing can be sent without a runtime. In that case the cluster drops the waiter after 10 seconds.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn waiter_that_times_out_does_not_report_an_election() {
-        let error = |code, reason| Error::own(reason, code, Outcome::Unknown, "");
+        let error = |code, reason| Error::local(reason, code, Outcome::Unknown, "");
         let election = error(Code::Unavailable, "NOT_ACCEPTED");
         assert!(timed_out_in_queue(&election, "WAITER"));
         assert!(!timed_out_in_queue(&election, "ABSENT"), "it never waited: there was no leader");

@@ -18,7 +18,7 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseTable;
 use crate::requests::{self, RequestIdAllocator, RequestTicket};
-use crate::retry::{self, Answered, Attempt, Headed, Patience};
+use crate::retry::{self, CallResponse, Attempt, HasHeader, CallOptions};
 use crate::rpc::{Call, Paged, Write};
 use crate::streams::LeaseCallStreams;
 
@@ -178,15 +178,15 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the cluster refuses the request or no replica responds in time.
-    pub async fn ask<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
-        Ok(self.ask_with(Patience::default(), request).await?.answer)
+    pub async fn request<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
+        Ok(self.request_with(CallOptions::default(), request).await?.answer)
     }
 
-    /// Sends a read request like [`Client::ask`], but with the given timeouts and retry limits.
+    /// Sends a read request like [`Client::request`], but with the given timeouts and retry limits.
     ///
     /// # Errors
-    /// Returns the same errors as [`Client::ask`].
-    pub async fn ask_with<R: Call>(&self, timeouts: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
+    /// Returns the same errors as [`Client::request`].
+    pub async fn request_with<R: Call>(&self, timeouts: CallOptions, request: R) -> Result<CallResponse<R::Answer>, Error> {
         self.call_with_purpose(request.purpose(), &timeouts, |attempt| self.send(request.clone(), attempt)).await
     }
 
@@ -199,14 +199,14 @@ impl Client {
     /// Fails if the cluster refuses the request or no replica responds in time. [`Error::outcome`] tells whether the
     /// write may still have taken effect.
     pub async fn write<R: Write>(&self, request: R) -> Result<R::Answer, Error> {
-        Ok(self.write_with(Patience::default(), request).await?.answer)
+        Ok(self.write_with(CallOptions::default(), request).await?.answer)
     }
 
     /// Sends a write request like [`Client::write`], but with the given timeouts and retry limits.
     ///
     /// # Errors
     /// Returns the same errors as [`Client::write`].
-    pub async fn write_with<R: Write>(&self, timeouts: Patience, request: R) -> Result<Answered<R::Answer>, Error> {
+    pub async fn write_with<R: Write>(&self, timeouts: CallOptions, request: R) -> Result<CallResponse<R::Answer>, Error> {
         let deadline = deadline_after(timeouts.total);
         let window = requests::limits::REQUEST_LIFETIME.max(timeouts.total);
         let mut attempts = 0;
@@ -222,7 +222,7 @@ impl Client {
             let ticket =
                 ticket.map_err(|error| if outcome_unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
             let total = deadline.saturating_duration_since(Instant::now());
-            match self.write_with_ticket(&ticket, Patience { total, ..timeouts.clone() }, &request).await {
+            match self.write_with_ticket(&ticket, CallOptions { total, ..timeouts.clone() }, &request).await {
                 Err(error) if error.is_request_expired() && attempts < MAX_WRITE_ATTEMPTS => {}
                 // This happens if the cluster is restored from a backup during the call, because it then forgets all
                 // earlier requests.
@@ -243,9 +243,9 @@ impl Client {
     pub(crate) async fn write_with_ticket<R: Write>(
         &self,
         ticket: &RequestTicket,
-        timeouts: Patience,
+        timeouts: CallOptions,
         request: &R,
-    ) -> Result<Answered<R::Answer>, Error> {
+    ) -> Result<CallResponse<R::Answer>, Error> {
         self.call_with_purpose(request.purpose(), &timeouts.with_effect(), |attempt| {
             let mut request = request.clone();
             request.stamp(ticket.options(attempt.number));
@@ -265,7 +265,7 @@ impl Client {
     /// Sends a list request, fetches all pages and merges them into one response.
     ///
     /// # Errors
-    /// Returns the same errors as [`Client::ask`].
+    /// Returns the same errors as [`Client::request`].
     pub async fn list<R: Paged>(&self, request: R) -> Result<R::Answer, Error> {
         let mut attempts = 0;
         loop {
@@ -279,14 +279,14 @@ impl Client {
     }
 
     async fn fetch_all_pages<R: Paged>(&self, mut request: R) -> Result<R::Answer, Error> {
-        let first = self.ask_with(Patience::default(), request.clone()).await?;
+        let first = self.request_with(CallOptions::default(), request.clone()).await?;
         let mut merged = first.answer;
         let url = first.url;
         while !R::next_page(&merged).is_empty() {
             request.at_page(R::next_page(&merged).to_owned());
             // A page token is only valid at the replica that issued it.
-            let patience = Patience { first: Some(url.clone()), ..Patience::default() };
-            let page = self.ask_with(patience, request.clone()).await?;
+            let call_options = CallOptions { first: Some(url.clone()), ..CallOptions::default() };
+            let page = self.request_with(call_options, request.clone()).await?;
             R::join(&mut merged, page.answer);
         }
         Ok(merged)
@@ -299,9 +299,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the cluster refuses the request or no replica responds in time.
-    pub async fn call<T, F, Fut>(&self, timeouts: &Patience, send: F) -> Result<Answered<T>, Error>
+    pub async fn call<T, F, Fut>(&self, timeouts: &CallOptions, send: F) -> Result<CallResponse<T>, Error>
     where
-        T: Headed,
+        T: HasHeader,
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -311,11 +311,11 @@ impl Client {
     async fn call_with_purpose<T, F, Fut>(
         &self,
         purpose: Purpose,
-        timeouts: &Patience,
+        timeouts: &CallOptions,
         send: F,
-    ) -> Result<Answered<T>, Error>
+    ) -> Result<CallResponse<T>, Error>
     where
-        T: Headed,
+        T: HasHeader,
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -351,7 +351,7 @@ impl Client {
         let has_log_time =
             |r: &tonic::Response<GetTimeResponse>| r.get_ref().header.as_ref().is_some_and(|h| h.log_time_ms > 0);
         let answered = self
-            .call_with_purpose(Purpose::Lease, &Patience::default(), |attempt| async move {
+            .call_with_purpose(Purpose::Lease, &CallOptions::default(), |attempt| async move {
                 let response = GetTimeRequest {}.send(attempt.channel, attempt.timeout).await?;
                 if has_log_time(&response) {
                     Ok(response)

@@ -479,7 +479,7 @@ fn is_separator(c: char) -> bool {
 
 /// Returns `true` if `text` contains only separators and no endpoint, such as the expansion of `$A,$B` when neither
 /// variable is set. An environment variable with such a value should be treated as unset.
-pub fn names_none(text: &str) -> bool {
+pub fn is_empty_list(text: &str) -> bool {
     text.chars().all(is_separator)
 }
 
@@ -508,7 +508,17 @@ pub(crate) fn agent_route(url: &str) -> Result<EndpointConnector, Error> {
 }
 
 /// How long the client skips a failed endpoint while others are available.
-pub const PASSED_OVER: Duration = limits::FAILED_ENDPOINT_COOLDOWN;
+pub const FAILED_ENDPOINT_COOLDOWN: Duration = limits::FAILED_ENDPOINT_COOLDOWN;
+
+/// The former name of [`FAILED_ENDPOINT_COOLDOWN`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `FAILED_ENDPOINT_COOLDOWN`")]
+pub const PASSED_OVER: Duration = FAILED_ENDPOINT_COOLDOWN;
+
+/// The former name of [`is_empty_list`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `is_empty_list`")]
+pub fn names_none(text: &str) -> bool { is_empty_list(text) }
 
 #[cfg(test)]
 mod tests {
@@ -657,9 +667,9 @@ mod tests {
     #[test]
     fn detects_text_without_endpoints() {
         for none in ["", ",", " , \n", "\"\"", "'',"] {
-            assert!(names_none(none) && Endpoints::new([none]).is_err(), "{none:?}");
+            assert!(is_empty_list(none) && Endpoints::new([none]).is_err(), "{none:?}");
         }
-        assert!(!names_none("a:1") && !names_none(",a"));
+        assert!(!is_empty_list("a:1") && !is_empty_list(",a"));
     }
 
     #[test]

@@ -108,7 +108,7 @@ pub struct Violation {
 
 impl Error {
     /// Creates an error that originates in this library or its caller, rather than in a response from the cluster.
-    pub fn own(reason: &str, code: Code, outcome: Outcome, message: impl Into<String>) -> Self {
+    pub fn local(reason: &str, code: Code, outcome: Outcome, message: impl Into<String>) -> Self {
         Self(Box::new(ErrorInner {
             reason: reason.to_owned(),
             message: message.into(),
@@ -123,18 +123,18 @@ impl Error {
 
     /// Creates an `INVALID_FIELD` error with the given message.
     pub fn invalid(message: impl Into<String>) -> Self {
-        Self::own(reason::INVALID_FIELD, Code::InvalidArgument, Outcome::Absent, message)
+        Self::local(reason::INVALID_FIELD, Code::InvalidArgument, Outcome::Absent, message)
     }
 
     /// Returns the error for a command or a file copy on a worker that can only be leased.
     pub(crate) fn commands_disabled(worker: &crate::name::WorkerId) -> Self {
         let message = format!("{worker} can only be leased: its agent has `commands = false`");
-        Self::own(reason::COMMANDS_DISABLED, Code::FailedPrecondition, Outcome::Absent, message)
+        Self::local(reason::COMMANDS_DISABLED, Code::FailedPrecondition, Outcome::Absent, message)
     }
 
     /// Creates a `BAD_ANSWER` error for a response that lacks a required `field`.
     pub(crate) fn incomplete_response(field: &str) -> Self {
-        Self::own(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {field}"))
+        Self::local(reason::BAD_ANSWER, Code::Internal, Outcome::Unknown, format!("the response has no {field}"))
     }
 
     /// Converts a gRPC status to an error, extracting its reason, outcome and details.
@@ -144,7 +144,7 @@ impl Error {
             return error.clone();
         }
         if let Some(why) = remuda_transport::misfit(status) {
-            return Self::own(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
+            return Self::local(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
         }
         let details = status.get_error_details();
         let info = details.error_info().filter(|i| i.domain == DOMAIN);
@@ -227,7 +227,7 @@ impl Error {
 
     /// Returns `true` if a replica or an agent returned this error, and `false` if it came from the network or from
     /// this library.
-    pub fn said_by_cluster(&self) -> bool {
+    pub fn is_from_cluster(&self) -> bool {
         self.0.from_cluster
     }
 
@@ -396,7 +396,7 @@ mod tests {
         let facts = HashMap::from([("outcome".to_owned(), "absent".to_owned()), ("pool".to_owned(), "ci".to_owned())]);
         details.set_error_info("NO_LEADER", DOMAIN, facts).set_retry_info(Some(Duration::from_millis(70)));
         let error = Error::from_status(&Status::with_error_details(Code::Unavailable, "no leader", details));
-        assert!(error.is("NO_LEADER") && error.said_by_cluster());
+        assert!(error.is("NO_LEADER") && error.is_from_cluster());
         assert_eq!(error.outcome(), Outcome::Absent);
         assert_eq!(error.fact("pool"), Some("ci"));
         assert_eq!(error.retry_after(), Some(Duration::from_millis(70)));
@@ -407,7 +407,7 @@ mod tests {
         let mut details = ErrorDetails::new();
         details.set_error_info("NO_LEADER", "elsewhere", HashMap::from([("outcome".to_owned(), "absent".to_owned())]));
         let error = Error::from_status(&Status::with_error_details(Code::Unavailable, "?", details));
-        assert!(!error.said_by_cluster());
+        assert!(!error.is_from_cluster());
         assert_eq!(error.outcome(), Outcome::Unknown);
     }
 

@@ -28,7 +28,7 @@ use crate::client::Client;
 use crate::confidentiality::is_loopback;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseKey;
-use crate::retry::{Patience, is_transient};
+use crate::retry::{CallOptions, is_transient};
 
 mod attachment;
 mod root;
@@ -65,7 +65,12 @@ const UNREAD_INPUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Dur
 /// example because it is restarting. The job keeps running in the meantime.
 ///
 /// If the agent has never responded although the cluster is in contact with it, calls fail after about ten seconds.
-pub const OUT_OF_REACH: Duration = Duration::from_secs(60);
+pub const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The former name of [`DEFAULT_AGENT_TIMEOUT`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `DEFAULT_AGENT_TIMEOUT`")]
+pub const OUT_OF_REACH: Duration = DEFAULT_AGENT_TIMEOUT;
 
 /// A piece of a command's output, or its exit status. Returned by [`Attachment::next`].
 #[derive(Debug, Clone, PartialEq)]
@@ -127,7 +132,7 @@ impl Client {
             key: key.clone(),
             id: None,
             connection: Mutex::new(AgentConnection::new(self, key, key.execution_endpoint.clone())?),
-            unreachable_timeout: OUT_OF_REACH,
+            unreachable_timeout: DEFAULT_AGENT_TIMEOUT,
             merge_output: false,
             terminal: None,
             directory: String::new(),
@@ -179,7 +184,7 @@ impl Execution {
         Self { no_cache, ..self }
     }
 
-    /// Sets how long to wait for an unreachable agent. The default is [`OUT_OF_REACH`].
+    /// Sets how long to wait for an unreachable agent. The default is [`DEFAULT_AGENT_TIMEOUT`].
     #[must_use]
     pub fn giving_up_after(self, timeout: Duration) -> Self {
         Self { unreachable_timeout: timeout, ..self }
@@ -253,7 +258,7 @@ impl Execution {
             "the agent of {} runs an earlier release, which only supports UTF-8 command arguments",
             self.key.worker
         );
-        Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
+        Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
     /// Asks the worker's agent to copy files instead of running a command. This requires a handle from
@@ -295,7 +300,7 @@ impl Execution {
     ///
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
-    pub async fn standing(&self) -> Result<GetExecutionResponse, Error> {
+    pub async fn status(&self) -> Result<GetExecutionResponse, Error> {
         let (lease, execution) = self.command_reference();
         let request = GetExecutionRequest { lease, execution };
         self.call(&request, async |mut agent, r| agent.get_execution(r).await).await
@@ -438,7 +443,7 @@ impl Execution {
                 "the agent of {} runs an earlier release, which does not support visiting a job without its lease",
                 self.key.worker
             );
-            return Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message);
+            return Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message);
         }
         if self.id.is_none() || !error.violations().iter().any(|violation| violation.field == "lease") {
             return error;
@@ -447,14 +452,14 @@ impl Execution {
             "the agent of {} runs an earlier release, which supports only one command per lease",
             self.key.worker
         );
-        Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
+        Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
     }
 
     fn agent_client(&self) -> Result<ExecutionServiceClient<Channel>, Error> {
         let channel = self.connection.lock().channel.clone();
         channel.map(ExecutionServiceClient::new).ok_or_else(|| {
             let message = format!("the agent of {} is not connected to the cluster", self.key.worker);
-            Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
+            Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
         })
     }
 
@@ -505,7 +510,7 @@ impl Execution {
         let agent = ExecutionEndpoint::parse(&self.connection.lock().endpoint);
         let Some(agent) = agent.filter(|agent| is_denied && is_loopback(&agent.address)) else { return error };
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
-        let response = self.client.ask_with(Patience::once(limits::LEASE_LOOKUP_TIMEOUT), request).await;
+        let response = self.client.request_with(CallOptions::once(limits::LEASE_LOOKUP_TIMEOUT), request).await;
         match response.ok().and_then(|response| response.answer.lease) {
             Some(lease) if lease.commands_disabled => Error::commands_disabled(&self.key.worker),
             Some(lease) if lease.epoch == self.key.epoch && !lease.interrupted => error.with_note(&format!(
@@ -528,7 +533,7 @@ impl Execution {
         tracing::debug!(worker = %self.key.worker, %error, "the agent is not reachable; trying again");
         tokio::time::sleep(backoff.pause()).await;
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
-        let lease = match self.client.ask_with(Patience::within(limits::LEASE_LOOKUP_TIMEOUT), request).await {
+        let lease = match self.client.request_with(CallOptions::within(limits::LEASE_LOOKUP_TIMEOUT), request).await {
             Ok(answered) => answered.answer.lease.filter(|lease| lease.epoch == self.key.epoch),
             Err(error) if error.is("LEASE_NOT_FOUND") => None,
             Err(_) => return Ok(()),
@@ -563,5 +568,5 @@ fn terminal_size(rows: u16, columns: u16) -> TerminalSize {
 }
 
 fn agent_timeout_error() -> Error {
-    Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, "the call timed out")
+    Error::local(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, "the call timed out")
 }

@@ -57,7 +57,7 @@ impl<'a> SenderInfo<'a> {
     /// Extracts the sender from an error. Returns `None` if the error came from the network or a proxy.
     pub(crate) fn from_error(error: &'a Error) -> Option<Self> {
         let number = |key| error.fact(key).and_then(|text| text.parse::<u64>().ok());
-        error.said_by_cluster().then(|| Self {
+        error.is_from_cluster().then(|| Self {
             cluster: error.fact("cluster_id").unwrap_or_default(),
             leader: error.fact("leader_endpoint").unwrap_or_default(),
             leader_term: number("leader_term").or_else(|| number("term")).unwrap_or(0),
@@ -234,7 +234,7 @@ async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
     let result = result.map_err(|status| Error::from_status(&status).with_endpoint(&chosen.url));
     let sender = match &result {
         Ok(response) => response.get_ref().header.as_ref().map(SenderInfo::from_header),
-        Err(error) if is_transient(error) && !error.said_by_cluster() => return Err(error.clone()),
+        Err(error) if is_transient(error) && !error.is_from_cluster() => return Err(error.clone()),
         // The first release does not support `WhoAmI`, but its error also contains the cluster id.
         Err(error) => SenderInfo::from_error(error),
     };
@@ -245,7 +245,7 @@ async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
 /// Returns the error for an endpoint that does not belong to the client's cluster.
 pub(crate) fn wrong_cluster_error(endpoints: &Endpoints, url: &str, outcome: Outcome) -> Error {
     let message = format!("{url} does not belong to cluster {}", endpoints.cluster_id());
-    Error::own(reason::UNREACHABLE, Code::Unavailable, outcome, message)
+    Error::local(reason::UNREACHABLE, Code::Unavailable, outcome, message)
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ impl Client {
         let worker = key.worker.to_string();
         let secret = key.secret.bytes().to_vec();
         let job_id = name.to_owned();
-        self.ask(v1::DescribeJobRequest { worker, epoch: key.epoch, secret, job_id, job_labels: labels })
+        self.request(v1::DescribeJobRequest { worker, epoch: key.epoch, secret, job_id, job_labels: labels })
             .await
             .map(drop)
     }
@@ -71,7 +71,7 @@ impl Client {
     ) -> Result<LeaseKey, Error> {
         let request =
             v1::VisitJobRequest { worker: worker.to_string(), epoch, enter: allow_commands, actor: actor.to_owned() };
-        let response = self.ask(request).await?;
+        let response = self.request(request).await?;
         let job = response.job.ok_or_else(|| Error::incomplete_response("job"))?;
         Ok(LeaseKey {
             worker: worker.clone(),
@@ -174,7 +174,7 @@ impl Logs {
                     "the agent of {} runs an earlier release, which does not support reading a job's output",
                     self.key.worker
                 );
-                Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
+                Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
             }
             Err(status) => {
                 let error = Error::from_status(&status);
@@ -195,5 +195,5 @@ impl Logs {
 }
 
 fn unreachable_error(message: &str) -> Error {
-    Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
+    Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }

@@ -15,7 +15,7 @@
 //! let client = Client::new(["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"])?;
 //! let job = "build-17".parse()?;
 //! let lease = client.acquire(&Acquire::new("pools/default", job).wait(Duration::from_secs(30))).await?;
-//! // .. work on lease.worker(); lease.standing() says whether the lease still holds ..
+//! // .. work on lease.worker(); lease.status() says whether the lease still holds ..
 //! client.return_worker_to_pool(lease.worker(), lease.job()).await?;
 //! # Ok(())
 //! # }
@@ -44,6 +44,7 @@ mod client;
 mod clock;
 mod confidentiality;
 mod connections;
+mod deprecated;
 pub mod endpoints;
 mod error;
 pub mod execution;
@@ -73,14 +74,21 @@ pub use clock::BootInstant;
 pub use confidentiality::transport_is_private;
 pub use connections::Purpose;
 pub use error::{DOMAIN, Error, Outcome, Violation, reason};
-pub use lease::{Ended, Lease, LeaseKey, Secret, Standing, believed_until};
+pub use lease::{Ended, Lease, LeaseKey, Secret, LeaseStatus, safe_lease_deadline};
 pub use login::Login;
 pub use name::{JobId, WorkerId};
 pub use remuda_wire as wire;
 pub use remuda_wire::token::AccessToken;
-pub use retry::{Answered, Attempt, Headed, Patience};
+pub use retry::{CallResponse, Attempt, HasHeader, CallOptions};
 pub use returning::WorkerReturnError;
 pub use rpc::{Call, Paged, Write};
 pub use signal::worker_signal_number;
-pub use token::signed;
-pub use watch::{Changes, From, Part, WatchOptions};
+pub use token::with_access_token;
+pub use watch::{WatchStream, WatchStart, WatchItem, WatchOptions};
+
+// The names that earlier releases used.
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use deprecated::{Answered, Changes, Patience, Standing, believed_until, signed};
+#[doc(hidden)]
+pub use {retry::HasHeader as Headed, watch::WatchItem as Part, watch::WatchStart as From};

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::builder::ClientBuilder;
 use crate::client::Client;
-use crate::endpoints::names_none;
+use crate::endpoints::is_empty_list;
 use crate::error::Error;
 
 /// The longest invalid name that an error message repeats. A longer one may be a secret passed by mistake.
@@ -159,7 +159,7 @@ impl Login {
 /// because `docker run --env-file` passes them through.
 fn variable(name: &str) -> Option<String> {
     let value = std::env::var_os(name)?.to_string_lossy().into_owned();
-    (!names_none(&value)).then(|| value.trim().trim_matches(['"', '\'']).to_owned())
+    (!is_empty_list(&value)).then(|| value.trim().trim_matches(['"', '\'']).to_owned())
 }
 
 fn logins_directory() -> Result<PathBuf, Error> {

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use prost::Message;
-pub use remuda_transport::calls::Standing;
+pub use remuda_transport::calls::StreamState;
 use remuda_transport::calls::{Batches, CallStream, Rules, Unanswered};
 use remuda_wire::v1::{CallFailure, ResponseHeader};
 use tonic::codegen::tokio_stream::{Stream, StreamExt as _};
@@ -65,7 +65,7 @@ pub trait Calls: Send + Sync + 'static {
     /// Splits a response message into its header and its tagged responses.
     fn told(message: Self::Told) -> (ResponseHeader, Tagged<Self::Answer>);
 
-    /// Opens a stream on `channel`. Implementations should wrap the request with [`signed`](crate::signed) to attach
+    /// Opens a stream on `channel`. Implementations should wrap the request with [`with_access_token`](crate::with_access_token) to attach
     /// the access token.
     fn open(
         channel: Channel,
@@ -108,10 +108,10 @@ impl<C: Calls> Pipes<C> {
         let mut pipes = self.0.lock();
         let token = task_token();
         if let Some((since, opened_with, pipe)) = pipes.get(url) {
-            match pipe.standing() {
-                Standing::Open if *opened_with == token => return Some(Arc::clone(pipe)),
-                Standing::Unserved if since.elapsed() < limits::STREAM_SUPPORT_RECHECK_INTERVAL => return None,
-                Standing::Open | Standing::Unserved | Standing::Ended => {}
+            match pipe.state() {
+                StreamState::Open if *opened_with == token => return Some(Arc::clone(pipe)),
+                StreamState::Unserved if since.elapsed() < limits::STREAM_SUPPORT_RECHECK_INTERVAL => return None,
+                StreamState::Open | StreamState::Unserved | StreamState::Ended => {}
             }
         }
         let pipe = Arc::new(open()?);
@@ -159,8 +159,8 @@ impl<C: Calls> Pipe<C> {
     }
 
     /// Returns the state of the stream: open, ended or not supported by the replica.
-    pub fn standing(&self) -> Standing {
-        self.0.standing()
+    pub fn state(&self) -> StreamState {
+        self.0.state()
     }
 }
 
@@ -186,6 +186,15 @@ impl<C: Calls> Stream for Outgoing<C> {
 }
 
 /// Converts the failure of a streamed call to a gRPC status.
-pub fn status_of(failure: CallFailure) -> Status {
+pub fn failure_to_status(failure: CallFailure) -> Status {
     Status::with_details(Code::from_i32(failure.code), failure.message, failure.details.into())
 }
+
+/// The former name of [`failure_to_status`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `failure_to_status`")]
+pub fn status_of(failure: CallFailure) -> Status { failure_to_status(failure) }
+
+/// The former name of [`StreamState`].
+#[doc(hidden)]
+pub use StreamState as Standing;

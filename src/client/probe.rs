@@ -79,7 +79,7 @@ pub(crate) async fn wait_until_faulty(endpoints: &Endpoints, url: &str, purpose:
 /// Returns the error for an attempt that was abandoned because its replica is faulty.
 pub(crate) fn faulty_replica_error(url: &str, outcome: Outcome) -> Error {
     let message = format!("{url} does not respond, or has lost contact with the leader");
-    Error::own(reason::UNREACHABLE, Code::Unavailable, outcome, message)
+    Error::local(reason::UNREACHABLE, Code::Unavailable, outcome, message)
 }
 
 /// Checks the replica at `url`, or waits for a check that another call has started.

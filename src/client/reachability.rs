@@ -60,7 +60,7 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::acquire`]. Also fails if the worker cannot be replaced and its agent stays
     /// unreachable for a minute, or for ten seconds while the cluster is in contact with it.
-    pub async fn acquire_in_reach(
+    pub async fn acquire_reachable(
         &self,
         acquire: &Acquire,
         mut given_up: impl FnMut(&WorkerId),
@@ -70,7 +70,7 @@ impl Client {
         let mut replacements = 0;
         loop {
             let execution = self.execution(unused.lease.key())?;
-            let mut answer = pin!(execution.standing());
+            let mut answer = pin!(execution.status());
             let mut other = Box::pin(self.acquire_replacement(acquire, until));
             let mut none_free = replacements >= limits::MAX_WORKER_REPLACEMENTS;
             let next = loop {
@@ -150,7 +150,7 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::acquire_all`]. Also fails if one of the leases ends before this call
     /// completes, for example with `LEASE_ENDED` because an operator drained the worker.
-    pub async fn acquire_answering(
+    pub async fn acquire_preferring_reachable(
         &self,
         acquire: &Acquire,
         count: u32,
@@ -186,16 +186,16 @@ impl Client {
             // Give the caller the full lease duration. If this renewal fails, at least half of it remains.
             let _ = self.renew_leases_now(&leases).await;
         }
-        let ended = leases.iter().find_map(|lease| Some((lease.worker(), lease.standing().ended?)));
+        let ended = leases.iter().find_map(|lease| Some((lease.worker(), lease.status().ended?)));
         if let Some((worker, ended)) = ended {
             // The acquire is all-or-nothing, so return the other workers.
             for (unused, _) in &mut held {
                 unused.return_worker().await;
             }
             let message = format!("the lease of {worker} has ended: {}", ended.detail);
-            return Err(Error::own(&ended.reason, Code::FailedPrecondition, Outcome::Absent, message));
+            return Err(Error::local(&ended.reason, Code::FailedPrecondition, Outcome::Absent, message));
         }
-        leases.iter().for_each(|lease| self.let_go(lease));
+        leases.iter().for_each(|lease| self.stop_renewing(lease));
         Ok(held.into_iter().map(|(unused, granted)| (unused.keep().key().clone(), granted)).collect())
     }
 
@@ -222,7 +222,7 @@ impl Client {
         let Ok(execution) = self.execution(lease.key()) else { return AgentReachability::Unreachable };
         tokio::select! {
             biased;
-            answer = execution.standing() => match answer {
+            answer = execution.status() => match answer {
                 Err(error) if is_unreachable(&error) => AgentReachability::Unreachable,
                 // Any response, even an error, shows that the agent is reachable.
                 Ok(_) | Err(_) => AgentReachability::Reachable,
@@ -242,7 +242,7 @@ impl Client {
         self.renew_in_background();
         let mut unused = UnusedLease::new(self, lease, JobOutcome::Success);
         if let Ok(execution) = self.execution(unused.lease.key())
-            && let Ok(answer) = tokio::time::timeout(limits::AGENT_RESPONSE_TIMEOUT, execution.standing()).await
+            && let Ok(answer) = tokio::time::timeout(limits::AGENT_RESPONSE_TIMEOUT, execution.status()).await
             && !answer.is_err_and(|error| is_unreachable(&error))
         {
             return AgentReachability::Replaced(Box::new((unused, granted)));
@@ -263,7 +263,7 @@ enum AgentReachability {
 }
 
 fn is_unreachable(error: &Error) -> bool {
-    matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) || !error.said_by_cluster()
+    matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) || !error.is_from_cluster()
 }
 
 /// A guard for a lease under which nothing has been started. Dropping it returns the worker, unless
@@ -289,7 +289,7 @@ impl UnusedLease {
 
     /// Returns `true` if the worker still has to be returned.
     fn is_held(&self) -> bool {
-        !self.settled && self.lease.standing().ended.is_none()
+        !self.settled && self.lease.status().ended.is_none()
     }
 
     async fn return_worker(&mut self) {
@@ -299,7 +299,7 @@ impl UnusedLease {
         let returning = self.client.return_unused_or(self.lease.key(), self.outcome);
         if !matches!(tokio::time::timeout(limits::RETURN_TIMEOUT, returning).await, Ok(Ok(_))) {
             tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease will expire");
-            self.client.let_go(&self.lease);
+            self.client.stop_renewing(&self.lease);
         }
         self.settled = true;
     }
@@ -310,7 +310,7 @@ impl Drop for UnusedLease {
         if !self.is_held() {
             return;
         }
-        self.client.let_go(&self.lease);
+        self.client.stop_renewing(&self.lease);
         // Nothing can be sent without a runtime, so in that case the lease is left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let client = self.client.clone();

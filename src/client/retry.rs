@@ -73,7 +73,7 @@ const UNKNOWN_OUTCOME_REASONS: [&str; 11] = [
 
 /// The timeouts and retry limits of a call. The default allows 10 seconds in total and 2.5 seconds per attempt.
 #[derive(Debug, Clone)]
-pub struct Patience {
+pub struct CallOptions {
     /// The timeout for the whole call, including all attempts and the delays between them.
     pub total: Duration,
     /// The timeout for a single attempt.
@@ -87,7 +87,7 @@ pub struct Patience {
     pub attempts: u32,
 }
 
-impl Default for Patience {
+impl Default for CallOptions {
     fn default() -> Self {
         Self {
             total: limits::DEFAULT_CALL_TIMEOUT,
@@ -99,7 +99,7 @@ impl Default for Patience {
     }
 }
 
-impl Patience {
+impl CallOptions {
     /// Returns timeouts for a call that the replica may hold open for up to `wait` before responding.
     pub fn waiting(wait: Duration) -> Self {
         let total = wait.saturating_add(limits::LONG_POLL_TIMEOUT_MARGIN);
@@ -121,7 +121,7 @@ impl Patience {
         Self { total, attempt: total, attempts: 1, ..Self::default() }
     }
 
-    /// Marks the call as one that modifies state. See [`Patience::effect`].
+    /// Marks the call as one that modifies state. See [`CallOptions::effect`].
     #[must_use]
     pub fn with_effect(mut self) -> Self {
         self.effect = true;
@@ -131,13 +131,13 @@ impl Patience {
 
 /// A response message with a `ResponseHeader`, which identifies the replica that sent it and the Raft log position that
 /// it reflects.
-pub trait Headed {
+pub trait HasHeader {
     /// Returns the response's header, or `None` if it has none.
     fn header(&self) -> Option<&ResponseHeader>;
 }
 
 /// A stream has no header of its own, because each of its messages has one.
-impl<M> Headed for Streaming<M> {
+impl<M> HasHeader for Streaming<M> {
     fn header(&self) -> Option<&ResponseHeader> {
         None
     }
@@ -158,7 +158,7 @@ pub struct Attempt {
 
 /// A successful response, with details of the attempt that produced it.
 #[derive(Debug)]
-pub struct Answered<T> {
+pub struct CallResponse<T> {
     /// The response message.
     pub answer: T,
     /// The URL of the replica that responded.
@@ -174,11 +174,11 @@ pub(crate) async fn call<T, F, Fut>(
     endpoints: &Endpoints,
     clock: &LogClock,
     purpose: Purpose,
-    timeouts: &Patience,
+    timeouts: &CallOptions,
     mut send: F,
-) -> Result<Answered<T>, Error>
+) -> Result<CallResponse<T>, Error>
 where
-    T: Headed,
+    T: HasHeader,
     F: FnMut(Attempt) -> Fut,
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
@@ -242,7 +242,7 @@ where
                     }
                 }
                 endpoints.succeeded(&url);
-                return Ok(Answered { answer, url, sent, attempt: number });
+                return Ok(CallResponse { answer, url, sent, attempt: number });
             }
             Ok(Err(status)) => {
                 let error = Error::from_status(&status).with_endpoint(&url);
@@ -280,7 +280,7 @@ fn record_sender(endpoints: &Endpoints, url: &str, sender: SenderInfo<'_>) -> bo
 /// The state of one call between its attempts.
 struct RetryState<'a> {
     purpose: Purpose,
-    patience: &'a Patience,
+    call_options: &'a CallOptions,
     deadline: Instant,
     attempts: u32,
     round: RetryRound,
@@ -304,10 +304,10 @@ struct RetryRound {
 }
 
 impl<'a> RetryState<'a> {
-    fn new(purpose: Purpose, timeouts: &'a Patience) -> Self {
+    fn new(purpose: Purpose, timeouts: &'a CallOptions) -> Self {
         Self {
             purpose,
-            patience: timeouts,
+            call_options: timeouts,
             deadline: deadline_after(timeouts.total),
             attempts: 0,
             round: RetryRound::default(),
@@ -319,7 +319,7 @@ impl<'a> RetryState<'a> {
     }
 
     fn choose(&self, endpoints: &Endpoints) -> Option<(Chosen, InFlightGuard)> {
-        let first = self.patience.first.as_ref().filter(|url| !self.round.tried.contains(url));
+        let first = self.call_options.first.as_ref().filter(|url| !self.round.tried.contains(url));
         let first = first.and_then(|url| endpoints.connection_to(self.purpose, url));
         first.or_else(|| endpoints.choose_for_purpose(self.purpose, &self.round.tried))
     }
@@ -327,7 +327,7 @@ impl<'a> RetryState<'a> {
     /// Returns the timeout of the next attempt, or the call's error if no time is left.
     fn attempt_timeout(&mut self) -> Result<Duration, Error> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
-        if remaining.is_zero() { Err(self.give_up()) } else { Ok(self.patience.attempt.min(remaining)) }
+        if remaining.is_zero() { Err(self.give_up()) } else { Ok(self.call_options.attempt.min(remaining)) }
     }
 
     fn begin_attempt(&mut self, url: &str, channel: Channel) -> Result<Attempt, Error> {
@@ -354,7 +354,7 @@ impl<'a> RetryState<'a> {
             self.round.unable = Some(error.clone());
         } else if !is_transient(&error) {
             return Err(self.with_final_outcome(error));
-        } else if error.said_by_cluster() {
+        } else if error.is_from_cluster() {
             self.round.busy = Some(error.clone());
         }
         tracing::debug!(url, attempt = self.attempts, %error, "an attempt failed");
@@ -365,7 +365,7 @@ impl<'a> RetryState<'a> {
         self.outcome_unknown |= error.outcome() == Outcome::Unknown;
         self.round.tls_failures += usize::from(error.is(reason::TLS_FAILED));
         self.last_error = Some(error);
-        if self.attempts >= self.patience.attempts { Err(self.give_up()) } else { Ok(()) }
+        if self.attempts >= self.call_options.attempts { Err(self.give_up()) } else { Ok(()) }
     }
 
     /// Backs off after every endpoint has been tried, or returns the call's error if trying them again cannot help.
@@ -391,12 +391,12 @@ impl<'a> RetryState<'a> {
     /// about earlier attempts that got no response, and an error from a proxy says nothing about the last attempt
     /// either.
     fn with_final_outcome(&mut self, error: Error) -> Error {
-        if !error.said_by_cluster() {
+        if !error.is_from_cluster() {
             self.outcome_unknown |= error.outcome() == Outcome::Unknown;
             return error.with_outcome(self.outcome());
         }
         let is_inconclusive = UNKNOWN_OUTCOME_REASONS.iter().any(|reason| error.is(reason));
-        if is_inconclusive && self.outcome_unknown && self.patience.effect {
+        if is_inconclusive && self.outcome_unknown && self.call_options.effect {
             error.with_outcome(Outcome::Unknown)
         } else {
             error
@@ -405,7 +405,7 @@ impl<'a> RetryState<'a> {
 
     /// Returns whether any of the unanswered attempts may have taken effect.
     fn outcome(&self) -> Outcome {
-        if self.outcome_unknown && self.patience.effect { Outcome::Unknown } else { Outcome::Absent }
+        if self.outcome_unknown && self.call_options.effect { Outcome::Unknown } else { Outcome::Absent }
     }
 
     fn give_up(&mut self) -> Error {
@@ -413,7 +413,7 @@ impl<'a> RetryState<'a> {
         let refusal = self.round.unable.take().map(|unable| self.round.busy.take().unwrap_or(unable));
         match refusal.or_else(|| self.last_error.take()) {
             Some(error) => error.with_outcome(outcome),
-            None => Error::own(
+            None => Error::local(
                 reason::DEADLINE_PASSED,
                 Code::DeadlineExceeded,
                 outcome,
@@ -426,7 +426,7 @@ impl<'a> RetryState<'a> {
 /// Returns the error for an attempt that timed out.
 pub(crate) fn timeout_error(url: &str, timeout: Duration) -> Error {
     let message = format!("{url} did not answer within {timeout:?}");
-    Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
+    Error::local(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }
 
 /// Returns `true` if a retry could produce a different result.
@@ -435,7 +435,7 @@ pub(crate) fn is_transient(error: &Error) -> bool {
         Code::Unavailable | Code::DeadlineExceeded => true,
         // Unless the cluster sent them, these codes come from the transport: a broken connection, a reset stream or
         // load shedding.
-        Code::Cancelled | Code::Unknown | Code::Internal | Code::ResourceExhausted => !error.said_by_cluster(),
+        Code::Cancelled | Code::Unknown | Code::Internal | Code::ResourceExhausted => !error.is_from_cluster(),
         Code::Ok
         | Code::InvalidArgument
         | Code::NotFound

@@ -13,7 +13,7 @@ use crate::clock::deadline_after;
 use crate::error::{Error, Outcome};
 use crate::lease::{LeaseKey, duration_to_proto};
 use crate::name::{JobId, WorkerId};
-use crate::retry::Patience;
+use crate::retry::CallOptions;
 
 /// Timeouts for returning a worker.
 mod limits {
@@ -105,7 +105,7 @@ impl Client {
     /// # Errors
     /// See [`WorkerReturnError`]. This method does not report cleaning failures.
     pub async fn begin_return(&self, key: &LeaseKey, outcome: JobOutcome) -> Result<String, WorkerReturnError> {
-        self.begin_return_of(key, outcome, None).await
+        self.begin_return_with_exit_code(key, outcome, None).await
     }
 
     /// Starts a return like [`Client::begin_return`], and also reports the job's exit code. Use 128 + n for a job that
@@ -113,7 +113,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`WorkerReturnError`]. This method does not report cleaning failures.
-    pub async fn begin_return_of(
+    pub async fn begin_return_with_exit_code(
         &self,
         key: &LeaseKey,
         outcome: JobOutcome,
@@ -145,7 +145,7 @@ impl Client {
     }
 
     async fn send_return(&self, key: &LeaseKey, request: v1::ReturnWorkerRequest) -> Result<String, WorkerReturnError> {
-        match self.write_with(Patience::within(limits::RETURN_COMMIT_TIMEOUT), request).await {
+        match self.write_with(CallOptions::within(limits::RETURN_COMMIT_TIMEOUT), request).await {
             Ok(answered) => {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
                 Ok(answered.answer.return_name)
@@ -207,7 +207,7 @@ impl Client {
                 read: Some(v1::ReadOptions { min_revision, ..Default::default() }),
                 wait: (!wait.is_zero()).then(|| duration_to_proto("wait", wait)).transpose()?,
             };
-            let answer = self.ask_with(Patience::waiting(wait), request).await?.answer;
+            let answer = self.request_with(CallOptions::waiting(wait), request).await?.answer;
             min_revision = answer.header.as_ref().map_or(min_revision, |h| h.revision.max(min_revision));
             let ret = answer.ret.ok_or_else(|| Error::incomplete_response("return"))?;
             if ret.result() != Ended::Unspecified || Instant::now() >= until {
@@ -244,5 +244,5 @@ fn commit_unknown_error(key: &LeaseKey, last: Error) -> WorkerReturnError {
 
 fn still_in_progress_error(name: &str, timeout: Duration) -> Error {
     let message = format!("{name} was still in progress after {timeout:?}");
-    Error::own(crate::error::reason::DEADLINE_PASSED, tonic::Code::DeadlineExceeded, Outcome::Unknown, message)
+    Error::local(crate::error::reason::DEADLINE_PASSED, tonic::Code::DeadlineExceeded, Outcome::Unknown, message)
 }

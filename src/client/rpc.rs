@@ -1,7 +1,7 @@
 //! Traits that associate each request message of the gRPC API with its call.
 //!
 //! A request type knows its service, its method and its response type, and a write also knows where its request options
-//! go. The rest of the crate can therefore send every call in the same way, and `client.ask(GetWorkerRequest { .. })`
+//! go. The rest of the crate can therefore send every call in the same way, and `client.request(GetWorkerRequest { .. })`
 //! is type-checked.
 
 use std::time::Duration;
@@ -12,13 +12,13 @@ use tonic::{Response, Status};
 
 use crate::connections::Purpose;
 use crate::pipe;
-use crate::retry::Headed;
-use crate::token::signed;
+use crate::retry::HasHeader;
+use crate::token::with_access_token;
 
 /// A request message of a unary call in the gRPC API.
 pub trait Call: Clone + Send + Sync + 'static {
     /// The response message of the call.
-    type Answer: Headed + Send + 'static;
+    type Answer: HasHeader + Send + 'static;
 
     /// Whether the call can be multiplexed with others over a long-lived gRPC stream, instead of being sent as a unary
     /// call.
@@ -77,7 +77,7 @@ pub trait Paged: Call {
 
 macro_rules! calls {
     ($($client:ty { $($request:ident => $method:ident, $answer:ident $(, $streamed:ident)? $(for $purpose:expr)?;)+ })+) => {$($(
-        impl Headed for v1::$answer {
+        impl HasHeader for v1::$answer {
             fn header(&self) -> Option<&ResponseHeader> {
                 self.header.as_ref()
             }
@@ -94,7 +94,7 @@ macro_rules! calls {
                 timeout: Duration,
             ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send {
                 Box::pin(async move {
-                    let mut request = signed(self);
+                    let mut request = with_access_token(self);
                     request.set_timeout(timeout);
                     let mut service = <$client>::new(channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
                     service.$method(request).await

@@ -17,10 +17,10 @@ use crate::client::ClientInner;
 use crate::clock::BootInstant;
 use crate::connections::Purpose;
 use crate::identity::SenderInfo;
-use crate::pipe::{self, Calls, Outgoing, Pipe, Pipes, status_of};
+use crate::pipe::{self, Calls, Outgoing, Pipe, Pipes, failure_to_status};
 use crate::retry::Attempt;
 use crate::rpc::Call;
-use crate::token::signed;
+use crate::token::with_access_token;
 
 /// The gRPC streams over which one client multiplexes its acquires, renewals, returns and cancellations.
 pub(crate) struct LeaseCallStreams {
@@ -85,7 +85,7 @@ impl Calls for LeaseCalls {
         let header = message.header.unwrap_or_default();
         let answer = |LeaseAnswer { tag, answer }| {
             let answer = match answer {
-                Some(Answer::Failure(failure)) => Err(status_of(failure)),
+                Some(Answer::Failure(failure)) => Err(failure_to_status(failure)),
                 Some(answer) => Ok(with_header(answer, &header)),
                 None => Err(Status::internal("the response has a type that this client version does not support")),
             };
@@ -97,7 +97,7 @@ impl Calls for LeaseCalls {
 
     async fn open(channel: Channel, asked: Outgoing<Self>) -> Result<Response<Streaming<StreamCallsResponse>>, Status> {
         let service = LeaseServiceClient::new(channel);
-        service.max_decoding_message_size(pipe::limits::ANSWER_BYTES).stream_calls(signed(asked)).await
+        service.max_decoding_message_size(pipe::limits::ANSWER_BYTES).stream_calls(with_access_token(asked)).await
     }
 }
 
@@ -131,8 +131,8 @@ mod tests {
             let channel = channel("127.0.0.1:1").expect("an endpoint");
             Pipe::<LeaseCalls>::open(channel, Box::new(|_: &ResponseHeader| {}))
         });
-        assert_eq!(pipe.standing(), pipe::Standing::Open);
+        assert_eq!(pipe.state(), pipe::StreamState::Open);
         drop(runtime);
-        assert_eq!(pipe.standing(), pipe::Standing::Ended);
+        assert_eq!(pipe.state(), pipe::StreamState::Ended);
     }
 }

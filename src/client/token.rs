@@ -1,7 +1,7 @@
 //! Stores a client's access token and attaches it to requests.
 //!
 //! Requests are built in many places, including other crates. The token is therefore kept in a task-local variable
-//! during each attempt, and [`signed`] copies it into the request.
+//! during each attempt, and [`with_access_token`] copies it into the request.
 //!
 //! A token file is reloaded when the cluster rejects the current token. This allows an account to be replaced while its
 //! clients are running, without any call failing.
@@ -98,7 +98,7 @@ pub(crate) fn task_token() -> Option<TokenHeader> {
 ///
 /// Call this inside the closure that you pass to [`Client::call`](crate::Client::call). Anywhere else, the request
 /// carries no token.
-pub fn signed<T>(message: T) -> Request<T> {
+pub fn with_access_token<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = task_token() {
         request.metadata_mut().insert(HEADER, token);
@@ -113,10 +113,10 @@ mod tests {
     #[tokio::test]
     async fn token_is_scoped_to_the_call_and_redacted_in_debug_output() {
         let credentials = Credentials::from_token(&AccessToken::new("ci".into(), [7; 32]));
-        let carried = with_task_token(Some(credentials.header()), async { signed(()) }).await;
+        let carried = with_task_token(Some(credentials.header()), async { with_access_token(()) }).await;
         assert!(carried.metadata().get(HEADER).is_some_and(|token| *token == credentials.header()));
         assert!(!format!("{carried:?} {credentials:?}").contains("0707"));
-        assert!(signed(()).metadata().get(HEADER).is_none());
+        assert!(with_access_token(()).metadata().get(HEADER).is_none());
     }
 
     #[test]

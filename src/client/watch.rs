@@ -24,7 +24,7 @@ use crate::identity::{self, SenderInfo, wrong_cluster_error};
 use crate::pipe;
 use crate::probe::{ProbeTiming, faulty_replica_error, wait_until_faulty};
 use crate::retry::is_transient;
-use crate::token::{TokenHeader, signed, with_task_token};
+use crate::token::{TokenHeader, with_access_token, with_task_token};
 
 /// Timeouts for watches.
 mod limits {
@@ -44,13 +44,13 @@ mod limits {
 
 /// The position at which a watch starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum From {
+pub enum WatchStart {
     /// Start with the next event that occurs.
     #[default]
     Now,
     /// Start with the events at this revision (position in the Raft log).
     Revision(u64),
-    /// Resume after the [`Part`] that carried this token.
+    /// Resume after the [`WatchItem`] that carried this token.
     Token(String),
     /// Start with the current state of every worker, and continue with the events that follow.
     Workers,
@@ -65,16 +65,16 @@ pub struct WatchOptions {
     /// Restricts the watch to workers whose labels match this selector, in Kubernetes selector syntax.
     pub selector: String,
     /// The position at which the watch starts.
-    pub from: From,
+    pub from: WatchStart,
     /// Whether to end after the events that exist when the watch is opened, instead of waiting for new ones.
     pub no_follow: bool,
     /// How long to keep retrying while no replica serves the watch, before returning an error. Defaults to one minute.
     pub give_up: Option<Duration>,
 }
 
-/// An item that a watch delivers. Returned by [`Changes::next`].
+/// An item that a watch delivers. Returned by [`WatchStream::next`].
 #[derive(Debug, Clone, PartialEq)]
-pub enum Part {
+pub enum WatchItem {
     /// All the events of one revision (Raft log entry) that match the watch's filters.
     Events {
         /// The events, in the order in which they occurred.
@@ -83,7 +83,7 @@ pub enum Part {
         token: String,
     },
     /// A batch from the initial listing of all workers, which is a consistent snapshot. Only sent with
-    /// [`From::Workers`].
+    /// [`WatchStart::Workers`].
     Workers {
         /// The workers in this batch.
         workers: Vec<Worker>,
@@ -102,12 +102,12 @@ pub enum Part {
 
 /// Returns the error for a stream that was opened but has ended or stalled.
 fn broken_stream_error(message: &str) -> Error {
-    Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
+    Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }
 
 /// A stream of cluster events that resumes automatically. Created by [`Client::watch`].
 #[derive(Debug)]
-pub struct Changes {
+pub struct WatchStream {
     client: Client,
     options: WatchOptions,
     stream: Option<(String, Streaming<WatchEventsResponse>, InFlightGuard)>,
@@ -134,9 +134,9 @@ impl Client {
     /// Watches the cluster's events. Events arrive in order and exactly once, and the watch resumes at another replica
     /// if its stream breaks.
     ///
-    /// The watch does not connect until the first call to [`Changes::next`].
-    pub fn watch(&self, options: WatchOptions) -> Changes {
-        Changes {
+    /// The watch does not connect until the first call to [`WatchStream::next`].
+    pub fn watch(&self, options: WatchOptions) -> WatchStream {
+        WatchStream {
             client: self.clone(),
             options,
             stream: None,
@@ -154,7 +154,7 @@ impl Client {
     }
 }
 
-impl Changes {
+impl WatchStream {
     /// Returns the next batch of events, batch of workers or progress marker, or `None` when a watch with
     /// [`WatchOptions::no_follow`] has reached its end. This method is cancel safe: dropping its future loses no
     /// events.
@@ -163,7 +163,7 @@ impl Changes {
     /// Returns `REVISION_COMPACTED` if the cluster no longer has the requested events, which ends the watch. Returns a
     /// reason such as `UNREACHABLE` if no replica served the watch for [`WatchOptions::give_up`]; the next call then
     /// tries again.
-    pub async fn next(&mut self) -> Option<Result<Part, Error>> {
+    pub async fn next(&mut self) -> Option<Result<WatchItem, Error>> {
         while !self.finished {
             if self.stream.is_none()
                 && let Err(error) = self.open().await
@@ -237,11 +237,11 @@ impl Changes {
         Ok(())
     }
 
-    fn handle_message(&mut self, message: WatchEventsResponse) -> Option<Part> {
+    fn handle_message(&mut self, message: WatchEventsResponse) -> Option<WatchItem> {
         let revision = message.header.as_ref().map_or(0, |h| h.revision);
         if !message.initial.is_empty() {
             let first = std::mem::replace(&mut self.first_workers, false);
-            return Some(Part::Workers { workers: message.initial, first });
+            return Some(WatchItem::Workers { workers: message.initial, first });
         }
         if let Some(event) = message.events.first() {
             if event.revision <= self.delivered_revision {
@@ -261,18 +261,18 @@ impl Changes {
             self.delivered_revision = revision;
             self.token = Some(message.resume_token.clone());
             let events = std::mem::take(&mut self.partial_events);
-            return Some(Part::Events { events, token: message.resume_token });
+            return Some(WatchItem::Events { events, token: message.resume_token });
         }
         self.delivered_revision = self.delivered_revision.max(revision);
         self.token = Some(message.resume_token.clone());
-        Some(Part::Bookmark { revision, token: message.resume_token })
+        Some(WatchItem::Bookmark { revision, token: message.resume_token })
     }
 
     async fn open(&mut self) -> Result<(), Error> {
-        if self.options.from == From::Now && self.token.is_none() && !self.options.no_follow {
-            let now = self.client.ask(ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
+        if self.options.from == WatchStart::Now && self.token.is_none() && !self.options.no_follow {
+            let now = self.client.request(ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
             let revision = now.header.map(|h| h.revision).ok_or_else(|| Error::incomplete_response("header"))?;
-            self.options.from = From::Revision(revision + 1);
+            self.options.from = WatchStart::Revision(revision + 1);
         }
         let Some((chosen, in_use)) = self.client.inner.endpoints.choose_for_purpose(Purpose::Watch, &self.tried) else {
             tokio::time::sleep(self.backoff.next_delay(None)).await;
@@ -301,7 +301,7 @@ impl Changes {
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
         let request = self.build_watch_request();
         self.access_token = self.client.inner.endpoints.token();
-        let opening = with_task_token(self.access_token.clone(), async { service.watch_events(signed(request)).await });
+        let opening = with_task_token(self.access_token.clone(), async { service.watch_events(with_access_token(request)).await });
         let opened = tokio::time::timeout(limits::STREAM_OPEN_TIMEOUT, opening).await;
         let failed = match opened {
             Ok(Ok(response)) => {
@@ -312,7 +312,7 @@ impl Changes {
             Ok(Err(status)) => Error::from_status(&status),
             Err(_) => {
                 let message = format!("{} did not answer within {:?}", chosen.url, limits::STREAM_OPEN_TIMEOUT);
-                Error::own(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Absent, message)
+                Error::local(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Absent, message)
             }
         };
         self.client.inner.endpoints.failed(&chosen.url);
@@ -329,10 +329,10 @@ impl Changes {
             ..Default::default()
         };
         match (&self.token, &self.options.from) {
-            (Some(token), _) | (None, From::Token(token)) => request.resume_token.clone_from(token),
-            (None, From::Revision(revision)) => request.start_revision = *revision,
-            (None, From::Workers) => request.send_initial = true,
-            (None, From::Now) => {}
+            (Some(token), _) | (None, WatchStart::Token(token)) => request.resume_token.clone_from(token),
+            (None, WatchStart::Revision(revision)) => request.start_revision = *revision,
+            (None, WatchStart::Workers) => request.send_initial = true,
+            (None, WatchStart::Now) => {}
         }
         request
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape::line;
 use remuda_wire::v1::GetPoolStatsRequest;
@@ -400,7 +400,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
         let workers =
-            self.client.ask_with(Patience::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
+            self.client.request_with(CallOptions::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
         usize::try_from((workers.available + workers.ready + workers.busy + workers.cleaning).max(1)).ok()
     }
 }

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_wire::v1::GetPoolStatsRequest;
 
 /// How long a readiness check waits for the cluster. This is long enough to outlast a leader election.
@@ -39,7 +39,7 @@ impl Readiness {
             problems.push("[-]runners fail to start or to take jobs; see the log\n");
         }
         let request = GetPoolStatsRequest { name: pool.to_owned(), ..Default::default() };
-        match client.ask_with(Patience::once(CLUSTER_TIMEOUT), request).await {
+        match client.request_with(CallOptions::once(CLUSTER_TIMEOUT), request).await {
             Ok(response) => {
                 let stats = response.answer.stats.unwrap_or_default();
                 let workers = stats.workers.unwrap_or_default();

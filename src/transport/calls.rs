@@ -62,7 +62,7 @@ pub type Answer<A> = oneshot::Receiver<Result<A, Unanswered>>;
 
 /// The state of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum StreamState {
     /// The stream accepts calls.
     Open,
     /// The stream has ended.
@@ -146,13 +146,18 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
     }
 
     /// Returns the state of the stream.
-    pub fn standing(&self) -> Standing {
+    pub fn state(&self) -> StreamState {
         match self.0.lock().ended {
-            None => Standing::Open,
-            Some(Unanswered::Unserved) => Standing::Unserved,
-            Some(_) => Standing::Ended,
+            None => StreamState::Open,
+            Some(Unanswered::Unserved) => StreamState::Unserved,
+            Some(_) => StreamState::Ended,
         }
     }
+
+/// The former name of [`Self::state`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `state`")]
+pub fn standing(&self) -> StreamState { self.state() }
 }
 
 impl<C, A> Drop for CallStream<C, A> {
@@ -282,6 +287,10 @@ impl<C, A> Drop for FailPendingCallsGuard<C, A> {
     }
 }
 
+/// The former name of [`StreamState`].
+#[doc(hidden)]
+pub use StreamState as Standing;
+
 #[cfg(test)]
 mod tests {
     use futures_util::stream::BoxStream;
@@ -340,7 +349,7 @@ mod tests {
             Ok::<Messages, _>(batches.map(|_| Err(Status::unimplemented("no such call"))).boxed())
         });
         assert!(matches!(send(&stream, 1, 1).await.unwrap(), Err(Unanswered::Lost(_))), "it may have been done");
-        assert_eq!(stream.standing(), Standing::Ended, "the server has such streams");
+        assert_eq!(stream.state(), StreamState::Ended, "the server has such streams");
     }
 
     #[tokio::test]
@@ -348,7 +357,7 @@ mod tests {
         let stream = echo_stream(Rules { idle: Some(Duration::from_millis(1)), ..RULES }, &Arc::default());
         assert_eq!(send(&stream, 1, 1).await.unwrap().unwrap(), 1);
         let closed = async {
-            while stream.standing() == Standing::Open {
+            while stream.state() == StreamState::Open {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };

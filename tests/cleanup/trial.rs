@@ -176,14 +176,14 @@ async fn run_job(cluster: &TestCluster, setup: AgentSetup, script: &str) -> Resu
     let execution = cluster.client.execution(&key)?;
     execution.start(command, env, false).await.context("start of the job")?;
     let status = until("the job to report its status", async || {
-        let is_over = is_fresh && script.contains(KILLS_PARENT) && execution.standing().await?.exit.is_some();
+        let is_over = is_fresh && script.contains(KILLS_PARENT) && execution.status().await?.exit.is_some();
         Ok(std::fs::read_to_string(&status_file).ok().or_else(|| is_over.then(|| "dirty".to_owned())))
     });
     let status = status.await;
     let status = match status {
         Ok(status) => status.trim().to_owned(),
         Err(error) => {
-            let standing = execution.standing().await;
+            let standing = execution.status().await;
             return Err(error.context(format!("the job: {standing:?}")));
         }
     };

@@ -152,12 +152,12 @@ async fn read_only_visit_cannot_run_commands() -> Result<()> {
         output: Some(ReadOutputRequest { lease: lease.clone(), ..Default::default() }),
         list,
     };
-    assert_eq!(operator.ask(relayed(true)).await?.commands.unwrap_or_default().commands.len(), 1);
+    assert_eq!(operator.request(relayed(true)).await?.commands.unwrap_or_default().commands.len(), 1);
     assert_eq!(
-        operator.ask(relayed(false)).await?.output.unwrap_or_default().stdout.unwrap_or_default().data,
+        operator.request(relayed(false)).await?.output.unwrap_or_default().stdout.unwrap_or_default().data,
         b"seen\n"
     );
-    assert_eq!(reason(other.ask(relayed(false)).await.err()), "VISIT_ENDED", "the visit is another account's");
+    assert_eq!(reason(other.request(relayed(false)).await.err()), "VISIT_ENDED", "the visit is another account's");
 
     let guessed = Logs::new(&LeaseKey { secret: Secret::random(), ..read_key })?;
     assert_eq!(reason(guessed.commands().await.err()), "WRONG_SECRET");

@@ -153,7 +153,7 @@ async fn run_jobs(client: Client, shared: Arc<Shared>) {
         if let Err(error) = client.begin_return(lease.key(), JobOutcome::Success).await {
             shared.fail("a return", &error);
             // Stop renewing the lease, since it will not be returned.
-            client.let_go(&lease);
+            client.stop_renewing(&lease);
         }
     }
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_wire::v1;
 
 use super::{AcquireParams, Worker, limits};
@@ -29,7 +29,7 @@ impl Worker {
     pub(super) async fn act_as_guest(&mut self) -> Result<()> {
         let name = format!("guest-{}", self.load.processes.fetch_add(1, Ordering::Relaxed));
         let (token, request) = account(&name, v1::Role::Client);
-        if self.client.ask_with(Patience::within(limits::CALL_TIMEOUT), request).await.is_err() {
+        if self.client.request_with(CallOptions::within(limits::CALL_TIMEOUT), request).await.is_err() {
             // It is unknown whether the account was created, so skip this guest.
             return Ok(());
         }
@@ -57,7 +57,7 @@ impl Worker {
     async fn remove(&self, operator: &Client, name: String) -> Result<()> {
         let asked = self.load.recorder.now();
         let request = v1::RemoveAccountRequest { name: name.clone() };
-        let revision = match operator.ask_with(Patience::within(limits::REMOVAL_TIMEOUT), request).await {
+        let revision = match operator.request_with(CallOptions::within(limits::REMOVAL_TIMEOUT), request).await {
             Ok(answered) => answered.answer.header.map(|header| header.revision),
             // An earlier attempt, whose response was lost, removed the account.
             Err(error) if error.is("ACCOUNT_NOT_FOUND") => {

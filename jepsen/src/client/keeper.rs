@@ -54,7 +54,7 @@ impl Worker {
         }
         self.use_host(&held)?;
         let returned = self.return_lease(held).await;
-        self.client.let_go(&lease);
+        self.client.stop_renewing(&lease);
         returned
     }
 }

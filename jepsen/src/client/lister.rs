@@ -1,7 +1,7 @@
 //! A client that lists workers in small pages, reads a single worker, and records the results for `checker/details.rs`.
 
 use anyhow::{Context as _, Result};
-use remuda_client::Patience;
+use remuda_client::CallOptions;
 use remuda_wire::v1;
 
 use super::Worker;
@@ -24,18 +24,18 @@ impl Worker {
             ..Default::default()
         };
         let asked = self.load.recorder.now();
-        let mut patience = self.patience();
+        let mut call_options = self.call_options();
         let mut revisions = Vec::new();
         let mut workers = Vec::new();
         loop {
-            let Ok(answered) = self.client.ask_with(patience, request.clone()).await else { return Ok(()) };
+            let Ok(answered) = self.client.request_with(call_options, request.clone()).await else { return Ok(()) };
             revisions.push(answered.answer.header.context("the response has no header")?.revision);
             workers.extend(answered.answer.workers.iter().map(to_shown_worker).collect::<Result<Vec<_>>>()?);
             if answered.answer.next_page_token.is_empty() {
                 break;
             }
             request.page_token = answered.answer.next_page_token;
-            patience = Patience { first: Some(answered.url), ..self.patience() };
+            call_options = CallOptions { first: Some(answered.url), ..self.call_options() };
         }
         self.load.details.put(&Detail::Shown(Shown { asked, revisions, list: true, zone, workers }))?;
         self.read_one_worker().await
@@ -44,7 +44,7 @@ impl Worker {
     async fn read_one_worker(&mut self) -> Result<()> {
         let request = v1::GetWorkerRequest { name: self.stream.pick(&self.load.workers).clone(), read: None };
         let asked = self.load.recorder.now();
-        let Ok(answered) = self.client.ask_with(self.patience(), request).await else { return Ok(()) };
+        let Ok(answered) = self.client.request_with(self.call_options(), request).await else { return Ok(()) };
         let revisions = vec![answered.answer.header.context("the response has no header")?.revision];
         let workers =
             vec![to_shown_worker(answered.answer.worker.as_ref().context("the read response has no worker")?)?];

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use remuda_client::{Answered, Error};
+use remuda_client::{CallResponse, Error};
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
 use remuda_wire::v1::{self, ResponseHeader};
 
@@ -103,9 +103,9 @@ impl Worker {
         use v1::r#return::Result as ReportedResult;
         let ended = async {
             let request = v1::GetWorkerRequest { name: name.to_owned(), read: None };
-            let name = self.client.ask_with(self.patience(), request).await.ok()?.answer.worker?.last_return;
+            let name = self.client.request_with(self.call_options(), request).await.ok()?.answer.worker?.last_return;
             let request = v1::GetReturnRequest { name, ..Default::default() };
-            self.client.ask_with(self.patience(), request).await.ok()?.answer.ret
+            self.client.request_with(self.call_options(), request).await.ok()?.answer.ret
         };
         let Some(ended) = ended.await else { return Ok(()) };
         let state = match ended.result() {
@@ -129,7 +129,7 @@ impl Worker {
     /// Returns the revision at which a worker was put on hold, or `None` if it is not held or the read failed.
     async fn held_since(&self, name: &str) -> Option<u64> {
         let request = v1::GetWorkerRequest { name: name.to_owned(), read: None };
-        let worker = self.client.ask_with(self.patience(), request).await.ok()?.answer.worker?;
+        let worker = self.client.request_with(self.call_options(), request).await.ok()?.answer.worker?;
         worker.maintenance.filter(|maintenance| maintenance.reason == HELD_REASON).map(|_| worker.revision)
     }
 
@@ -148,24 +148,24 @@ impl Worker {
         let name = worker.to_owned();
         let actor = ACTOR.to_owned();
         self.invoke(&call)?;
-        let patience = self.patience();
+        let call_options = self.call_options();
         let answered = match verb {
             OperatorAction::Cordon => {
                 let request = v1::CordonWorkerRequest { name, actor, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| {
+                convert_response(self.client.write_with(call_options, request).await, |answer| {
                     (answer.header, answer.worker)
                 })
             }
             OperatorAction::Uncordon => {
                 let request = v1::UncordonWorkerRequest { name, actor, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| {
+                convert_response(self.client.write_with(call_options, request).await, |answer| {
                     (answer.header, answer.worker)
                 })
             }
             OperatorAction::Drain => {
                 let deadline = Some(prost_types::Duration { seconds: 0, nanos: DRAIN_DEADLINE_MS * 1_000_000 });
                 let request = v1::DrainWorkerRequest { name, actor, deadline, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| {
+                convert_response(self.client.write_with(call_options, request).await, |answer| {
                     (answer.header, answer.worker)
                 })
             }
@@ -176,20 +176,20 @@ impl Worker {
                     reason: IMMEDIATE_DRAIN_REASON.to_owned(),
                     ..Default::default()
                 };
-                convert_response(self.client.write_with(patience, request).await, |answer| {
+                convert_response(self.client.write_with(call_options, request).await, |answer| {
                     (answer.header, answer.worker)
                 })
             }
             OperatorAction::Maintain | OperatorAction::Hold => {
                 let hold = verb == OperatorAction::Hold;
                 let request = v1::SetMaintenanceRequest { name, actor, hold, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| {
+                convert_response(self.client.write_with(call_options, request).await, |answer| {
                     (answer.header, answer.worker)
                 })
             }
             OperatorAction::Resume => {
                 let request = v1::ResumeWorkerRequest { name, actor, ..Default::default() };
-                convert_response(self.client.write_with(patience, request).await, |answer| {
+                convert_response(self.client.write_with(call_options, request).await, |answer| {
                     (answer.header, answer.worker)
                 })
             }
@@ -202,11 +202,11 @@ impl Worker {
 }
 
 fn convert_response<T>(
-    answered: Result<Answered<T>, Error>,
+    answered: Result<CallResponse<T>, Error>,
     parts: impl FnOnce(T) -> (Option<ResponseHeader>, Option<v1::Worker>),
 ) -> Result<(Answer, u64, u32, Option<ActionResult>)> {
     match answered {
-        Ok(Answered { answer, attempt, .. }) => {
+        Ok(CallResponse { answer, attempt, .. }) => {
             let (header, worker) = parts(answer);
             let ResponseHeader { revision, served_by, .. } = header.context("the response has no header")?;
             let action_result = worker.map(|worker| (revision, worker));

@@ -111,7 +111,7 @@ impl Worker {
             ..Default::default()
         };
         self.invoke(&call)?;
-        let answered = self.client.ask_with(self.patience().with_effect(), request).await;
+        let answered = self.client.request_with(self.call_options().with_effect(), request).await;
         let (answer, node) = match &answered {
             Ok(answered) => answer::opened(&answered.answer)?,
             Err(error) => answer::failed(error),
@@ -142,7 +142,7 @@ impl Worker {
         let receipt = Some(receipt(clean));
         let request = v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt };
         self.load.recorder.invoke(self.process, &call, &RequestInfo { attempt, ..RequestInfo::default() })?;
-        let (answer, node) = match self.client.ask_with(self.patience().with_effect(), request).await {
+        let (answer, node) = match self.client.request_with(self.call_options().with_effect(), request).await {
             Ok(answered) => answer::reported(&answered.answer)?,
             Err(error) => answer::failed(&error),
         };

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use remuda_client::{Patience, Secret, Write as _};
+use remuda_client::{CallOptions, Secret, Write as _};
 use remuda_wire::v1;
 
 use super::Worker;
@@ -35,7 +35,7 @@ impl Worker {
             wait: Some(ACQUIRE_WAIT.try_into()?),
             ..Default::default()
         };
-        let once = Patience::once(ACQUIRE_WAIT).with_effect();
+        let once = CallOptions::once(ACQUIRE_WAIT).with_effect();
         let pause = self.stream.below(MAX_CANCEL_DELAY_MS);
         let waits = self.client.call(&once, |attempt| {
             let mut acquire = acquire.clone();
@@ -44,7 +44,7 @@ impl Worker {
         });
         let cancels = async {
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            self.client.write_with(self.patience(), cancel).await
+            self.client.write_with(self.call_options(), cancel).await
         };
         let (_, Ok(answered)) = tokio::join!(waits, cancels) else { return Ok(()) };
         let revision = answered.answer.header.context("the response has no header")?.revision;

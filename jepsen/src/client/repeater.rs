@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use remuda_client::{Client, Patience, Secret, Write};
+use remuda_client::{Client, CallOptions, Secret, Write};
 use remuda_tests::guarantees::history::{Answer, Call, Effect};
 use remuda_wire::v1::{self, RequestOptions};
 
@@ -109,15 +109,15 @@ impl Worker {
             } else {
                 limits::SHORT_TIMEOUT
             };
-            let patience = Patience { total, attempt: total, ..Patience::default() };
-            let patience = if hasty { self.patience() } else { patience }.with_effect();
+            let call_options = CallOptions { total, attempt: total, ..CallOptions::default() };
+            let call_options = if hasty { self.call_options() } else { call_options }.with_effect();
             let request_id = Some(options.request_id.clone());
             let not_after = Some(options.not_after_ms);
             self.load.recorder.invoke(self.process, call, &RequestInfo { request_id, not_after, attempt: sent + 1 })?;
             let client = if hasty { self.client.clone() } else { self.repeats.replica_clients[index].clone() };
             let before = sent;
             let answered = client
-                .call(&patience, |attempt| {
+                .call(&call_options, |attempt| {
                     let mut request = request.clone();
                     sent = before + attempt.number;
                     request.stamp(RequestOptions { attempt: sent, ..options.clone() });
@@ -159,7 +159,7 @@ impl Worker {
         if let Some((_, time)) = self.repeats.time.filter(|(read, _)| read.elapsed() < LOG_TIME_CACHE_TTL) {
             return Some(time);
         }
-        let asked = self.client.ask_with(self.patience(), v1::GetTimeRequest {}).await.ok()?;
+        let asked = self.client.request_with(self.call_options(), v1::GetTimeRequest {}).await.ok()?;
         let time = asked.answer.header.map(|header| header.log_time_ms).filter(|time| *time > 0)?;
         self.repeats.time = Some((Instant::now(), time));
         Some(time)

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use remuda_client::{Client, Error, Patience};
+use remuda_client::{Client, Error, CallOptions};
 use remuda_tests::guarantees::history::{Answer, Call};
 use remuda_wire::v1::{self, worker::State};
 
@@ -95,7 +95,7 @@ impl Revoker {
     async fn poll_worker(&self) -> Option<v1::Worker> {
         tokio::time::sleep(POLL_INTERVAL).await;
         let request = v1::GetWorkerRequest { name: self.revocation.worker(), read: None };
-        self.client.ask_with(call_options(), request).await.ok()?.answer.worker
+        self.client.request_with(call_options(), request).await.ok()?.answer.worker
     }
 
     /// Asks the cluster to end the lease with this epoch.
@@ -105,7 +105,7 @@ impl Revoker {
         match self.revocation {
             Revocation::Stop => {
                 let request = v1::StopJobRequest { worker: name, epoch, actor, ..Default::default() };
-                self.client.ask_with(call_options().with_effect(), request).await.map(drop)
+                self.client.request_with(call_options().with_effect(), request).await.map(drop)
             }
             Revocation::MaintenanceNow => {
                 let request = v1::SetMaintenanceRequest { name, epoch, actor, now: true, ..Default::default() };
@@ -135,6 +135,6 @@ impl Revoker {
     }
 }
 
-fn call_options() -> Patience {
-    Patience::within(limits::CALL_TIMEOUT)
+fn call_options() -> CallOptions {
+    CallOptions::within(limits::CALL_TIMEOUT)
 }

@@ -200,7 +200,7 @@ impl Worker {
             job_id: format!("not-{}", lease.job),
             ..lease.return_request(JobOutcome::Success)
         };
-        let (response, _) = match self.client.write_with(self.patience(), request).await {
+        let (response, _) = match self.client.write_with(self.call_options(), request).await {
             Ok(answered) => answer::returned(&answered.answer)?,
             Err(error) => answer::failed(&error),
         };
@@ -306,7 +306,7 @@ impl Worker {
     async fn observe_metrics(&self, scenario: Scenario) -> Result<()> {
         let pool = scenario.pool();
         let request = v1::GetPoolStatsRequest { name: format!("pools/{pool}"), ..Default::default() };
-        let Ok(answered) = self.client.ask_with(self.patience(), request).await else { return Ok(()) };
+        let Ok(answered) = self.client.request_with(self.call_options(), request).await else { return Ok(()) };
         let revision = answered.answer.header.context("GetPoolStats returned no header")?.revision;
         let stats = answered.answer.stats.context("GetPoolStats returned no counters")?;
         let metrics = ReturnMetrics {

@@ -88,7 +88,7 @@ impl Cluster {
     /// Returns the numbers of passed and failed health checks in the main pool.
     pub(crate) async fn checks(&self) -> Result<(u64, u64)> {
         let request = v1::GetPoolStatsRequest { name: format!("pools/{POOL}"), ..Default::default() };
-        let stats = self.client.ask(request).await?.stats.context("the response has no pool statistics")?;
+        let stats = self.client.request(request).await?.stats.context("the response has no pool statistics")?;
         Ok((stats.health_passed, stats.health_failed))
     }
 }

@@ -16,7 +16,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_wire::v1;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -75,12 +75,12 @@ async fn query_all_replicas(clients: &[Client]) -> Vec<v1::GetClusterStatusRespo
     let mut asked = JoinSet::new();
     for client in clients {
         let client = client.clone();
-        let patience = Patience {
+        let call_options = CallOptions {
             total: limits::REPLICA_QUERY_TIMEOUT,
             attempt: limits::REPLICA_QUERY_TIMEOUT,
-            ..Patience::default()
+            ..CallOptions::default()
         };
-        asked.spawn(async move { client.ask_with(patience, v1::GetClusterStatusRequest {}).await });
+        asked.spawn(async move { client.request_with(call_options, v1::GetClusterStatusRequest {}).await });
     }
     let mut responses = Vec::new();
     while let Some(answered) = asked.join_next().await {

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use remuda_client::{Error, Patience};
+use remuda_client::{Error, CallOptions};
 use remuda_wire::v1;
 
 use super::shape::PROBE_NAME;
@@ -18,13 +18,13 @@ impl Cluster {
     pub(crate) async fn drain(&self, name: String, now: bool) -> Result<(), Error> {
         let deadline = (!now).then_some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
         let request = v1::DrainWorkerRequest { name, actor: ACTOR.into(), deadline, ..Default::default() };
-        self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await.map(drop)
+        self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await.map(drop)
     }
 
     /// Puts a worker into maintenance, either immediately or after its return.
     pub(crate) async fn maintain(&self, name: String, now: bool) -> Result<(), Error> {
         let request = v1::SetMaintenanceRequest { name, actor: ACTOR.into(), now, ..Default::default() };
-        self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await.map(drop)
+        self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await.map(drop)
     }
 
     /// Resumes the pool's health probe, which the pool suspends when many workers fail it.
@@ -33,7 +33,7 @@ impl Cluster {
         let probe = PROBE_NAME.to_owned();
         let actor = ACTOR.to_owned();
         let request = v1::ResumeProbeRequest { pool, probe, actor, ..Default::default() };
-        match self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await {
+        match self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await {
             Err(error) if !error.is("PROBE_NOT_SUSPENDED") => Err(error.into()),
             _ => Ok(()),
         }
@@ -57,12 +57,12 @@ impl Cluster {
                     let request =
                         v1::ResumeWorkerRequest { name: name.clone(), actor: actor.clone(), ..Default::default() };
                     let resumed =
-                        self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await.is_ok();
+                        self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await.is_ok();
                     remaining += usize::from(in_maintenance || (all && resumed));
                 }
                 if worker.cordon.as_ref().is_some_and(|cordon| should_undo(&cordon.actor)) {
                     let request = v1::UncordonWorkerRequest { name, actor, ..Default::default() };
-                    let _ = self.client.write_with(Patience::within(limits::REQUEST_TIMEOUT), request).await;
+                    let _ = self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await;
                     remaining += 1;
                 }
             }

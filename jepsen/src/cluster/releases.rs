@@ -34,6 +34,6 @@ impl Cluster {
 
     /// Returns the cluster's feature level.
     pub(crate) async fn level(&self) -> Result<u32> {
-        Ok(self.client.ask(v1::GetClusterStatusRequest {}).await?.feature_level)
+        Ok(self.client.request(v1::GetClusterStatusRequest {}).await?.feature_level)
     }
 }

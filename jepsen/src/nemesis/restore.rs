@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{Patience, Write as _};
+use remuda_client::{CallOptions, Write as _};
 use remuda_tests::guarantees::history::{Answer, Call};
 use remuda_wire::v1;
 use serde_json::{Value, json};
@@ -235,7 +235,7 @@ impl Nemesis<'_> {
     /// outcome.
     async fn send_marker_acquire(&self) -> v1::AcquireWorkerRequest {
         let number = self.successions.len() as u64;
-        let now = self.cluster.client.ask(v1::GetTimeRequest {}).await.ok().and_then(|answer| answer.header);
+        let now = self.cluster.client.request(v1::GetTimeRequest {}).await.ok().and_then(|answer| answer.header);
         let mut request = v1::AcquireWorkerRequest {
             pool: format!("pools/{POOL}"),
             job_id: format!("across-{number}"),
@@ -269,11 +269,11 @@ impl Nemesis<'_> {
             any: true,
         };
         let _ = self.recorder.invoke(process, &call, &RequestInfo::default());
-        let patience = Patience::waiting(Duration::from_secs(ACQUIRE_WAIT_SECS.into())).with_effect();
+        let call_options = CallOptions::waiting(Duration::from_secs(ACQUIRE_WAIT_SECS.into())).with_effect();
         let sent = |attempt: remuda_client::Attempt| {
             remuda_client::Call::send(request.clone(), attempt.channel, attempt.timeout)
         };
-        let _ = self.cluster.client.call(&patience, sent).await;
+        let _ = self.cluster.client.call(&call_options, sent).await;
         // Record the outcome as unknown. Only the number of grants in the logs is checked.
         let answer = Answer::Unknown { reason: "NOT_JUDGED".into() };
         let _ = self.recorder.complete(process, &call, 0, &answer, 1);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use remuda_client::pipe::limits::ANSWER_BYTES;
-use remuda_client::{Answered, Attempt, Backoff, Call, Client, Error, Headed, Outcome, Patience, reason, signed};
+use remuda_client::{CallResponse, Attempt, Backoff, Call, Client, Error, HasHeader, Outcome, CallOptions, reason, with_access_token};
 use remuda_wire::v1;
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use tokio::sync::watch;
@@ -66,13 +66,13 @@ impl Link {
     /// # Errors
     ///
     /// Returns the registry's refusal.
-    pub async fn call<T, F, Fut>(&self, mut send: F) -> Result<Answered<T>, Error>
+    pub async fn call<T, F, Fut>(&self, mut send: F) -> Result<CallResponse<T>, Error>
     where
-        T: Headed,
+        T: HasHeader,
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let retry_policy = Patience::once(limits::ATTEMPT_TIMEOUT);
+        let retry_policy = CallOptions::once(limits::ATTEMPT_TIMEOUT);
         let mut backoff = BACKOFF;
         let mut last_logged = Instant::now();
         let mut replica = String::new();
@@ -87,7 +87,7 @@ impl Link {
             };
             // An error such as INTERNAL may affect only this replica, so switch to another.
             self.failed(&replica);
-            if !error.said_by_cluster() {
+            if !error.is_from_cluster() {
                 self.unresponsive.send_replace(replica.clone());
             }
             if last_logged.elapsed() > limits::FAILURE_LOG_INTERVAL {
@@ -114,7 +114,7 @@ impl Link {
     ///
     /// Returns the registry's refusal, or an error if the replica did not respond.
     pub async fn ask_once<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
-        Ok(self.client.ask_with(Patience::once(limits::ATTEMPT_TIMEOUT), request).await?.answer)
+        Ok(self.client.request_with(CallOptions::once(limits::ATTEMPT_TIMEOUT), request).await?.answer)
     }
 
     /// Opens the stream on which the registry assigns leases and cleaning runs to this agent's workers. The stream has
@@ -126,11 +126,11 @@ impl Link {
     pub async fn watch(
         &self,
         request: v1::WatchAssignmentsRequest,
-    ) -> Result<Answered<Streaming<v1::WatchAssignmentsResponse>>, Error> {
+    ) -> Result<CallResponse<Streaming<v1::WatchAssignmentsResponse>>, Error> {
         self.call(|attempt| {
             let request = request.clone();
             let mut agents = AgentServiceClient::new(attempt.channel).max_decoding_message_size(ANSWER_BYTES);
-            async move { agents.watch_assignments(signed(request)).await }
+            async move { agents.watch_assignments(with_access_token(request)).await }
         })
         .await
     }
@@ -160,12 +160,12 @@ pub fn is_refusal(error: &Error) -> bool {
             | Code::OutOfRange
             | Code::Unimplemented
     );
-    is_final && error.said_by_cluster()
+    is_final && error.is_from_cluster()
 }
 
 /// Returns the error for a stream that ended without a status from the registry.
 pub fn broken(message: &str) -> Error {
-    Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
+    Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }
 
 /// Converts a protobuf duration. Returns `None` if it is absent or negative.

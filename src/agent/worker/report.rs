@@ -4,7 +4,7 @@
 //! ends the retries, and the watch then delivers the next assignment. If the refusal says that the session has ended,
 //! the session's loops are notified. The worker's task drops this future if the run is superseded.
 
-use remuda_client::{Answered, Call as _};
+use remuda_client::{CallResponse, Call as _};
 use remuda_wire::reasons::SESSION_ENDED;
 use remuda_wire::v1;
 
@@ -20,7 +20,7 @@ pub(super) async fn send_report(context: &AgentContext, message: v1::ReportClean
         message.clone().send(attempt.channel, attempt.timeout)
     });
     match report.await {
-        Ok(Answered { answer, .. }) => {
+        Ok(CallResponse { answer, .. }) => {
             failpoint::hit("agent.report.after_answer");
             let accepted = answer.accepted;
             let reason = answer.reason;

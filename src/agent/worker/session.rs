@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use remuda_client::{Answered, Backoff, Call as _, Error};
+use remuda_client::{CallResponse, Backoff, Call as _, Error};
 use remuda_wire::reasons::{
     self, AGENT_DUPLICATED, AGENT_KEY_MISMATCH, AGENT_NOT_ENROLLED, SESSION_ENDED, TOKEN_EXPIRED,
 };
@@ -382,7 +382,7 @@ impl SessionManager {
                 heartbeat.send(attempt.channel, attempt.timeout)
             });
             match call.await {
-                Ok(Answered { answer: response, .. }) => {
+                Ok(CallResponse { answer: response, .. }) => {
                     context.distance.answered(&response, sent);
                     context.metrics.heartbeat_answered();
                     self.farewell.record_acknowledged(retired);
@@ -425,7 +425,7 @@ impl SessionManager {
                 min_revision: before.0.max(opened.revision),
             };
             let (replica, error) = match link.watch(message).await {
-                Ok(Answered { answer: stream, url, .. }) => {
+                Ok(CallResponse { answer: stream, url, .. }) => {
                     let error = tokio::select! {
                         error = self.follow_assignments(stream, opened, lag) => error,
                         // A heartbeat or a report notices a faulty replica sooner than the stream's own timeout.

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
-use remuda_client::endpoints::names_none;
-use remuda_client::{AccessToken, Client, ClientBuilder, Login, Patience, reason};
+use remuda_client::endpoints::is_empty_list;
+use remuda_client::{AccessToken, Client, ClientBuilder, Login, CallOptions, reason};
 use remuda_daemon::address::missing_brackets;
 use remuda_daemon::{escape, files};
 use remuda_wire::v1::GetTimeRequest;
@@ -139,7 +139,7 @@ impl Context {
             return Ok(builder.ca(login.ca()).token(login.token().clone()));
         }
         // A replica's local socket needs no CA. Operators use it for recovery, so a broken CA file must not block them.
-        if endpoints.iter().filter(|endpoint| !names_none(endpoint)).all(|endpoint| is_unix_socket(endpoint)) {
+        if endpoints.iter().filter(|endpoint| !is_empty_list(endpoint)).all(|endpoint| is_unix_socket(endpoint)) {
             return Ok(builder);
         }
         let builder = match &self.ca {
@@ -198,11 +198,11 @@ fn select_login(name: Option<String>, sources: ConnectionSources) -> Result<Opti
 /// Returns `true` if `endpoint` names a replica's Unix socket. Leading spaces and quotes are ignored, as they are by
 /// the client library.
 fn is_unix_socket(endpoint: &str) -> bool {
-    endpoint.split_once("unix:").is_some_and(|(before, _)| names_none(before))
+    endpoint.split_once("unix:").is_some_and(|(before, _)| is_empty_list(before))
 }
 
 async fn warn_if_unresponsive(client: Client, endpoints: String) {
-    let response = client.ask_with(Patience::within(UNRESPONSIVE_WARNING_DELAY), GetTimeRequest {}).await;
+    let response = client.request_with(CallOptions::within(UNRESPONSIVE_WARNING_DELAY), GetTimeRequest {}).await;
     if response.is_err_and(|error| error.is(reason::UNREACHABLE) || error.is(reason::DEADLINE_PASSED)) {
         let is_local = endpoints.starts_with("127.") || endpoints.starts_with("localhost");
         let help = if is_local { ". To start one: `remuda dev`" } else { "" };

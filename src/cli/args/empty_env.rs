@@ -27,7 +27,7 @@ fn ignore_empty_env_with(command: clap::Command, variable: &impl Fn(&OsStr) -> O
 /// Returns `true` if `value` is empty or is a list with no entries. The only list that can come from a variable is the
 /// endpoint list.
 fn is_empty_value(arg: &Arg, value: &OsStr) -> bool {
-    value.is_empty() || arg.get_value_delimiter().is_some() && value.to_str().is_some_and(endpoints::names_none)
+    value.is_empty() || arg.get_value_delimiter().is_some() && value.to_str().is_some_and(endpoints::is_empty_list)
 }
 
 #[cfg(test)]

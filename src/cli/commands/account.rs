@@ -8,7 +8,7 @@ mod secret_file;
 
 use std::time::Duration;
 
-use remuda_client::{AccessToken, Client, Patience};
+use remuda_client::{AccessToken, Client, CallOptions};
 use remuda_daemon::files;
 use remuda_wire::v1::{
     CreateAccountRequest, ListAccountsRequest, RemoveAccountRequest, RemoveAccountResponse, Role, WhoAmIRequest,
@@ -33,7 +33,7 @@ pub(crate) async fn run_account_command(context: &Context, command: AccountComma
     match command {
         AccountCommand::Create(args) => run_create_command(context, args).await,
         AccountCommand::List => output::print(format, &context.client()?.list(ListAccountsRequest::default()).await?),
-        AccountCommand::Whoami => output::print(format, &context.client()?.ask(WhoAmIRequest {}).await?),
+        AccountCommand::Whoami => output::print(format, &context.client()?.request(WhoAmIRequest {}).await?),
         AccountCommand::Token => print_saved_token(context),
         AccountCommand::Remove(args) => {
             output::print(format, &remove_account(&context.client()?, args.name, args.stop).await?)
@@ -55,7 +55,7 @@ async fn remove_account(client: &Client, name: String, stop: bool) -> Result<Rem
     // Accept the `accounts/` prefix, because listings, events and logs show names with it.
     let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
     let answered =
-        client.ask_with(Patience::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
+        client.request_with(CallOptions::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
     crate::commands::jobs::stop_or_report_account_jobs(client, &name, stop).await?;
     Ok(answered.answer)
 }
@@ -131,5 +131,5 @@ async fn create_account(
     token: &AccessToken,
 ) -> Result<(), remuda_client::Error> {
     let request = CreateAccountRequest { secret_sha256: token.hash().0.to_vec(), ..request };
-    client.ask_with(Patience::default().with_effect(), request).await.map(drop)
+    client.request_with(CallOptions::default().with_effect(), request).await.map(drop)
 }

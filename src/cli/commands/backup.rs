@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind, IsTerminal as _, Read, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_client::{Error, Patience};
+use remuda_client::{Error, CallOptions};
 use remuda_daemon::atomic_file::folder_of;
 use remuda_daemon::files;
 use remuda_server::raft::new_cluster::{self, BackupSummary};
@@ -104,8 +104,8 @@ async fn download_backup(
 ) -> Result<(), Failure> {
     let client = context.client()?;
     let answered = client
-        .call(&Patience::default(), |attempt| async move {
-            let mut request = remuda_client::signed(SaveBackupRequest {});
+        .call(&CallOptions::default(), |attempt| async move {
+            let mut request = remuda_client::with_access_token(SaveBackupRequest {});
             request.set_timeout(attempt.timeout);
             ClusterServiceClient::new(attempt.channel).save_backup(request).await
         })

@@ -7,7 +7,7 @@ pub(crate) mod members;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use remuda_client::{Client, Error, Outcome, Patience};
+use remuda_client::{Client, Error, Outcome, CallOptions};
 use remuda_wire::reasons;
 use remuda_wire::v1::health_check::Result::Failed;
 use remuda_wire::v1::{
@@ -35,13 +35,13 @@ pub(crate) const CACHES_FEATURE_LEVEL: u32 = 3;
 /// Fails if the cluster has not enabled feature level `needed`, the protocol version that `feature` requires. Without
 /// this check, an older replica would silently ignore the new request field.
 pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed: u32) -> Result<(), Failure> {
-    match client.ask(GetClusterStatusRequest {}).await {
+    match client.request(GetClusterStatusRequest {}).await {
         Ok(status) if status.feature_level < needed => {
             let why = format!(
                 "{feature} needs feature level {needed}, but the cluster is at level {}: upgrade all replicas and run `remuda cluster finish-upgrade`",
                 status.feature_level
             );
-            Err(Error::own(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
+            Err(Error::local(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
                 .into())
         }
         // If the status request failed, the write that follows will report the same problem.
@@ -67,20 +67,20 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
             check_health(&status, args.check)
         }
         ClusterCommand::Transfer(args) => {
-            let timeouts = Patience {
+            let timeouts = CallOptions {
                 total: LEADERSHIP_TRANSFER_TIMEOUT,
                 attempt: LEADERSHIP_TRANSFER_TIMEOUT / 2,
-                ..Patience::default()
+                ..CallOptions::default()
             }
             .with_effect();
-            let answered = context.client()?.ask_with(timeouts, TransferLeaderRequest { to: args.to }).await?;
+            let answered = context.client()?.request_with(timeouts, TransferLeaderRequest { to: args.to }).await?;
             output::print(context.output, &answered.answer)
         }
         ClusterCommand::FinishUpgrade(args) => {
             let total = FINISH_UPGRADE_TIMEOUT;
             let attempt = FINISH_UPGRADE_TIMEOUT / 2;
-            let timeouts = Patience { total, attempt, ..Patience::default() }.with_effect();
-            let answered = context.client()?.ask_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
+            let timeouts = CallOptions { total, attempt, ..CallOptions::default() }.with_effect();
+            let answered = context.client()?.request_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
             output::print(context.output, &answered.answer)
         }
     }
@@ -88,14 +88,14 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
 
 /// Returns the cluster's status, as the leader reports it if the leader can be reached.
 pub(super) async fn fetch_status(client: &Client) -> Result<GetClusterStatusResponse, remuda_client::Error> {
-    let mut status = client.ask(GetClusterStatusRequest {}).await?;
+    let mut status = client.request(GetClusterStatusRequest {}).await?;
     let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
     // The leader has the most complete status. The first response told the client who leads, so a second call
     // goes there.
-    let at_leader = Patience { first: client.endpoints().leader(), ..Patience::default() };
+    let at_leader = CallOptions { first: client.endpoints().leader(), ..CallOptions::default() };
     if status.leader_id != 0
         && status.leader_id != served_by
-        && let Ok(response) = client.ask_with(at_leader, GetClusterStatusRequest {}).await
+        && let Ok(response) = client.request_with(at_leader, GetClusterStatusRequest {}).await
     {
         status = response.answer;
     }
@@ -120,7 +120,7 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
     for url in urls.iter().filter(|_| urls.len() > 1).cloned() {
         let client = context.client_builder(std::slice::from_ref(&url)).ok()?.fixed().build().ok()?;
         requests.spawn(async move {
-            let cluster = match client.ask_with(Patience::once(CLUSTER_ID_QUERY_TIMEOUT), WhoAmIRequest {}).await {
+            let cluster = match client.request_with(CallOptions::once(CLUSTER_ID_QUERY_TIMEOUT), WhoAmIRequest {}).await {
                 Ok(response) => response.answer.header?.cluster_id,
                 Err(error) => error.fact("cluster_id")?.to_owned(),
             };

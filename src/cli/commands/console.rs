@@ -20,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const DISPLAY_ENV_VARS: [&str; 2] = ["WAYLAND_DISPLAY", "DISPLAY"];
 
 pub(crate) async fn open_console(context: &Context) -> Result<(), Failure> {
-    let status = context.client()?.ask(GetClusterStatusRequest {}).await?;
+    let status = context.client()?.request(GetClusterStatusRequest {}).await?;
     let Some(endpoint) = find_reachable_endpoint(&status.replicas).await else {
         return Err(Failure::other(unreachable_message(&status.replicas)));
     };

@@ -8,7 +8,7 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
-use remuda_client::{Changes, Client, Error, Part, WatchOptions};
+use remuda_client::{WatchStream, Client, Error, WatchItem, WatchOptions};
 use remuda_wire::v1::{ListEventsRequest, ListEventsResponse, WatchEventsResponse};
 
 use crate::args::{Context, EventsArgs};
@@ -32,22 +32,22 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
     };
     if let Some(last) = args.last {
         let latest =
-            fetch_latest_events(parent, last, async |request: ListEventsRequest| client.ask(request).await).await?;
+            fetch_latest_events(parent, last, async |request: ListEventsRequest| client.request(request).await).await?;
         return output::print(context.output, &latest);
     }
     let from = match &args.since {
         Some(since) => match since.parse() {
-            Ok(revision) => remuda_client::From::Revision(revision),
+            Ok(revision) => remuda_client::WatchStart::Revision(revision),
             Err(_) if since.bytes().all(|digit| digit.is_ascii_digit()) => {
                 return Err(Failure::usage(format!(
                     "--since {since}: the revision number must be at most {}",
                     u64::MAX
                 )));
             }
-            Err(_) => remuda_client::From::Token(since.clone()),
+            Err(_) => remuda_client::WatchStart::Token(since.clone()),
         },
-        None if args.follow => remuda_client::From::Now,
-        None => remuda_client::From::Revision(1),
+        None if args.follow => remuda_client::WatchStart::Now,
+        None => remuda_client::WatchStart::Revision(1),
     };
     let options = WatchOptions {
         parent,
@@ -63,7 +63,7 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
             print_events(
                 &client,
                 context.output,
-                &WatchOptions { from: remuda_client::From::Revision(oldest), ..options },
+                &WatchOptions { from: remuda_client::WatchStart::Revision(oldest), ..options },
             )
             .await
         }
@@ -110,7 +110,7 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
             () = &mut stdout_closed => return Err(Failure::StdoutClosed),
         };
         let Some(part) = part else { break };
-        let Part::Events { events, token } = part? else { continue };
+        let WatchItem::Events { events, token } = part? else { continue };
         if as_one_document {
             all.events.extend(events);
             all.resume_token = token;
@@ -132,7 +132,7 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
 
 /// An event stream that prints its resume token when it is dropped, so that the user can continue with `--since`, even
 /// after an interrupt or an error.
-struct ResumableWatch(Changes);
+struct ResumableWatch(WatchStream);
 
 impl Drop for ResumableWatch {
     fn drop(&mut self) {

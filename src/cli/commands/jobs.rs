@@ -205,7 +205,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         _ => describe_job_ending(job),
     };
     let (asked, listed, returned) = tokio::join!(
-        client.ask(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }),
+        client.request(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }),
         list_commands_if_holder(client, job),
         describe_return(client, job),
     );

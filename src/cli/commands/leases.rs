@@ -123,7 +123,7 @@ pub(crate) async fn acquire_without_renewal(
         ));
     };
     waiting::acquire_with_status(client, (request, count), async |asked| {
-        client.acquire_answering(asked, count, report_unresponsive).await
+        client.acquire_preferring_reachable(asked, count, report_unresponsive).await
     })
     .await
 }
@@ -202,7 +202,7 @@ pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<()
         }
         let message = state_reasons::with(key.worker.as_str(), &result.detail);
         let code = reasons::find(&result.refused).map_or(Code::FailedPrecondition, |reason| reason.code);
-        return Err(Error::own(&result.refused, code, Outcome::Absent, message).into());
+        return Err(Error::local(&result.refused, code, Outcome::Absent, message).into());
     }
     output::print(context.output, &RenewLeasesResponse { header: None, results: vec![result] })
 }
@@ -223,7 +223,7 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         OutcomeArg::Broken => JobOutcome::Broken,
         OutcomeArg::DoNotReuse => JobOutcome::DoNotReuse,
     };
-    let begun = client.begin_return_of(&key, outcome, args.exit_code).await;
+    let begun = client.begin_return_with_exit_code(&key, outcome, args.exit_code).await;
     if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {
         lease_file::remove_or_archive(&path, &key);
     }

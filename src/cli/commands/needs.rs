@@ -9,7 +9,7 @@ use crate::output;
 
 pub(crate) async fn list_problems_needing_attention(context: &Context) -> Result<(), Failure> {
     let client = context.client()?;
-    let response = client.ask(ListNeedsRequest::default()).await?;
+    let response = client.request(ListNeedsRequest::default()).await?;
     output::print(context.output, &response)?;
     let mut problems = match response.needs.len() {
         0 => Vec::new(),

@@ -49,7 +49,7 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
         PoolCommand::Get(args) => {
             let request = v1::GetPoolRequest { name: names::full_pool_name(&args.pool), read: None };
             let client = context.client()?;
-            let answer = client.ask(request).await?;
+            let answer = client.request(request).await?;
             if args.toml || output::is_interactive(format) {
                 let hosts =
                     crate::output::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
@@ -70,7 +70,7 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
         }
         PoolCommand::Minutes(args) => {
             let request = v1::ListPoolMinutesRequest { name: names::full_pool_name(&args.pool), read: None };
-            output::print(format, &context.client()?.ask(request).await?)
+            output::print(format, &context.client()?.request(request).await?)
         }
         PoolCommand::JobKeys(args) => {
             let pool = names::full_pool_name(&args.pool);
@@ -93,7 +93,7 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
         PoolCommand::Stats(args) => {
             let request =
                 v1::GetPoolStatsRequest { name: names::full_pool_name(&args.pool), read: None, capacity: true };
-            output::print(format, &context.client()?.ask(request).await?)
+            output::print(format, &context.client()?.request(request).await?)
         }
     }
 }
@@ -110,7 +110,7 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
     let mut before = None;
     if output::is_interactive(context.output) {
         before =
-            client.ask(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool.and_then(|pool| pool.spec);
+            client.request(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool.and_then(|pool| pool.spec);
     }
     let pool = Some(v1::Pool { name, etag: args.etag, spec: Some(spec), ..Default::default() });
     let update_mask = Some(FieldMask { paths });

@@ -1,7 +1,7 @@
 //! The `remuda returns` commands, which show how workers were cleaned and checked after their leases. The `remuda
 //! return` command is in `leases.rs`.
 
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_wire::v1;
 
 use crate::args::{Context, ReturnGetArgs, ReturnsCommand};
@@ -42,10 +42,10 @@ async fn list_newest_returns(
     count: usize,
 ) -> Result<v1::ListReturnsResponse, Failure> {
     let mut listed = v1::ListReturnsResponse::default();
-    let mut options = Patience::default();
+    let mut options = CallOptions::default();
     loop {
         request.page_size = i32::try_from(count - listed.returns.len()).unwrap_or(i32::MAX).min(MAX_PAGE_SIZE);
-        let page = client.ask_with(options, request.clone()).await?;
+        let page = client.request_with(options, request.clone()).await?;
         listed.header = listed.header.or(page.answer.header);
         listed.returns.extend(page.answer.returns);
         if page.answer.next_page_token.is_empty() || listed.returns.len() >= count {
@@ -53,7 +53,7 @@ async fn list_newest_returns(
         }
         request.page_token = page.answer.next_page_token;
         // A page token is valid only at the replica that issued it.
-        options = Patience { first: Some(page.url), ..Patience::default() };
+        options = CallOptions { first: Some(page.url), ..CallOptions::default() };
     }
 }
 
@@ -63,6 +63,6 @@ async fn resolve_return_name(client: &Client, args: &ReturnGetArgs) -> Result<St
     }
     let worker = names::resolve_worker(client, &args.name).await?;
     let request = v1::GetWorkerRequest { name: worker.to_string(), read: None };
-    let last = client.ask(request).await?.worker.map(|w| w.last_return).unwrap_or_default();
+    let last = client.request(request).await?.worker.map(|w| w.last_return).unwrap_or_default();
     if last.is_empty() { Err(Failure::NotFound(format!("{worker} has not been returned yet"))) } else { Ok(last) }
 }

@@ -62,7 +62,7 @@ pub(crate) async fn prepare_roots_or_return(
             Ok(_) => drop(client.renew(lease.key(), None).await),
             Err(_) => drop(client.return_unused(lease.key()).await),
         }
-        client.let_go(&lease);
+        client.stop_renewing(&lease);
     }
     prepared.map(drop)
 }

@@ -205,7 +205,7 @@ async fn acquire_worker(
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::acquire_with_status(client, (&request, 1), async |asked| client.acquire_in_reach(asked, |_| ()).await)
+    waiting::acquire_with_status(client, (&request, 1), async |asked| client.acquire_reachable(asked, |_| ()).await)
         .await
 }
 

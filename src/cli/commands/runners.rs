@@ -136,6 +136,6 @@ fn configure_provider(system: CiSystemCommand) -> Result<RunnerSetup, Failure> {
 }
 
 async fn fetch_pool_spec(client: &Client, pool: &str) -> Result<v1::PoolSpec, Failure> {
-    let pool = client.ask(v1::GetPoolRequest { name: pool.to_owned(), read: None }).await?.pool;
+    let pool = client.request(v1::GetPoolRequest { name: pool.to_owned(), read: None }).await?.pool;
     Ok(pool.and_then(|pool| pool.spec).unwrap_or_default())
 }

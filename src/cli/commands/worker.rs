@@ -19,7 +19,7 @@ pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand
         WorkerCommand::Get(args) => {
             let worker = names::resolve_worker(&client, &args.worker).await?;
             let request = v1::GetWorkerRequest { name: worker.to_string(), read: None };
-            let answer = client.ask(request).await?;
+            let answer = client.request(request).await?;
             let root = match &answer.worker {
                 Some(worker) if format == output::Format::Table => roots::describe_worker_root(&client, worker).await,
                 _ => String::new(),
@@ -33,7 +33,7 @@ pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand
         WorkerCommand::History(args) => {
             let worker = names::resolve_worker(&client, &args.worker).await?;
             let request = v1::GetWorkerHistoryRequest { name: worker.to_string(), read: None };
-            output::print(format, &client.ask(request).await?)
+            output::print(format, &client.request(request).await?)
         }
         WorkerCommand::Cordon(args) => apply_action(context, &args, WorkerAction::Cordon).await,
         WorkerCommand::Uncordon(args) => apply_action(context, &args, WorkerAction::Uncordon).await,

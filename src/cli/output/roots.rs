@@ -25,7 +25,7 @@ fn root_step_name(pool: &v1::Pool) -> Option<&str> {
 /// Fetches the result of the cleaning step named `step` from the report on a worker's latest cleaning.
 async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
     let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
-    let receipt = client.ask(request).await.ok()?.ret?.receipt?;
+    let receipt = client.request(request).await.ok()?.ret?.receipt?;
     receipt.steps.into_iter().find(|result| result.name == step)
 }
 
@@ -33,7 +33,7 @@ async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> 
 /// or it is unknown.
 pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -> String {
     let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
-    let pool = client.ask(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
+    let pool = client.request(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
     let Some(step) = pool.as_ref().and_then(root_step_name) else { return String::new() };
     let result = fetch_step_result(client, worker, step).await.filter(|result| result.outcome() == Outcome::Done);
     result.map(|result| result.evidence).unwrap_or_default()

@@ -77,14 +77,14 @@ pub(crate) async fn acquire_with_status<T>(
     };
     if error.is(remuda_wire::reasons::REQUEST_CANCELLED.name) {
         let message = format!("{} was stopped while it waited for a worker", request.job);
-        return Err(Error::own(error.reason(), error.code(), error.outcome(), message).into());
+        return Err(Error::local(error.reason(), error.code(), error.outcome(), message).into());
     }
     let Ok(Some(why)) =
         timeout(limits::EXPLANATION_FETCH_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
     else {
         return Err(error.into());
     };
-    Err(Error::own(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
+    Err(Error::local(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
 }
 
 /// Keeps a status line updated with the job's position in the queue. Never returns.
@@ -101,7 +101,7 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
         let pool = pool.to_owned();
         let job_id = request.job.to_string();
         let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE_SIZE, ..Default::default() };
-        let Ok(queue) = client.ask(asked).await else { continue };
+        let Ok(queue) = client.request(asked).await else { continue };
         match queue.waiters.iter().find(|waiter| waiter.job_id == request.job.as_str() && waiter.holder == holder) {
             Some(waiter) => line.show(&format!("{begin}: {}", explain_wait_with_labels(client, waiter).await)),
             None if queue.next_page_token.is_empty() => {}
@@ -154,7 +154,7 @@ async fn first_page_of_workers(
     let selector = selector.to_owned();
     let page_size = limits::PAGE_SIZE;
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
-    let page = client.ask(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
+    let page = client.request(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
     page.ok().map(|page| (page.workers, page.next_page_token.is_empty()))
 }
 
@@ -170,7 +170,7 @@ async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u3
         return Some(why);
     }
     if request.pool.contains("/workers/") {
-        return match client.ask(GetWorkerRequest { name: request.pool.clone(), ..Default::default() }).await {
+        return match client.request(GetWorkerRequest { name: request.pool.clone(), ..Default::default() }).await {
             Ok(answer) => answer.worker.as_ref().and_then(explain_unavailable_worker),
             Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned()),
         };
@@ -199,7 +199,7 @@ async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u3
 
 /// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.
 async fn explain_blocking_limit(client: &Client, request: &Acquire) -> Option<String> {
-    let pool = client.ask(GetPoolRequest { name: requested_pool(request).to_owned(), read: None }).await.ok()?.pool?;
+    let pool = client.request(GetPoolRequest { name: requested_pool(request).to_owned(), read: None }).await.ok()?.pool?;
     let mut labels = request.job_labels.clone();
     if pool.spec.as_ref()?.limits.is_empty() {
         return None;

@@ -142,7 +142,7 @@ fn store_in_default_file(
 ) -> Result<PathBuf, Failure> {
     let path = directory.join(default_file_name(&key.worker));
     if let Ok(other) = read(&path)
-        && (other.worker != key.worker || !other.secret.is_beside(&key.secret))
+        && (other.worker != key.worker || !other.secret.is_same_cluster(&key.secret))
     {
         let aside = path.with_extension(format!("{}.json", unique_suffix(&other)));
         // Some file systems do not support hard links. If the rename fails too, the other lease is lost and its worker
@@ -350,7 +350,7 @@ mod tests {
             worker: "pools/ci/workers/w-1".parse().expect("a good name"),
             job: "j".parse().expect("a good id"),
             epoch: 1 << 60,
-            secret: Secret::random_of(cluster),
+            secret: Secret::random_for_cluster(cluster),
             granted_revision: 4,
             execution_endpoint: "http://127.0.0.1:1".into(),
         }

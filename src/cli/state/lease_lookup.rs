@@ -13,7 +13,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_client::{Client, Error, LeaseKey, Outcome, Patience};
+use remuda_client::{Client, Error, LeaseKey, Outcome, CallOptions};
 use remuda_wire::reasons;
 use remuda_wire::v1::{Consistency, GetLeaseRequest, ReadOptions};
 use tonic::Code;
@@ -41,10 +41,10 @@ pub(crate) enum LeaseLookupPurpose {
 impl LeaseLookupPurpose {
     /// Returns the timeouts for checking that a lease belongs to the target cluster. Renewals and returns wait longer,
     /// because a failed return leaves the worker unavailable until its lease expires.
-    fn timeouts(self) -> Patience {
+    fn timeouts(self) -> CallOptions {
         match self {
-            Self::Work => Patience::default(),
-            Self::Holder => Patience::within(RENEW_OR_RETURN_CHECK_TIMEOUT),
+            Self::Work => CallOptions::default(),
+            Self::Holder => CallOptions::within(RENEW_OR_RETURN_CHECK_TIMEOUT),
         }
     }
 }
@@ -58,7 +58,7 @@ pub(crate) async fn find_lease(
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     if let Some(path) = file {
         let key = lease_file::read_for_worker(path, worker)?;
-        return match belongs_to_cluster(client, &key, Patience::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
+        return match belongs_to_cluster(client, &key, CallOptions::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
             Ok(false) => Err(lease_not_in_cluster_error(path, &key)),
             Ok(true) | Err(_) => Ok((path.to_owned(), key)),
         };
@@ -91,10 +91,10 @@ pub(crate) async fn find_lease(
 }
 
 /// Returns `true` if a lease belongs to the cluster that `client` is connected to.
-async fn belongs_to_cluster(client: &Client, key: &LeaseKey, timeouts: Patience) -> Result<bool, Error> {
+async fn belongs_to_cluster(client: &Client, key: &LeaseKey, timeouts: CallOptions) -> Result<bool, Error> {
     let read = ReadOptions { consistency: Consistency::Stale.into(), min_revision: 0 };
     let request = GetLeaseRequest { worker: key.worker.to_string(), read: Some(read) };
-    let cluster = match client.ask_with(timeouts.clone(), request.clone()).await {
+    let cluster = match client.request_with(timeouts.clone(), request.clone()).await {
         Ok(answered) => answered.answer.header.map(|header| header.cluster_id).unwrap_or_default(),
         // Error responses also carry the cluster ID.
         Err(error) => match error.fact("cluster_id") {
@@ -102,13 +102,13 @@ async fn belongs_to_cluster(client: &Client, key: &LeaseKey, timeouts: Patience)
             None => return Err(error),
         },
     };
-    if key.secret.is_of(&cluster) {
+    if key.secret.is_for_cluster(&cluster) {
         return Ok(true);
     }
     // The lease may come from an earlier release or predate a restore from backup. It may also belong to another
     // cluster, and this cluster must then not learn its secret. So only send the secret if the cluster has a matching
     // lease.
-    match client.ask_with(timeouts, GetLeaseRequest { read: None, ..request }).await {
+    match client.request_with(timeouts, GetLeaseRequest { read: None, ..request }).await {
         Ok(answered) if answered.answer.lease.as_ref().is_some_and(|lease| is_same_lease(key, lease)) => {}
         Ok(_) => return Ok(false),
         Err(error) => match error.code() {
@@ -156,7 +156,7 @@ fn lease_not_in_cluster_error(path: &Path, key: &LeaseKey) -> Failure {
         key.worker,
         path.display()
     );
-    Error::own(reasons::STALE_LEASE.name, reasons::STALE_LEASE.code, Outcome::Absent, message).into()
+    Error::local(reasons::STALE_LEASE.name, reasons::STALE_LEASE.code, Outcome::Absent, message).into()
 }
 
 /// Returns the error for a lease whose cluster could not be verified.
@@ -166,7 +166,7 @@ fn unverified_lease_error(lease: &StoredLease, error: &Error) -> Failure {
         lease.path.display(),
         error.message()
     );
-    Error::own(error.reason(), error.code(), Outcome::Absent, message).into()
+    Error::local(error.reason(), error.code(), Outcome::Absent, message).into()
 }
 
 fn no_lease_for_worker_error(worker: &str) -> Failure {

@@ -116,7 +116,7 @@ impl AgentConnector {
     async fn connect_through_replica(&self) -> Connected {
         let tunnel = Box::pin(tunnel::open(&self.client, &self.proof)).await?;
         let secured = self.dialer.handshake_over(self.endpoint.uri(), tunnel).await;
-        secured.map_err(|error| Error::own(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, error.to_string()))
+        secured.map_err(|error| Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, error.to_string()))
     }
 
     /// Combines the errors of both attempts. The result is transient even if the replica refused to relay, because the
@@ -135,14 +135,14 @@ impl AgentConnector {
             "cannot connect to the agent of {} at {}, either directly ({direct}) or through a replica ({relay_failure})",
             self.proof.worker, self.address
         );
-        Error::own(reason, Code::Unavailable, Outcome::Absent, message).with_fact(AGENT_ADDRESS, &self.address)
+        Error::local(reason, Code::Unavailable, Outcome::Absent, message).with_fact(AGENT_ADDRESS, &self.address)
     }
 }
 
 /// Adds the agent's address to an error from the network, and explains why no replica relayed the connection.
 pub(crate) fn name_agent(error: Error, key: &LeaseKey, endpoint: &str) -> Error {
     let Some(ExecutionEndpoint { address, certificate }) = ExecutionEndpoint::parse(endpoint) else { return error };
-    if error.said_by_cluster() || error.fact(AGENT_ADDRESS).is_some() {
+    if error.is_from_cluster() || error.fact(AGENT_ADDRESS).is_some() {
         return error;
     }
     let note = match (is_loopback(&address), certificate) {
@@ -151,5 +151,5 @@ pub(crate) fn name_agent(error: Error, key: &LeaseKey, endpoint: &str) -> Error 
         (false, Some(_)) => "",
     };
     let message = format!("the agent of {} at {address} does not answer: {}{note}", key.worker, error.message());
-    Error::own(error.reason(), error.code(), error.outcome(), message).with_fact(AGENT_ADDRESS, &address)
+    Error::local(error.reason(), error.code(), error.outcome(), message).with_fact(AGENT_ADDRESS, &address)
 }

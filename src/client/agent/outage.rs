@@ -51,7 +51,7 @@ impl AgentOutage {
         if self.began.elapsed() >= self.timeout {
             return Err(error.clone());
         }
-        let failed_to_connect = !error.said_by_cluster() && error.outcome() == Outcome::Absent;
+        let failed_to_connect = !error.is_from_cluster() && error.outcome() == Outcome::Absent;
         if has_responded || !failed_to_connect {
             return Ok(());
         }

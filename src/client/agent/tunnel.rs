@@ -19,8 +19,8 @@ use tonic::{Response, Status, Streaming};
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::{Headed, Patience};
-use crate::token::signed;
+use crate::retry::{HasHeader, CallOptions};
+use crate::token::with_access_token;
 
 /// The timeout for opening a tunnel, which is enough to move on from one unresponsive replica. It is shorter than the
 /// timeouts of calls to agents, so that they fail with this more informative error.
@@ -45,11 +45,11 @@ pub(super) struct Tunnel {
 pub(super) async fn open(client: &Client, proof: &LeaseProof) -> Result<Tunnel, Error> {
     let endpoints = client.endpoints();
     // Start at a random replica. That spreads the traffic, and a retry can find a replica with a route to the agent.
-    let timeouts = Patience {
+    let timeouts = CallOptions {
         total: OPEN_TIMEOUT,
         attempt: ATTEMPT_TIMEOUT,
         first: endpoints.any_healthy(),
-        ..Patience::default()
+        ..CallOptions::default()
     };
     let opened = client.call(&timeouts, |attempt| {
         // A stalled tunnel would use up the flow-control window of a shared connection.
@@ -62,13 +62,13 @@ pub(super) async fn open(client: &Client, proof: &LeaseProof) -> Result<Tunnel, 
 async fn open_on(channel: Channel, proof: LeaseProof) -> Result<Response<Tunnel>, Status> {
     let (sender, receiver) = mpsc::channel(QUEUED_REQUESTS);
     sender.try_send(RelayToAgentRequest { lease: Some(proof), data: Bytes::new() }).expect("a new channel has room");
-    let request = signed(ReceiverStream::new(receiver));
+    let request = with_access_token(ReceiverStream::new(receiver));
     let mut responses = RelayServiceClient::new(channel).relay_to_agent(request).await?.into_inner();
     let first = responses.message().await?.ok_or_else(|| Status::unavailable("the replica ended the stream"))?;
     Ok(Response::new(Tunnel { header: first.header, requests: PollSender::new(sender), responses, unread: first.data }))
 }
 
-impl Headed for Tunnel {
+impl HasHeader for Tunnel {
     fn header(&self) -> Option<&ResponseHeader> {
         self.header.as_ref()
     }

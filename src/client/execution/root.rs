@@ -107,7 +107,7 @@ impl Client {
                         "the agent of {} runs an earlier release, which cannot choose a job's image or network",
                         key.worker
                     );
-                    return Err(Error::own(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message));
+                    return Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message));
                 }
                 Err(error) => return Err(error),
             };

@@ -59,7 +59,7 @@ impl Secret {
 
     /// Generates a random secret for a lease in the cluster with the given id. If the id is empty, the secret is not
     /// tied to a cluster.
-    pub fn random_of(cluster: &str) -> Self {
+    pub fn random_for_cluster(cluster: &str) -> Self {
         let mut secret = Self::random();
         if !cluster.is_empty() {
             secret.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
@@ -72,15 +72,15 @@ impl Secret {
     ///
     /// `false` does not prove that the lease belongs to another cluster. Releases up to 0.1.0 do not tie secrets to a
     /// cluster, and a cluster that was restored from a backup has a new id.
-    pub fn is_of(&self, cluster: &str) -> bool {
+    pub fn is_for_cluster(&self, cluster: &str) -> bool {
         !cluster.is_empty()
             && self.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
                 == Sha256::digest(cluster)[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
 
-    /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_of`], `false` is
+    /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_for_cluster`], `false` is
     /// inconclusive.
-    pub fn is_beside(&self, other: &Self) -> bool {
+    pub fn is_same_cluster(&self, other: &Self) -> bool {
         self.0[..limits::SECRET_CLUSTER_PREFIX_BYTES] == other.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
 
@@ -131,7 +131,7 @@ pub struct LeaseKey {
 
 /// The status of a lease, as last seen by its holder.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Standing {
+pub struct LeaseStatus {
     /// The time until which the lease is guaranteed not to expire. This is `None` before the first renewal and after
     /// the job has been interrupted.
     ///
@@ -167,7 +167,7 @@ pub struct Ended {
 #[derive(Clone)]
 pub struct Lease {
     held: Arc<HeldLease>,
-    status_receiver: watch::Receiver<Standing>,
+    status_receiver: watch::Receiver<LeaseStatus>,
     metadata: Arc<WorkerMetadata>,
 }
 
@@ -183,7 +183,7 @@ impl Lease {
     /// [`Client::visit`](crate::Client::visit). The lease is not renewed, and its status never changes.
     pub fn visited(key: LeaseKey) -> Self {
         let held = HeldLease::new(key);
-        Self { status_receiver: held.standing.subscribe(), held, metadata: Arc::default() }
+        Self { status_receiver: held.status.subscribe(), held, metadata: Arc::default() }
     }
 
     /// Records the worker's labels and annotations from the cluster's description of the grant.
@@ -228,13 +228,13 @@ impl Lease {
     }
 
     /// Returns the last known status of the lease.
-    pub fn standing(&self) -> Standing {
-        self.held.standing.borrow().clone()
+    pub fn status(&self) -> LeaseStatus {
+        self.held.status.borrow().clone()
     }
 
     /// Waits until the lease's status changes, and returns the new status. A renewal that only extends
-    /// [`Standing::held_until`] does not count as a change.
-    pub async fn changed(&mut self) -> Standing {
+    /// [`LeaseStatus::held_until`] does not count as a change.
+    pub async fn changed(&mut self) -> LeaseStatus {
         // This cannot fail, because `held` keeps the sender alive.
         let _ = self.status_receiver.changed().await;
         self.status_receiver.borrow_and_update().clone()
@@ -253,21 +253,21 @@ impl Lease {
 
 impl fmt::Debug for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lease").field("key", &self.held.key).field("standing", &self.standing()).finish()
+        f.debug_struct("Lease").field("key", &self.held.key).field("status", &self.status()).finish()
     }
 }
 
 /// An entry in the client's table of leases.
 pub(crate) struct HeldLease {
     pub(crate) key: LeaseKey,
-    standing: watch::Sender<Standing>,
+    status: watch::Sender<LeaseStatus>,
     renew_at: Mutex<BootInstant>,
 }
 
 impl HeldLease {
     fn new(key: LeaseKey) -> Arc<Self> {
-        let standing = watch::Sender::new(Standing::default());
-        Arc::new(Self { key, standing, renew_at: Mutex::new(BootInstant::now()) })
+        let status = watch::Sender::new(LeaseStatus::default());
+        Arc::new(Self { key, status, renew_at: Mutex::new(BootInstant::now()) })
     }
 
     /// Applies the result of a renewal that was sent at `sent`. Returns `true` if the lease has ended.
@@ -275,9 +275,9 @@ impl HeldLease {
         if result.interrupted {
             // The renewal was refused, but this client still has to return the worker.
             *self.renew_at.lock() = now.after(limits::INTERRUPTED_JOB_RENEW_INTERVAL);
-            self.standing.send_if_modified(|standing| {
-                standing.held_until = None;
-                !std::mem::replace(&mut standing.interrupted, true)
+            self.status.send_if_modified(|status| {
+                status.held_until = None;
+                !std::mem::replace(&mut status.interrupted, true)
             });
             return false;
         }
@@ -288,23 +288,23 @@ impl HeldLease {
         let granted = duration_from_proto(result.granted);
         let renew_after = duration_from_proto(result.renew_after).min(granted / 2);
         *self.renew_at.lock() = now.after(renew_after);
-        self.standing.send_if_modified(|standing| {
-            let before = standing.clone();
-            standing.held_until = standing.held_until.max(Some(believed_until(sent, granted)));
-            standing.agent_silent = result.agent_silent;
-            standing.draining.clone_from(&result.draining);
+        self.status.send_if_modified(|status| {
+            let before = status.clone();
+            status.held_until = status.held_until.max(Some(safe_lease_deadline(sent, granted)));
+            status.agent_silent = result.agent_silent;
+            status.draining.clone_from(&result.draining);
             // Do not notify watchers if only the deadline has moved.
             (&before.agent_silent, &before.draining, before.held_until.is_some())
-                != (&standing.agent_silent, &standing.draining, true)
+                != (&status.agent_silent, &status.draining, true)
         });
         false
     }
 
     fn mark_ended(&self, reason: &str, detail: &str) {
-        self.standing.send_if_modified(|standing| {
-            let first = standing.ended.is_none();
+        self.status.send_if_modified(|status| {
+            let first = status.ended.is_none();
             if first {
-                standing.ended = Some(Ended { reason: reason.to_owned(), detail: detail.to_owned() });
+                status.ended = Some(Ended { reason: reason.to_owned(), detail: detail.to_owned() });
             }
             first
         });
@@ -315,7 +315,7 @@ impl HeldLease {
 ///
 /// `sent` is the time at which the acknowledged renewal was sent, and `granted` is the duration that the cluster
 /// granted. The result includes a safety margin for clock drift.
-pub fn believed_until(sent: BootInstant, granted: Duration) -> BootInstant {
+pub fn safe_lease_deadline(sent: BootInstant, granted: Duration) -> BootInstant {
     let margin = limits::LOG_TIME_TICK + granted / limits::CLOCK_DRIFT_DIVISOR;
     sent.after(granted.saturating_sub(margin))
 }
@@ -365,7 +365,7 @@ impl LeaseTable {
                 held
             }
         };
-        Lease { status_receiver: held.standing.subscribe(), held, metadata: Arc::default() }
+        Lease { status_receiver: held.status.subscribe(), held, metadata: Arc::default() }
     }
 
     /// Returns the lease that `job` holds on `worker`, if any.
@@ -389,7 +389,7 @@ impl LeaseTable {
     /// say whether it has ended.
     fn time_until_first_expiry(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
-        let times = leases.iter().filter_map(|held| held.standing.borrow().held_until).map(|until| until.left(now));
+        let times = leases.iter().filter_map(|held| held.status.borrow().held_until).map(|until| until.left(now));
         times.filter(|left| !left.is_zero()).min()
     }
 
@@ -424,22 +424,22 @@ mod tests {
     #[test]
     fn held_until_starts_at_the_send_and_subtracts_a_safety_margin() {
         let sent = BootInstant::now();
-        let until = believed_until(sent, Duration::from_secs(30));
+        let until = safe_lease_deadline(sent, Duration::from_secs(30));
         assert_eq!(until.left(sent), Duration::from_millis(30_000 - 100 - 300));
-        assert_eq!(believed_until(sent, Duration::from_millis(50)), sent, "never before the send");
+        assert_eq!(safe_lease_deadline(sent, Duration::from_millis(50)), sent, "never before the send");
     }
 
     #[tokio::test]
     async fn held_until_is_set_by_renewals_and_never_decreases() {
         let leases = LeaseTable::default();
         let lease = leases.add(key(1));
-        assert_eq!(lease.standing().held_until, None);
+        assert_eq!(lease.status().held_until, None);
         let sent = BootInstant::now();
         let held = leases.find(lease.worker(), lease.job()).expect("held");
         assert!(!held.apply_renewal(&granted(30), sent, sent));
-        let first = lease.standing().held_until.expect("believed");
+        let first = lease.status().held_until.expect("believed");
         assert!(!held.apply_renewal(&granted(10), sent, sent));
-        assert_eq!(lease.standing().held_until, Some(first));
+        assert_eq!(lease.status().held_until, Some(first));
         let due = held.renew_at.lock().left(sent);
         assert!(due <= Duration::from_secs(5), "never later than half of what was granted: {due:?}");
     }
@@ -451,10 +451,10 @@ mod tests {
         let newer = leases.add(key(2));
         assert_eq!(lease.ended().await.reason, "STALE_LEASE");
         leases.remove(newer.worker(), 1, "RETURNED", "");
-        assert_eq!(newer.standing().ended, None, "the older epoch's end is not the newer one's");
+        assert_eq!(newer.status().ended, None, "the older epoch's end is not the newer one's");
         leases.remove(newer.worker(), 2, "RETURNED", "");
         leases.remove(newer.worker(), 2, "LEASE_ENDED", "");
-        assert_eq!(newer.standing().ended.map(|e| e.reason).as_deref(), Some("RETURNED"));
+        assert_eq!(newer.status().ended.map(|e| e.reason).as_deref(), Some("RETURNED"));
     }
 
     #[test]
@@ -462,8 +462,8 @@ mod tests {
         let leases = LeaseTable::default();
         let live = leases.add(key(9));
         let older = leases.add(key(5));
-        assert_eq!(older.standing().ended.map(|ended| ended.reason).as_deref(), Some("STALE_LEASE"));
-        assert_eq!(live.standing().ended, None);
+        assert_eq!(older.status().ended.map(|ended| ended.reason).as_deref(), Some("STALE_LEASE"));
+        assert_eq!(live.status().ended, None);
         assert_eq!(leases.snapshot().iter().map(|held| held.key.epoch).collect::<Vec<_>>(), [9]);
     }
 
@@ -472,20 +472,20 @@ mod tests {
         let leases = LeaseTable::default();
         let first = leases.add(key(9));
         let second = leases.add(first.key().clone());
-        assert_eq!([first.standing().ended, second.standing().ended], [None, None]);
+        assert_eq!([first.status().ended, second.status().ended], [None, None]);
         leases.remove(first.worker(), 9, "RETURNED", "");
-        assert!(first.standing().ended.is_some() && second.standing().ended.is_some());
+        assert!(first.status().ended.is_some() && second.status().ended.is_some());
     }
 
     #[test]
     fn secret_identifies_its_cluster_and_is_otherwise_random() {
-        let one = Secret::random_of("a");
-        let another = Secret::random_of("a");
-        assert!(one.is_of("a") && !one.is_of("b") && one.is_beside(&another) && one != another);
-        let elsewhere = Secret::random_of("b");
-        assert!(!one.is_beside(&elsewhere));
-        for unknown in [Secret::random(), Secret::random_of("")] {
-            assert!(!unknown.is_of("") && !unknown.is_of("a") && !unknown.is_beside(&one));
+        let one = Secret::random_for_cluster("a");
+        let another = Secret::random_for_cluster("a");
+        assert!(one.is_for_cluster("a") && !one.is_for_cluster("b") && one.is_same_cluster(&another) && one != another);
+        let elsewhere = Secret::random_for_cluster("b");
+        assert!(!one.is_same_cluster(&elsewhere));
+        for unknown in [Secret::random(), Secret::random_for_cluster("")] {
+            assert!(!unknown.is_for_cluster("") && !unknown.is_for_cluster("a") && !unknown.is_same_cluster(&one));
         }
     }
 

@@ -18,7 +18,7 @@ use super::{HeldLease, Lease, LeaseKey, LeaseTable, duration_to_proto};
 use crate::client::{Client, ClientInner};
 use crate::clock::BootInstant;
 use crate::error::{Error, reason};
-use crate::retry::{Answered, Patience};
+use crate::retry::{CallResponse, CallOptions};
 
 /// Timeouts and limits for renewals.
 mod limits {
@@ -67,7 +67,7 @@ impl Client {
 
     /// Stops renewing a lease without returning the worker. The lease eventually expires, and the worker is then
     /// cleaned.
-    pub fn let_go(&self, lease: &Lease) {
+    pub fn stop_renewing(&self, lease: &Lease) {
         let why = "the holder stopped renewing the lease";
         self.inner.leases.remove(lease.worker(), lease.epoch(), reason::LET_GO, why);
     }
@@ -99,16 +99,16 @@ impl Client {
         &self,
         renewals: Vec<Renewal>,
         remaining: Option<Duration>,
-    ) -> Result<Answered<RenewLeasesResponse>, Error> {
-        let mut patience = Patience::within(limits::RENEWAL_TIMEOUT).with_effect();
+    ) -> Result<CallResponse<RenewLeasesResponse>, Error> {
+        let mut call_options = CallOptions::within(limits::RENEWAL_TIMEOUT).with_effect();
         if let Some(remaining) = remaining {
-            patience.attempt =
-                patience.attempt.min((remaining / limits::ATTEMPT_TIMEOUT_DIVISOR).max(limits::MIN_ATTEMPT_TIMEOUT));
+            call_options.attempt =
+                call_options.attempt.min((remaining / limits::ATTEMPT_TIMEOUT_DIVISOR).max(limits::MIN_ATTEMPT_TIMEOUT));
         }
-        self.ask_with(patience, RenewLeasesRequest { renewals }).await
+        self.request_with(call_options, RenewLeasesRequest { renewals }).await
     }
 
-    fn apply_renewal_results(&self, leases: &[Arc<HeldLease>], answered: &Answered<RenewLeasesResponse>) {
+    fn apply_renewal_results(&self, leases: &[Arc<HeldLease>], answered: &CallResponse<RenewLeasesResponse>) {
         let now = BootInstant::now();
         for (held, result) in leases.iter().zip(&answered.answer.results) {
             if result.epoch == held.key.epoch && held.apply_renewal(result, answered.sent, now) {

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use fake::{Replica, error, error_with, header};
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, BootInstant, Client, Lease, LeaseKey, Outcome, Patience, Secret, WorkerReturnError};
+use remuda_client::{Acquire, BootInstant, Client, Lease, LeaseKey, Outcome, CallOptions, Secret, WorkerReturnError};
 use tonic::Code;
 
 const WORKER: &str = "pools/ci/workers/w-1";
@@ -83,7 +83,7 @@ async fn retry_tries_other_replicas_with_the_same_request_id() {
     }
     let client = Client::new([a.url(), b.url()]).unwrap();
     // A short timeout instead could expire during an attempt, whose outcome would then be unknown.
-    let four_attempts = Patience { attempts: 4, ..Patience::within(Duration::from_secs(60)) };
+    let four_attempts = CallOptions { attempts: 4, ..CallOptions::within(Duration::from_secs(60)) };
     let failed = client.write_with(four_attempts, return_request()).await.unwrap_err();
     assert_eq!((failed.reason(), failed.outcome()), ("NO_LEADER", Outcome::Absent));
     let at_a = a.scripts.return_worker.seen();
@@ -121,7 +121,7 @@ async fn single_attempt_reports_the_replicas_outcome() {
             replica.scripts.return_worker.set(move |_, _| Err(error(Code::Unavailable, "NO_LEADER", said)));
         }
         let client = Client::new([a.url(), b.url()]).unwrap();
-        let failed = client.write_with(Patience::once(Duration::from_secs(60)), return_request()).await.unwrap_err();
+        let failed = client.write_with(CallOptions::once(Duration::from_secs(60)), return_request()).await.unwrap_err();
         assert_eq!((failed.reason(), failed.outcome()), ("NO_LEADER", outcome));
     }
     assert_eq!(a.scripts.return_worker.seen().len() + b.scripts.return_worker.seen().len(), 2);
@@ -133,7 +133,7 @@ async fn unknown_method_is_retried_at_a_newer_replica() {
     let new = Replica::start().await;
     old.scripts.return_worker.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
     let client = Client::new([old.url(), new.url()]).unwrap();
-    let first = Patience { first: Some(old.url()), ..Patience::default() };
+    let first = CallOptions { first: Some(old.url()), ..CallOptions::default() };
     new.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     client.write_with(first.clone(), return_request()).await.unwrap();
     assert_eq!(old.scripts.return_worker.seen().len(), 1);
@@ -230,12 +230,12 @@ async fn short_lease_is_renewed_elsewhere_when_a_replica_hangs() {
     grant_all_renewals(&b, 2);
     let client = Client::new([a.url(), b.url()]).unwrap();
     let lease = client.hold(key(WORKER));
-    until("held_until to be set", || lease.standing().held_until.is_some()).await;
+    until("held_until to be set", || lease.status().held_until.is_some()).await;
     let (silent, other) = if a.scripts.renew.seen().is_empty() { (&b, &a) } else { (&a, &b) };
     *silent.scripts.renew_delay.lock().unwrap() = Duration::from_secs(60);
     let asked = other.scripts.renew.seen().len();
     until("the other to be asked", || other.scripts.renew.seen().len() > asked).await;
-    let until = lease.standing().held_until.expect("held_until is set");
+    let until = lease.status().held_until.expect("held_until is set");
     assert!(!until.left(BootInstant::now()).is_zero(), "held_until passed before another replica was tried");
 }
 
@@ -244,13 +244,13 @@ async fn outcome_is_unknown_if_sent_and_absent_if_never_sent() {
     let a = Replica::start().await;
     a.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "OUTCOME_UNKNOWN", "unknown")));
     let client = Client::new([a.url()]).unwrap();
-    let brief = || Patience::within(Duration::from_millis(200));
+    let brief = || CallOptions::within(Duration::from_millis(200));
     assert_eq!(client.write_with(brief(), return_request()).await.unwrap_err().outcome(), Outcome::Unknown);
 
     let gone = Replica::start().await.url();
     until("the port to be closed", || std::net::TcpStream::connect(gone.trim_start_matches("http://")).is_err()).await;
     let client = Client::new([gone]).unwrap();
-    let failed = client.ask_with(brief().with_effect(), v1::GetTimeRequest {}).await.unwrap_err();
+    let failed = client.request_with(brief().with_effect(), v1::GetTimeRequest {}).await.unwrap_err();
     assert_eq!((failed.reason(), failed.outcome()), ("UNREACHABLE", Outcome::Absent));
 }
 
@@ -260,7 +260,7 @@ async fn skips_a_dead_replica() {
     let a = Replica::start().await;
     let client = Client::new([gone, a.url()]).unwrap();
     for _ in 0..4 {
-        client.ask(v1::GetTimeRequest {}).await.unwrap();
+        client.request(v1::GetTimeRequest {}).await.unwrap();
     }
     assert_eq!(a.scripts.time.seen().len(), 4);
 }
@@ -273,8 +273,8 @@ async fn follows_the_leader_hint_in_a_response() {
         v1::ResponseHeader { leader_endpoint: leader.address.to_string(), leader_term: 3, ..header(1).unwrap() };
     a.scripts.time.set(move |_, _| Ok(v1::GetTimeResponse { header: Some(header.clone()) }));
     let client = Client::new([a.url()]).unwrap();
-    client.ask(v1::GetTimeRequest {}).await.unwrap();
-    client.ask(v1::GetTimeRequest {}).await.unwrap();
+    client.request(v1::GetTimeRequest {}).await.unwrap();
+    client.request(v1::GetTimeRequest {}).await.unwrap();
     assert_eq!((a.scripts.time.seen().len(), leader.scripts.time.seen().len()), (1, 1));
 }
 
@@ -290,7 +290,7 @@ async fn a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed() {
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(20));
     let lease = client.acquire(&asked).await.unwrap();
     assert_eq!(lease.epoch(), 9);
-    assert!(lease.standing().held_until.is_some(), "claimed before it was given out");
+    assert!(lease.status().held_until.is_some(), "claimed before it was given out");
     let ids: Vec<_> = a.scripts.acquire.seen().into_iter().map(|r| r.request.unwrap().request_id).collect();
     assert_eq!(ids.len(), 2);
     assert_ne!(ids[0], ids[1]);
@@ -401,7 +401,7 @@ async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
     let mut first = client.hold(key(WORKER));
     let second = client.hold(key("pools/ci/workers/w-2"));
     until("both to be renewed in one call", || a.scripts.renew.seen().iter().any(|r| r.renewals.len() == 2)).await;
-    until("held_until to be set", || second.standing().held_until.is_some()).await;
+    until("held_until to be set", || second.status().held_until.is_some()).await;
     a.scripts.renew.set(|request, _| {
         let result = |r: &v1::Renewal| match r.worker.as_str() {
             WORKER => v1::RenewalResult { refused: "LEASE_ENDED".into(), ..renewal_result_for(r) },
@@ -412,9 +412,9 @@ async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
     });
     let ended = tokio::time::timeout(Duration::from_secs(5), first.ended()).await.unwrap();
     assert_eq!(ended.reason, "LEASE_ENDED");
-    until("the other to learn of it", || second.standing().interrupted).await;
-    assert_eq!(second.standing().ended, None);
-    assert_eq!(second.standing().held_until, None, "an interruption clears held_until");
+    until("the other to learn of it", || second.status().interrupted).await;
+    assert_eq!(second.status().ended, None);
+    assert_eq!(second.status().held_until, None, "an interruption clears held_until");
     a.scripts.return_worker.set(|_, _| {
         Ok(v1::ReturnWorkerResponse { header: header(5), return_name: "pools/ci/workers/w-2/returns/9".into() })
     });
@@ -427,7 +427,7 @@ async fn holder_learns_from_a_slow_cluster_that_its_lease_has_ended() {
     grant_all_renewals(&a, 1);
     let client = Client::new([a.url()]).unwrap();
     let mut lease = client.hold(key(WORKER));
-    until("held_until to be set", || lease.standing().held_until.is_some()).await;
+    until("held_until to be set", || lease.status().held_until.is_some()).await;
     // This is longer than an attempt may take while the lease is about to expire.
     *a.scripts.renew_delay.lock().unwrap() = Duration::from_millis(600);
     a.scripts.renew.set(|request, _| {
@@ -476,7 +476,7 @@ async fn return_with_result(result: v1::r#return::Result, reason: &'static str) 
     let client = Client::new([a.url()]).unwrap();
     let lease = client.hold(key(WORKER));
     let done = client.return_worker_to_pool(lease.worker(), lease.job()).await;
-    assert_eq!(lease.standing().ended.map(|e| e.reason).as_deref(), Some("RETURNED"));
+    assert_eq!(lease.status().ended.map(|e| e.reason).as_deref(), Some("RETURNED"));
     let sent = &a.scripts.return_worker.seen()[0];
     assert_eq!((sent.epoch, &sent.secret[..]), (7, &lease.key().secret.bytes()[..]));
     let again = client.return_worker_to_pool(lease.worker(), lease.job()).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use remuda_client::{Lease, Patience, WorkerReturnError};
+use remuda_client::{Lease, CallOptions, WorkerReturnError};
 use remuda_daemon::display::short_name;
 use remuda_daemon::escape::line;
 use remuda_wire::v1::{JobOutcome, StopJobRequest};
@@ -93,12 +93,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         tokio::join!(self.publish_result(lease, known), sleep(keep));
         let return_worker = async || match is_unused {
             true => self.client.return_unused(lease.key()).await,
-            false => self.client.begin_return_of(lease.key(), JobOutcome::Success, status).await,
+            false => self.client.begin_return_with_exit_code(lease.key(), JobOutcome::Success, status).await,
         };
         while let Err(WorkerReturnError::Unfinished { .. }) = return_worker().await {
             sleep(RETRY_DELAY).await;
         }
-        self.client.let_go(lease);
+        self.client.stop_renewing(lease);
         runner.stage.set(RunnerStage::Returned);
         self.changed.notify_one();
     }
@@ -120,7 +120,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 reason: "the runner has exited, and its result is unknown; see the CI system".to_owned(),
                 ..Default::default()
             };
-            match self.client.ask_with(Patience::default().with_effect(), request).await {
+            match self.client.request_with(CallOptions::default().with_effect(), request).await {
                 Ok(_) => return,
                 Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
                 // If the job cannot be stopped, listing it as failed is less misleading than listing it as succeeded.

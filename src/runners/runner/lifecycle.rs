@@ -73,5 +73,5 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
 /// Returns `true` if a call to the cluster or an agent may succeed when it is retried.
 pub(super) fn is_transient(error: &remuda_client::Error) -> bool {
-    !error.said_by_cluster() || matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
+    !error.is_from_cluster() || matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
 }

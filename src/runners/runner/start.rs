@@ -80,7 +80,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// check, later calls would take a minute to time out.
     async fn prepare_worker(&self, lease: &Lease) -> Result<(), String> {
         let execution = self.client.execution(lease.key()).map_err(|error| error.message().to_owned())?;
-        if timeout(LEASE_CHECK_INTERVAL, execution.standing()).await.is_err() {
+        if timeout(LEASE_CHECK_INTERVAL, execution.status()).await.is_err() {
             return Err("its agent is not reachable from this machine".to_owned());
         }
         let mut root = self.settings.root.clone();

@@ -71,7 +71,7 @@ async fn callers(client: &Client) -> Result<Vec<Option<AccessToken>>> {
     for agent_id in [AGENT, "who-agent-2"] {
         let token = AccessToken::of_agent(agent_id, rand::random());
         let key_sha256 = token.hash().0.to_vec();
-        joining.ask(v1::EnrolAgentRequest { agent_id: agent_id.into(), key_sha256 }).await?;
+        joining.request(v1::EnrolAgentRequest { agent_id: agent_id.into(), key_sha256 }).await?;
         callers.push(Some(token));
     }
     callers.push(Some(join));
@@ -102,7 +102,7 @@ async fn authorization_result(channel: &Channel, row: &Row, token: Option<&Acces
 async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
     let client = &cluster.client;
     let removed = account(client, "removed", v1::Role::Admin, &["*"]).await?;
-    client.ask(v1::RemoveAccountRequest { name: "removed".into() }).await?;
+    client.request(v1::RemoveAccountRequest { name: "removed".into() }).await?;
     let expired = AccessToken::new("expired".into(), rand::random());
     let request = v1::CreateAccountRequest {
         name: "expired".into(),
@@ -112,10 +112,10 @@ async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str
         lifetime: Duration::from_millis(1).try_into().ok(),
         ..Default::default()
     };
-    client.ask(request).await?;
+    client.request(request).await?;
     let own = Client::builder([cluster.endpoints()]).token(expired.clone()).build()?;
     until("the account to expire", limits::WAIT, async || {
-        let error = own.ask(v1::WhoAmIRequest {}).await.err();
+        let error = own.request(v1::WhoAmIRequest {}).await.err();
         Ok(error.filter(|error| error.is("TOKEN_EXPIRED")).map(drop))
     })
     .await?;

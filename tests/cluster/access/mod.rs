@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{AccessToken, Client, Patience, WatchOptions, signed};
+use remuda_client::{AccessToken, Client, CallOptions, WatchOptions, with_access_token};
 use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use rustix::process::Signal;
@@ -39,7 +39,7 @@ async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) ->
         secret_sha256: token.hash().0.to_vec(),
         ..Default::default()
     };
-    client.ask(request).await.with_context(|| name.to_owned())?;
+    client.request(request).await.with_context(|| name.to_owned())?;
     Ok(token)
 }
 
@@ -110,12 +110,12 @@ async fn check_account_is_listed(client: &Client) -> Result<()> {
         uses: Some(3),
         team: "web".into(),
     };
-    client.ask(request.clone()).await?;
+    client.request(request.clone()).await?;
     let listed = client.list(v1::ListAccountsRequest { page_size: 1, ..Default::default() }).await?.accounts;
     ensure!(listed.len() > 1 && listed.is_sorted_by_key(|account| account.name.clone()), "{listed:?}");
     let listed = listed.into_iter().find(|account| account.name == request.name).context("it is not listed")?;
     let own = Client::builder(client.endpoints().urls()).token(token).build()?;
-    let told = own.ask(v1::WhoAmIRequest {}).await?.account.context("its owner has no account")?;
+    let told = own.request(v1::WhoAmIRequest {}).await?.account.context("its owner has no account")?;
     for shown in [listed, told] {
         let made = shown.created_at.context("when it was made")?;
         let ends = shown.expires_at.context("its end")?;
@@ -152,9 +152,9 @@ async fn check_account_rotation(cluster: &Cluster, terminal: &Terminal, file: &s
 
 /// Requests a backup from a replica and reads the stream to its end.
 async fn back_up(client: &Client) -> Result<(), remuda_client::Error> {
-    let patience = Patience::default();
-    let asked = client.call(&patience, |attempt| async move {
-        ClusterServiceClient::new(attempt.channel).save_backup(signed(v1::SaveBackupRequest {})).await
+    let call_options = CallOptions::default();
+    let asked = client.call(&call_options, |attempt| async move {
+        ClusterServiceClient::new(attempt.channel).save_backup(with_access_token(v1::SaveBackupRequest {})).await
     });
     let mut parts = asked.await?.answer;
     while parts.message().await.map_err(|status| remuda_client::Error::from_status(&status))?.is_some() {}
@@ -179,9 +179,9 @@ fn every_replica_rejects_a_removed_account_immediately() {
                 .collect();
             let own = own?;
             for client in &own {
-                client.ask(v1::GetClusterStatusRequest {}).await?;
+                client.request(v1::GetClusterStatusRequest {}).await?;
             }
-            let options = WatchOptions { from: remuda_client::From::Revision(1), ..Default::default() };
+            let options = WatchOptions { from: remuda_client::WatchStart::Revision(1), ..Default::default() };
             let mut watch = own[round % own.len()].watch(options);
             watch.next().await.context("an event")??;
             let watching = async {
@@ -191,12 +191,12 @@ fn every_replica_rejects_a_removed_account_immediately() {
                 Ok::<_, remuda_client::Error>(())
             };
             let removing = async {
-                cluster.client.ask(v1::RemoveAccountRequest { name: name.clone() }).await?;
+                cluster.client.request(v1::RemoveAccountRequest { name: name.clone() }).await?;
                 for (replica, client) in own.iter().enumerate() {
                     // Only the first call finds the replica still lagging, so vary which kind of call comes first.
                     let first = match round % 3 {
-                        0 => client.ask(v1::ListWorkersRequest::default()).await.err(),
-                        1 => client.ask(renewal_of_unknown_lease()).await.err(),
+                        0 => client.request(v1::ListWorkersRequest::default()).await.err(),
+                        1 => client.request(renewal_of_unknown_lease()).await.err(),
                         _ => back_up(client).await.err(),
                     };
                     let name = "pools/default/workers/w-1".to_owned();
@@ -229,11 +229,11 @@ async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
     let own = Client::builder([cluster.endpoint(0)]).fixed().token(token).build()?;
     let waiting = tokio::spawn(async move {
         let wait = Some(prost_types::Duration { seconds: 20, nanos: 0 });
-        own.ask_with(Patience::waiting(limits::WAIT), v1::GetReturnRequest { name, wait, read: None }).await
+        own.request_with(CallOptions::waiting(limits::WAIT), v1::GetReturnRequest { name, wait, read: None }).await
     });
     until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, GET_RETURN_METRIC)? > 0.0).then_some(())))
         .await?;
-    client.ask(v1::RemoveAccountRequest { name: "curious".into() }).await?;
+    client.request(v1::RemoveAccountRequest { name: "curious".into() }).await?;
     let ended = waiting.await?.map(|answered| answered.answer);
     ensure!(ended.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{ended:?}");
     fake_agent.clean(WORKER).await

@@ -3,7 +3,7 @@
 //! Unauthenticated calls are covered by `stopped_leader.rs` and `clocks.rs`.
 
 use anyhow::{Context as _, bail, ensure};
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_wire::v1;
 use rustix::process::Signal;
 
@@ -31,12 +31,12 @@ fn authenticated_renewal_survives_an_unresponsive_leader() {
             let one = follower(1)?;
             let other = follower(2)?;
             for client in [&one, &other] {
-                client.ask(renewal_of_unknown_lease()).await?;
+                client.request(renewal_of_unknown_lease()).await?;
             }
             cluster.replicas[leader].signal(Signal::STOP)?;
             // Disable retries, because a retry would reach the new leader in any case.
             let renew = |client: Client| async move {
-                client.ask_with(Patience::once(limits::WAIT), renewal_of_unknown_lease()).await
+                client.request_with(CallOptions::once(limits::WAIT), renewal_of_unknown_lease()).await
             };
             let answers = tokio::join!(renew(one), renew(other));
             cluster.replicas[leader].signal(Signal::CONT)?;

@@ -128,7 +128,7 @@ fn enabling_tls_on_a_running_cluster_fails_no_calls() {
             }
         }
         let request = v1::GetLeaseRequest { worker: key.worker.to_string(), read: None };
-        let lease = cluster.client.ask(request).await?.lease.context("a lease")?;
+        let lease = cluster.client.request(request).await?.lease.context("a lease")?;
         let endpoint = ExecutionEndpoint::parse(&lease.execution_endpoint).context("an endpoint")?;
         ensure!(endpoint.certificate.is_some(), "{endpoint}");
         let answer = cluster.begin_return(&key).await?;

@@ -153,7 +153,7 @@ fn detects_a_worker_given_to_two_jobs() {
             replica.start("")?;
         }
         until("the replicas with a bug to serve", limits::WAIT, async || {
-            cluster.client.ask(v1::ListPoolsRequest::default()).await?;
+            cluster.client.request(v1::ListPoolsRequest::default()).await?;
             Ok(Some(()))
         })
         .await?;

@@ -168,7 +168,7 @@ async fn check_pool_apply(cluster: &Cluster, terminal: &Terminal) -> Result<()> 
     let stale = cluster.client.write(v1::UpdatePoolRequest { pool: Some(pool), ..Default::default() }).await;
     let error = stale.err().context("an update with a stale etag was taken")?;
     ensure!(error.is("ETAG_MISMATCH") && error.fact("presented_etag") == Some(etag.as_str()), "{error:?}");
-    let now = cluster.client.ask(v1::GetPoolRequest { name: name(), read }).await?.pool.context("a pool")?;
+    let now = cluster.client.request(v1::GetPoolRequest { name: name(), read }).await?.pool.context("a pool")?;
     ensure!(error.fact("current_etag") == Some(now.etag.as_str()), "{error:?} {now:?}");
     terminal.fails(4, "ETAG_MISMATCH", &["pool", "delete", "second", "--etag", "99"]).await?;
     terminal.fails(4, "POOL_NOT_EMPTY", &["pool", "delete", "default"]).await?;

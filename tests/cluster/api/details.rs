@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{Client, Part, Patience, Secret, WatchOptions};
+use remuda_client::{Client, WatchItem, CallOptions, Secret, WatchOptions};
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{self, worker::State};
@@ -69,11 +69,11 @@ fn time(duration: Option<prost_types::Duration>) -> Result<Duration> {
 }
 
 async fn pool(client: &Client) -> Result<v1::Pool> {
-    client.ask(v1::GetPoolRequest { name: POOL.into(), read: None }).await?.pool.context("a pool")
+    client.request(v1::GetPoolRequest { name: POOL.into(), read: None }).await?.pool.context("a pool")
 }
 
 async fn lease(client: &Client) -> Result<v1::Lease> {
-    client.ask(v1::GetLeaseRequest { worker: WORKER.into(), read: None }).await?.lease.context("a lease")
+    client.request(v1::GetLeaseRequest { worker: WORKER.into(), read: None }).await?.lease.context("a lease")
 }
 
 /// Returns the first event in the test pool that has the given kind and satisfies the predicate.
@@ -86,13 +86,13 @@ async fn event(cluster: &Cluster, kind: &str, wanted: impl Fn(&v1::Event) -> boo
 /// Checks the responses to `OpenSession` and `Heartbeat`.
 async fn check_session_responses(fake_agent: &FakeAgent) -> Result<()> {
     // Repeating the same request must not open another session.
-    let opened = fake_agent.client().ask(fake_agent.session_request().clone()).await?;
+    let opened = fake_agent.client().request(fake_agent.session_request().clone()).await?;
     ensure!(opened.session == fake_agent.session && opened.workers.len() == 1, "{opened:?}");
     ensure!(opened.workers[0].name == WORKER && opened.workers[0].refused.is_empty(), "{opened:?}");
     let agent_id = fake_agent.session_request().agent_id.clone();
     let session = fake_agent.session;
     let began = Instant::now();
-    let beat = fake_agent.client().ask(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
+    let beat = fake_agent.client().request(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
     ensure!(time(beat.held)? <= began.elapsed(), "{beat:?}");
     let wall = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
     ensure!(wall.abs_diff(beat.leader_wall_ms.into()) < 60_000, "it is {wall}: {beat:?}");
@@ -162,7 +162,7 @@ async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> 
     let progress = vec![v1::RunProgress { worker: WORKER.into(), run: run.run, phase }];
     let agent_id = fake_agent.session_request().agent_id.clone();
     let session = fake_agent.session;
-    client.ask(v1::HeartbeatRequest { agent_id, session, progress, ..Default::default() }).await?;
+    client.request(v1::HeartbeatRequest { agent_id, session, progress, ..Default::default() }).await?;
     until("the run to have started", limits::WAIT, async || {
         let run = worker(client, WORKER).await?.run.context("an open run")?;
         Ok((run.phase == "STARTED").then_some(()))
@@ -258,7 +258,7 @@ async fn check_lease_details(cluster: &Cluster, fake_agent: &FakeAgent) -> Resul
 async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: HeldLease) -> Result<HeldLease> {
     let client = fake_agent.client();
     let secret = Secret::random();
-    let now = client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
+    let now = client.request(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     // Use an explicit request ID, so that the outcome can be looked up. Attempt zero counts as a retry, so the request
     // can be resent unchanged.
     let id = "shown-1";
@@ -266,13 +266,13 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
         v1::RequestOptions { request_id: id.into(), not_after_ms: now + TTL_MS, attempt: 0, answered_below: 0 };
     let wait = Some(prost_types::Duration { seconds: 30, nanos: 0 });
     let request = v1::AcquireWorkerRequest { wait, request: Some(options), ..acquire("second", &secret) };
-    let timeout = Patience::waiting(limits::WAIT);
+    let timeout = CallOptions::waiting(limits::WAIT);
     let waiting = tokio::spawn({
         let client = client.clone();
-        async move { client.ask_with(timeout, request).await }
+        async move { client.request_with(timeout, request).await }
     });
     until("the acquire to wait", limits::WAIT, async || {
-        let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
+        let stats = client.request(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
         Ok((pool(client).await?.waiting == 1 && stats.is_some_and(|stats| stats.waiting == 1)).then_some(()))
     })
     .await?;
@@ -284,8 +284,8 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     ensure!((cleaned.epoch, cleaned.job_id.as_str()) == (epoch, "first"), "{cleaned:?}");
     let returned = tokio::spawn({
         let client = client.clone();
-        let timeout = Patience::waiting(limits::WAIT);
-        async move { client.ask_with(timeout, v1::GetReturnRequest { name, wait, read: None }).await }
+        let timeout = CallOptions::waiting(limits::WAIT);
+        async move { client.request_with(timeout, v1::GetReturnRequest { name, wait, read: None }).await }
     });
     fake_agent.clean(WORKER).await?;
     let returned = returned.await??.answer.ret.context("the return")?;
@@ -293,7 +293,7 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     let answer = waiting.await??.answer;
     let told = answer.lease.context("a lease")?;
     ensure!(answer.waited && told.unclaimed && time(told.renew_after)?.is_zero(), "{told:?}");
-    let recorded = client.ask(v1::GetRequestOutcomeRequest { request_id: id.into(), read: None }).await?;
+    let recorded = client.request(v1::GetRequestOutcomeRequest { request_id: id.into(), read: None }).await?;
     let found = (recorded.kind.as_str(), recorded.refused.as_str(), recorded.worker.as_str(), recorded.token);
     ensure!(found == ("ACQUIRE", "", WORKER, told.epoch), "{recorded:?}");
     ensure!(recorded.revision == told.granted_revision, "{recorded:?}");
@@ -303,7 +303,7 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     let secret = held.secret.bytes().to_vec();
     let longer = Duration::from_millis(TTL_MS) * 2;
     let renewals = vec![v1::Renewal { worker, epoch: held.epoch, secret, ttl: Some(longer.try_into()?) }];
-    let renewed = client.ask(v1::RenewLeasesRequest { renewals }).await?.results.pop().context("a result")?;
+    let renewed = client.request(v1::RenewLeasesRequest { renewals }).await?.results.pop().context("a result")?;
     ensure!((renewed.worker.as_str(), renewed.epoch) == (WORKER, held.epoch), "{renewed:?}");
     ensure!(renewed.refused.is_empty() && !renewed.agent_silent && !renewed.interrupted, "{renewed:?}");
     let granted = time(renewed.granted)?;
@@ -325,7 +325,7 @@ async fn check_failed_return(cluster: &Cluster, fake_agent: &FakeAgent, held: He
     let mut report = fake_agent.report(WORKER).await?;
     let measures = report.receipt.as_mut().and_then(|receipt| receipt.measures.as_mut()).context("measures")?;
     measures.disk_free_bytes = 0;
-    let answer = client.ask(report).await?;
+    let answer = client.request(report).await?;
     let in_maintenance = wait_for_state(client, WORKER, State::Maintenance).await?;
     let why = in_maintenance.maintenance.context("a reason")?;
     ensure!(!answer.accepted && answer.reason == why.reason, "{answer:?} {why:?}");
@@ -333,7 +333,7 @@ async fn check_failed_return(cluster: &Cluster, fake_agent: &FakeAgent, held: He
     ensure!(why.retry_at_ms == in_maintenance.since_log_ms + 60_000, "{why:?}");
     ensure!(in_maintenance.recovering == ["disk_free_bytes"], "{:?}", in_maintenance.recovering);
 
-    let stats = client.ask(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
+    let stats = client.request(v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() }).await?.stats;
     let stats = stats.context("counters")?;
     let times =
         [stats.return_p50, stats.return_p99, stats.return_max].map(time).into_iter().collect::<Result<Vec<_>>>()?;
@@ -376,12 +376,12 @@ async fn check_watch_filters(cluster: &Cluster) -> Result<()> {
             let named = event.worker == WORKER && event.kind != "WAITER_ENDED";
             event.pool == POOL && (parent == POOL || named)
         };
-        let from = remuda_client::From::Revision(1);
+        let from = remuda_client::WatchStart::Revision(1);
         let mut watch =
             client.watch(WatchOptions { parent: parent.into(), from, no_follow: true, ..Default::default() });
         let mut found = Vec::new();
         while let Some(part) = watch.next().await {
-            if let Part::Events { events, .. } = part? {
+            if let WatchItem::Events { events, .. } = part? {
                 found.extend(events);
             }
         }
@@ -401,9 +401,9 @@ async fn check_watch_filters(cluster: &Cluster) -> Result<()> {
     let message = quiet.message().await?.context("a bookmark")?;
     ensure!(message.bookmark && began.elapsed() < Duration::from_secs(9), "after {:?}: {message:?}", began.elapsed());
 
-    let options = WatchOptions { parent: POOL.into(), from: remuda_client::From::Workers, ..Default::default() };
+    let options = WatchOptions { parent: POOL.into(), from: remuda_client::WatchStart::Workers, ..Default::default() };
     let first = client.watch(options).next().await.context("workers")??;
-    let expected = Part::Workers { workers: vec![worker(client, WORKER).await?], first: true };
+    let expected = WatchItem::Workers { workers: vec![worker(client, WORKER).await?], first: true };
     ensure!(first == expected, "{first:?}\nis not {expected:?}");
     Ok(())
 }
@@ -432,8 +432,8 @@ async fn check_probe_suspension(cluster: &Cluster, fake_agent: &FakeAgent) -> Re
     let outcome = v1::probe_result::Outcome::Failed.into();
     let refused = v1::ProbeResult { name: "db".into(), outcome, detail: "nobody answers".into(), ..Default::default() };
     (receipt.generation, receipt.probes) = (generation, vec![refused]);
-    ensure!(!client.ask(report).await?.accepted, "a worker was accepted whose probe failed");
-    let ended = client.ask(v1::GetReturnRequest { name: began.last_return, ..Default::default() }).await?.ret;
+    ensure!(!client.request(report).await?.accepted, "a worker was accepted whose probe failed");
+    let ended = client.request(v1::GetReturnRequest { name: began.last_return, ..Default::default() }).await?.ret;
     ensure!(ended.as_ref().is_some_and(|ended| ended.evidence.contains("nobody answers")), "{ended:?}");
 
     let noted = event(cluster, "PROBE_SUSPENDED", |_| true).await?;
@@ -450,7 +450,7 @@ async fn check_probe_suspension(cluster: &Cluster, fake_agent: &FakeAgent) -> Re
 async fn check_response_headers(cluster: &Cluster) -> Result<()> {
     until("all replicas to name one leader", limits::WAIT, async || {
         let leading = Client::fixed([cluster.endpoint(cluster.leader(None).await?)])?;
-        let status = leading.ask(v1::GetClusterStatusRequest {}).await?;
+        let status = leading.request(v1::GetClusterStatusRequest {}).await?;
         let leader = status.replicas.iter().find(|replica| replica.id == status.leader_id).context("a leader")?;
         listings::check_replica_details(cluster, &status)?;
         let known = status.header.clone().context("a header")?;
@@ -465,7 +465,7 @@ async fn check_response_headers(cluster: &Cluster) -> Result<()> {
             let replica = Client::fixed([cluster.ports.client(id)])?;
             for consistency in [v1::Consistency::Linearizable, v1::Consistency::Stale] {
                 let read = Some(v1::ReadOptions { consistency: consistency.into(), min_revision: 0 });
-                let answer = replica.ask(v1::GetWorkerRequest { name: WORKER.into(), read }).await?;
+                let answer = replica.request(v1::GetWorkerRequest { name: WORKER.into(), read }).await?;
                 let header = answer.header.context("a header")?;
                 ensure!((header.served_by, &header.cluster_id) == (id.into(), &known.cluster_id), "{header:?}");
                 let leads = (&header.leader_endpoint, header.leader_term, header.term);

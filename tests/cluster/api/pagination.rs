@@ -157,7 +157,7 @@ async fn check_large_page(cluster: &Cluster) -> Result<()> {
             ..Default::default()
         };
         report.receipt.as_mut().context("a receipt")?.probes = (0..64).map(probe).collect();
-        let answer = cluster.client.ask(report).await?;
+        let answer = cluster.client.request(report).await?;
         ensure!(answer.accepted, "{answer:?}");
     }
     let request = v1::ListReturnsRequest { parent: pool.into(), page_size: 1_000, ..Default::default() };
@@ -184,7 +184,7 @@ async fn check_after_restart(cluster: &mut Cluster, replica: usize, token: &str)
     cluster.replicas[replica].start("")?;
     let again = Client::new([cluster.endpoint(replica)])?;
     until("the replica to serve", limits::WAIT, async || {
-        again.ask(v1::ListPoolsRequest::default()).await?;
+        again.request(v1::ListPoolsRequest::default()).await?;
         Ok(Some(()))
     })
     .await?;

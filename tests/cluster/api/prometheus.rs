@@ -237,7 +237,7 @@ fn reports_pending_proposals_while_quorum_is_lost() {
         let others: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         // Connect first, because the leader soon notices that it has lost its quorum and stops accepting writes.
         let client = remuda_client::Client::new([cluster.endpoint(leader)])?;
-        client.ask(v1::GetClusterStatusRequest {}).await?;
+        client.request(v1::GetClusterStatusRequest {}).await?;
         for other in &others {
             cluster.replicas[*other].signal(rustix::process::Signal::STOP)?;
         }

@@ -91,7 +91,7 @@ fn renewed_lease_survives_repeated_leader_changes() {
             let term = term_of_leader(cluster, 0).await?;
             // The transfer can fail if no follower is sufficiently caught up. It can also be retried at the new leader,
             // which may hand leadership back, so check the term instead of the leader's ID.
-            if cluster.client.ask(v1::TransferLeaderRequest { to: 0 }).await.is_ok() {
+            if cluster.client.request(v1::TransferLeaderRequest { to: 0 }).await.is_ok() {
                 term_of_leader(cluster, term + 1).await?;
                 changes += 1;
             }
@@ -112,7 +112,7 @@ fn renewed_lease_survives_repeated_leader_changes() {
 /// Waits for a leader whose term is at least `min_term`, and returns its term.
 async fn term_of_leader(cluster: &Cluster, min_term: u64) -> Result<u64> {
     until("a leader of a later term", limits::WAIT, async || {
-        let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
+        let status = cluster.client.request(v1::GetClusterStatusRequest {}).await?;
         let term = status.header.map_or(0, |header| header.term);
         Ok((status.leader_id != 0 && term >= min_term).then_some(term))
     })
@@ -234,7 +234,7 @@ async fn call_partitioned_replica(
         request.set_timeout(Duration::from_secs(2));
         request
     }
-    let log_time_ms = cluster.client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
+    let log_time_ms = cluster.client.request(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     let options = |id: String| {
         let request_id = format!("alone/{id}");
         let not_after_ms = log_time_ms + 60_000;
@@ -394,7 +394,7 @@ fn renewed_lease_survives_wall_clock_jumps() {
             // The new leader's clock is correct, and thus five hours ahead of the old leader's.
             let leader = cluster.leader(None).await?;
             until("a transfer", limits::WAIT, async || {
-                Ok(cluster.client.ask(v1::TransferLeaderRequest { to: 0 }).await.ok())
+                Ok(cluster.client.request(v1::TransferLeaderRequest { to: 0 }).await.ok())
             })
             .await?;
             cluster.leader(Some(leader)).await?;

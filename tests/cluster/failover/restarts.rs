@@ -36,7 +36,7 @@ fn acknowledged_writes_survive_killing_all_replicas() {
         }
         cluster.wait_for_return(&answer.return_name).await?;
         let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
-        let lease = cluster.client.ask(request).await?.lease.context("the lease is there")?;
+        let lease = cluster.client.request(request).await?.lease.context("the lease is there")?;
         ensure!((lease.epoch, lease.job_id.as_str()) == (kept.epoch, kept.job.as_str()), "{lease:?}");
         let renewed = cluster.client.renew(&kept, None).await?;
         ensure!(renewed.refused.is_empty(), "{renewed:?}");

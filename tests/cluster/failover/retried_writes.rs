@@ -60,7 +60,7 @@ fn revision(header: Option<&v1::ResponseHeader>) -> u64 {
 }
 
 async fn log_time(cluster: &Cluster) -> Result<u64> {
-    let now = cluster.client.ask(v1::GetTimeRequest {}).await?;
+    let now = cluster.client.request(v1::GetTimeRequest {}).await?;
     Ok(now.header.context("every answer has a header")?.log_time_ms)
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use remuda_client::execution::Output;
-use remuda_client::{Acquire, Client, From, Lease, Part, WatchOptions};
+use remuda_client::{Acquire, Client, WatchStart, Lease, WatchItem, WatchOptions};
 use remuda_wire::v1::JobOutcome;
 use serde::Deserialize;
 use tokio::process::Command;
@@ -230,10 +230,10 @@ async fn return_and_wait(client: &Client, lease: &Lease) -> Result<()> {
 
 async fn read_events(client: &Client, lease: &Lease, kinds: &[String]) -> Result<()> {
     let parent = lease.worker().to_string();
-    let mut changes = client.watch(WatchOptions { parent, from: From::Revision(1), ..WatchOptions::default() });
+    let mut changes = client.watch(WatchOptions { parent, from: WatchStart::Revision(1), ..WatchOptions::default() });
     let mut seen: Vec<String> = Vec::new();
     while seen.last() != kinds.last() {
-        if let Part::Events { events, .. } = changes.next().await.context("the watch ended")?? {
+        if let WatchItem::Events { events, .. } = changes.next().await.context("the watch ended")?? {
             let ours = events.into_iter().filter(|event| event.epoch == lease.epoch() && kinds.contains(&event.kind));
             seen.extend(ours.map(|event| event.kind));
         }

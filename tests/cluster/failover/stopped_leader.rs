@@ -123,7 +123,7 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
 /// Sends an acquire that waits longer than the call's deadline. Checks that the replica responds before that deadline,
 /// with an unknown outcome.
 async fn check_response_before_deadline(cluster: &Cluster, replica: usize) -> Result<()> {
-    let log_time_ms = cluster.client.ask(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
+    let log_time_ms = cluster.client.request(v1::GetTimeRequest {}).await?.header.context("a header")?.log_time_ms;
     let request_id = format!("in-vain/{replica}");
     let not_after_ms = log_time_ms + 60_000;
     let mut attempt = 0;

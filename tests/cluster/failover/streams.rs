@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_agent::worker::link::Link;
-use remuda_client::{Client, Outcome, Patience, Secret};
+use remuda_client::{Client, Outcome, CallOptions, Secret};
 use remuda_wire::v1::{self, worker::State};
 use tokio::task::JoinSet;
 
@@ -65,7 +65,7 @@ async fn acquire_all(client: &Client) -> Result<Vec<Granted>> {
                 secret_sha256: secret.sha256(),
                 ..Default::default()
             };
-            let answered = client.write_with(Patience::within(limits::WAIT), request).await;
+            let answered = client.write_with(CallOptions::within(limits::WAIT), request).await;
             answered.map(|answered| {
                 let lease = answered.answer.lease.expect("an acquire that succeeds has a lease");
                 let revision = answered.answer.header.map_or(0, |header| header.revision);
@@ -96,7 +96,7 @@ async fn check_leases_match_log(cluster: &Cluster, granted: &[Granted]) -> Resul
         events.iter().filter(|event| event.kind == "WORKER_LEASED" && event.worker.starts_with(POOL)).collect();
     ensure!(leased.len() == granted.len(), "{} leases for {} answers", leased.len(), granted.len());
     let by_job: BTreeMap<_, _> = leased.iter().map(|event| (&event.job_id, event)).collect();
-    let now = cluster.client.ask(v1::ListPoolsRequest::default()).await?;
+    let now = cluster.client.request(v1::ListPoolsRequest::default()).await?;
     let term = now.header.context("every answer has a header")?.term;
     let mut kept = 0;
     for Granted { lease, revision, retried, .. } in granted {

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use remuda_client::{Client, From, LeaseKey, Part, Secret, WatchOptions};
+use remuda_client::{Client, WatchStart, LeaseKey, WatchItem, Secret, WatchOptions};
 use remuda_wire::json::{descriptors, to_json};
 use remuda_wire::v1;
 use serde_json::{Value, json};
@@ -75,7 +75,7 @@ impl Fixture {
         let follower = (leader + 1) % 3;
         let other = (leader + 2) % 3;
         let channel = connect(&cluster.endpoint(follower)).await?;
-        let time = cluster.client.ask(v1::GetTimeRequest {}).await?;
+        let time = cluster.client.request(v1::GetTimeRequest {}).await?;
         let now = time.header.context("every answer has a header")?.log_time_ms;
 
         make_pool(&channel, now).await?;
@@ -156,18 +156,18 @@ impl Fixture {
 
     /// Returns a summary of each event since the previous call.
     pub(super) async fn new_events(&mut self, cluster: &Cluster) -> Result<Vec<String>> {
-        let from = From::Revision(self.last_revision + 1);
+        let from = WatchStart::Revision(self.last_revision + 1);
         let mut watch = cluster.client.watch(WatchOptions { from, no_follow: true, ..Default::default() });
         let mut new_events = Vec::new();
         while let Some(part) = watch.next().await {
             match part? {
-                Part::Events { events, .. } => {
+                WatchItem::Events { events, .. } => {
                     self.last_revision = events.iter().map(|event| event.revision).fold(self.last_revision, u64::max);
                     new_events
                         .extend(events.iter().map(|event| format!("{} {}{}", event.kind, event.pool, event.worker)));
                 }
-                Part::Bookmark { revision, .. } => self.last_revision = self.last_revision.max(revision),
-                Part::Workers { .. } => {}
+                WatchItem::Bookmark { revision, .. } => self.last_revision = self.last_revision.max(revision),
+                WatchItem::Workers { .. } => {}
             }
         }
         Ok(new_events)

@@ -137,7 +137,7 @@ async fn check_do_not_reuse(cluster: &mut Cluster, terminal: &Terminal) -> Resul
     let agent_id = fake_agent.session_request().agent_id.clone();
     let session = fake_agent.session;
     let gone = vec![name.clone()];
-    client.ask(v1::HeartbeatRequest { agent_id, session, retired: gone, ..Default::default() }).await?;
+    client.request(v1::HeartbeatRequest { agent_id, session, retired: gone, ..Default::default() }).await?;
     cluster.replicas[leader].kill()?;
     cluster.replicas[leader].start("")?;
     until("its agent's word to be heard", limits::WAIT, async || {

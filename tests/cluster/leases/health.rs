@@ -113,7 +113,7 @@ fn worker_is_unavailable_only_while_its_idle_check_runs() {
                 "on offer in the entry of its report: {cleaned:?} {admitted:?}"
             );
             let read = v1::GetReturnRequest { name: began.return_name.clone(), ..Default::default() };
-            let receipt = cluster.client.ask(read).await?.ret.and_then(|ret| ret.receipt).context("a receipt")?;
+            let receipt = cluster.client.request(read).await?.ret.and_then(|ret| ret.receipt).context("a receipt")?;
             let took = Duration::try_from(receipt.took.context("its time")?)?;
             let away = Duration::from_millis(wall_ms(&admitted)?.saturating_sub(wall_ms(&began)?));
             ensure!(took >= PROBE_DURATION && away < took + MAX_OVERHEAD, "away for {away:?}, checked for {took:?}");
@@ -153,13 +153,13 @@ fn clock_skew_is_measured_against_the_majority_of_replicas() {
         let leader = cluster.leader(None).await?;
         cluster.clocks[leader].jump(3_600)?;
         let odd = until("the odd clock to be named", limits::WAIT, async || {
-            let checks = cluster.client.ask(v1::GetClusterStatusRequest {}).await?.checks;
+            let checks = cluster.client.request(v1::GetClusterStatusRequest {}).await?.checks;
             Ok(checks.into_iter().find(|check| check.name == "CLOCK_ODD" && !check.problem.is_empty()))
         })
         .await?;
         ensure!(odd.problem.starts_with(&format!("replica {} ", leader + 1)), "{odd:?}");
         let mut revision =
-            cluster.client.ask(v1::GetClusterStatusRequest {}).await?.header.context("a header")?.revision;
+            cluster.client.request(v1::GetClusterStatusRequest {}).await?.header.context("a header")?.revision;
         for _ in 0..3 {
             let admitted = next(cluster, "WORKER_CLEANED", revision).await?;
             ensure!(admitted.cause != "CLOCK_SKEW", "one wrong clock takes workers out of use: {admitted:?}");

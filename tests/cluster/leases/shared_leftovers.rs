@@ -13,7 +13,7 @@ fn with_one_attempt(_: &std::path::Path) -> v1::PoolSpec {
 
 async fn worker(cluster: &Cluster, name: &str) -> Result<v1::Worker> {
     let request = v1::GetWorkerRequest { name: name.to_owned(), ..Default::default() };
-    cluster.client.ask(request).await?.worker.context("a worker")
+    cluster.client.request(request).await?.worker.context("a worker")
 }
 
 #[test]

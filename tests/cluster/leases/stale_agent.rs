@@ -220,7 +220,7 @@ async fn check_stale_report_is_rejected(cluster: &Cluster) -> Result<()> {
 
     let again = v1::ReportCleaningRequest { session: agent.session, ..late.clone() };
     for (report, reason) in [(late, "SESSION_ENDED"), (again, "STALE_RUN")] {
-        let refused = client.ask(report).await.err().with_context(|| format!("accepted instead of {reason}"))?;
+        let refused = client.request(report).await.err().with_context(|| format!("accepted instead of {reason}"))?;
         ensure!(refused.is(reason), "{refused:?} instead of {reason}");
     }
     let after = fake_agent::worker(client, WORKER).await?;

@@ -54,8 +54,8 @@ fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
 
 async fn members(client: &Client) -> Result<Vec<v1::Replica>> {
     // Call twice. The first response tells the client who the leader is, so the second call goes to the leader.
-    client.ask(v1::GetClusterStatusRequest {}).await?;
-    Ok(client.ask(v1::GetClusterStatusRequest {}).await?.replicas)
+    client.request(v1::GetClusterStatusRequest {}).await?;
+    Ok(client.request(v1::GetClusterStatusRequest {}).await?.replicas)
 }
 
 fn is_voter(member: &v1::Replica) -> bool {
@@ -136,7 +136,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         let alone = leader(cluster).await?;
         let back: Vec<String> = (0..3).filter(|index| *index != alone).map(|index| peer(cluster, index)).collect();
         until("both to wait", limits::WAIT, async || {
-            let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
+            let status = cluster.client.request(v1::GetClusterStatusRequest {}).await?;
             let waiting: Vec<_> = status.waiting.into_iter().map(|waiting| waiting.peer_endpoint).collect();
             ensure!(waiting == back, "{waiting:?}");
             Ok(Some(()))
@@ -189,10 +189,10 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
 
         let lonely = Client::fixed([cluster.ports.client(u16::try_from(alone)? + 1)])?;
         let add = v1::AddReplicaRequest { peer_endpoints: vec![absent.clone()] };
-        let error = lonely.ask(add).await.err().context("a founder that knows no other")?;
+        let error = lonely.request(add).await.err().context("a founder that knows no other")?;
         let line = format!("2={absent}");
         ensure!(error.is("FOUNDS_ALONE") && error.fact("line") == Some(line.as_str()), "{error:?}");
-        let error = lonely.ask(v1::RemoveReplicaRequest { id: 1 }).await.err().context("the only voter")?;
+        let error = lonely.request(v1::RemoveReplicaRequest { id: 1 }).await.err().context("the only voter")?;
         ensure!(error.is("QUORUM_AT_RISK") && error.message().contains("only one that votes"), "{error:?}");
 
         let leads = leader(cluster).await?;

@@ -66,7 +66,7 @@ fn replica_cannot_take_another_replicas_id() {
             Ok(cluster.replicas[other].tail().contains("waits to join cluster").then_some(()))
         })
         .await?;
-        let members = cluster.client.ask(remuda_wire::v1::GetClusterStatusRequest {}).await?.replicas;
+        let members = cluster.client.request(remuda_wire::v1::GetClusterStatusRequest {}).await?.replicas;
         ensure!(members.iter().map(|member| member.id).eq([1, 2, 3]), "{members:?}");
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);

@@ -5,7 +5,7 @@
 //! guarantee checkers cannot run here.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use remuda_client::{Changes, Client, Error, From, Part, WatchOptions};
+use remuda_client::{WatchStream, Client, Error, WatchStart, WatchItem, WatchOptions};
 use remuda_wire::v1;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use tonic::transport::Endpoint;
@@ -20,11 +20,11 @@ const SNAPSHOT_ENTRIES: u32 = 60;
 const SETTINGS: [&str; 3] = ["raft.snapshot_entries=60", "raft.log_keep_entries=10", "watch.lag_messages_max=32"];
 
 /// Returns all events starting at `from`, and a token that resumes after them.
-async fn events_from(client: &Client, from: From) -> Result<(Vec<v1::Event>, String), Error> {
+async fn events_from(client: &Client, from: WatchStart) -> Result<(Vec<v1::Event>, String), Error> {
     let mut watch = client.watch(WatchOptions { from, no_follow: true, ..WatchOptions::default() });
     let mut all = Vec::new();
     while let Some(part) = watch.next().await {
-        if let Part::Events { events, .. } = part? {
+        if let WatchItem::Events { events, .. } = part? {
             all.extend(events);
         }
     }
@@ -38,13 +38,13 @@ fn oldest_kept<T>(refused: &Result<T, Error>) -> Option<u64> {
 }
 
 /// Waits for the next `WORKER_LEASED` event on a watch.
-async fn next_lease(watch: &mut Changes) -> Result<v1::Event> {
+async fn next_lease(watch: &mut WatchStream) -> Result<v1::Event> {
     loop {
         let part = tokio::time::timeout(limits::WAIT, watch.next()).await.context("the watch fell silent")?;
         let events = match part.context("the watch ended")?.context("the watch")? {
-            Part::Events { events, .. } => events,
-            Part::Bookmark { .. } => continue,
-            Part::Workers { .. } => bail!("workers were not asked for"),
+            WatchItem::Events { events, .. } => events,
+            WatchItem::Bookmark { .. } => continue,
+            WatchItem::Workers { .. } => bail!("workers were not asked for"),
         };
         if let Some(leased) = events.into_iter().find(|event| event.kind == "WORKER_LEASED") {
             return Ok(leased);
@@ -91,11 +91,11 @@ impl SlowWatcher {
         ensure!(error.is("SLOW_CONSUMER"), "{error:?}");
         let last: u64 = error.fact("last_revision").context("the error does not say where it was")?.parse()?;
         let first = self.seen.first().context("it has seen something")?.revision;
-        let (rest, _) = events_from(client, From::Revision(last + 1)).await?;
+        let (rest, _) = events_from(client, WatchStart::Revision(last + 1)).await?;
         ensure!(rest.len() > 32, "it was ended for being {} events behind", rest.len());
         self.seen.extend(rest);
         // Compare only a prefix, since more events may have happened in the meantime.
-        let (all, _) = events_from(client, From::Revision(first)).await?;
+        let (all, _) = events_from(client, WatchStart::Revision(first)).await?;
         ensure!(all.starts_with(&self.seen), "what it saw and what came after {last} is not all there is");
         Ok(())
     }
@@ -111,9 +111,9 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
         }
         cluster.all_available().await?;
         let leader = cluster.leader(None).await?;
-        let (_, before) = events_from(&cluster.client, From::Revision(1)).await.context("all events")?;
+        let (_, before) = events_from(&cluster.client, WatchStart::Revision(1)).await.context("all events")?;
         let early = cluster.acquire().await?;
-        let mut following = cluster.client.watch(WatchOptions { from: From::Revision(1), ..WatchOptions::default() });
+        let mut following = cluster.client.watch(WatchOptions { from: WatchStart::Revision(1), ..WatchOptions::default() });
         let last = next_lease(&mut following).await?;
         ensure!(last.epoch == early.epoch, "{last:?}");
 
@@ -133,7 +133,7 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
             cluster.replicas[replica].start("")?;
             let client = Client::new([cluster.endpoint(replica)])?;
             kept = until("events to be trimmed", limits::WAIT, async || {
-                Ok(oldest_kept(&events_from(&client, From::Revision(1)).await))
+                Ok(oldest_kept(&events_from(&client, WatchStart::Revision(1)).await))
             })
             .await?;
         }
@@ -148,11 +148,11 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
         for replica in 0..usize::from(REPLICAS) {
             let client = Client::new([cluster.endpoint(replica)])?;
             let same = until("the replica to have applied it", limits::WAIT, async || {
-                Ok(Some(events_from(&client, From::Revision(kept)).await?.0).filter(|events| events.contains(&leased)))
+                Ok(Some(events_from(&client, WatchStart::Revision(kept)).await?.0).filter(|events| events.contains(&leased)))
             })
             .await?;
             ensure!(same.iter().all(|event| event.revision >= kept), "replica {}", replica + 1);
-            for gone in [From::Revision(1), From::Revision(kept - 1), From::Token(before.clone())] {
+            for gone in [WatchStart::Revision(1), WatchStart::Revision(kept - 1), WatchStart::Token(before.clone())] {
                 let refused = events_from(&client, gone.clone()).await;
                 ensure!(oldest_kept(&refused) == Some(kept), "replica {}: {gone:?} is not refused", replica + 1);
             }

@@ -225,7 +225,7 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
             cluster.replicas[replica].start("")?;
         }
         let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
-        let lease = cluster.client.ask(request).await?.lease.context("what was granted is there")?;
+        let lease = cluster.client.request(request).await?.lease.context("what was granted is there")?;
         ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");
         let answer = cluster.begin_return(&kept).await?;
         cluster.wait_for_return(&answer.return_name).await?;

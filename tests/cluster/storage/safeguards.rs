@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use remuda_client::{Client, Error, LeaseKey, Patience, endpoints};
+use remuda_client::{Client, Error, LeaseKey, CallOptions, endpoints};
 use remuda_wire::v1;
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::lease_service_client::LeaseServiceClient;
@@ -141,7 +141,7 @@ fn paused_replica_is_not_mistaken_for_stalled() {
 
 /// Sends a single acquire request to `replica`, which must reject it, and returns the error.
 async fn acquire_at(cluster: &Cluster, replica: usize, wait: Option<Duration>) -> Result<Error> {
-    let header = cluster.client.ask(v1::ListPoolsRequest::default()).await?.header.context("every answer has one")?;
+    let header = cluster.client.request(v1::ListPoolsRequest::default()).await?.header.context("every answer has one")?;
     let options = v1::RequestOptions {
         request_id: format!("growing-{replica}"),
         not_after_ms: header.log_time_ms + 30_000,
@@ -387,7 +387,7 @@ fn writes_are_rejected_when_no_digest_has_a_majority() {
         trigger_digest_comparison(cluster, leader)?;
         let refused = until("writes to be refused", limits::WAIT, async || {
             let pool = v1::CreatePoolRequest { pool_id: "late".into(), ..Default::default() };
-            let timeout = Patience::within(Duration::from_secs(3));
+            let timeout = CallOptions::within(Duration::from_secs(3));
             Ok(cluster.client.write_with(timeout, pool).await.err().filter(|error| error.is("DIVERGED")))
         })
         .await?;
@@ -398,7 +398,7 @@ fn writes_are_rejected_when_no_digest_has_a_majority() {
         }
         // Acknowledged writes can still be read.
         let request = v1::GetReturnRequest { name: returned, ..Default::default() };
-        let read = cluster.client.ask(request).await?.ret.context("the return is there")?;
+        let read = cluster.client.request(request).await?.ret.context("the return is there")?;
         ensure!(read.result() == v1::r#return::Result::Accepted, "{read:?}");
         Ok(())
     });

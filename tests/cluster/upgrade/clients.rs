@@ -39,7 +39,7 @@ async fn start(program: &Path, directory: &Path, ports: &Ports, slot: u16, adver
     replica.upgrade(program.to_owned());
     replica.start("")?;
     let client = Client::fixed([ports.client(slot)])?;
-    client.ask_with(remuda_client::Patience::within(limits::WAIT), v1::GetTimeRequest {}).await?;
+    client.request_with(remuda_client::CallOptions::within(limits::WAIT), v1::GetTimeRequest {}).await?;
     client.write(v1::CreatePoolRequest { pool_id: "both".into(), ..Default::default() }).await?;
     Ok(replica)
 }
@@ -79,8 +79,8 @@ fn a_client_follows_an_advertised_address_of_its_own_cluster() {
         let advertised = ports.client(1);
         let _replica = start(program, directory, ports, 1, &advertised).await?;
         let client = Client::new([advertised.replace("127.0.0.1", "localhost")])?;
-        client.ask(v1::GetTimeRequest {}).await?;
-        let url = client.ask_with(Default::default(), v1::GetTimeRequest {}).await?.url;
+        client.request(v1::GetTimeRequest {}).await?;
+        let url = client.request_with(Default::default(), v1::GetTimeRequest {}).await?.url;
         ensure!(url == format!("http://{advertised}"), "{url}");
         Ok(())
     });

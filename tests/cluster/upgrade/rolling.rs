@@ -114,7 +114,7 @@ fn finished_rolling_upgrade_prevents_downgrades() {
         let output = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
         ensure!(output.contains(&format!("replica {} runs an earlier release", leader + 1)), "{output}");
         replace(cluster, leader, program::path(), earlier).await?;
-        let status = async || cluster.client.ask(v1::GetClusterStatusRequest {}).await;
+        let status = async || cluster.client.request(v1::GetClusterStatusRequest {}).await;
         ensure!(status().await?.feature_level == 1, "nothing has raised it yet");
         for _ in 0..2 {
             terminal.ok(&["cluster", "finish-upgrade"]).await?;
@@ -138,7 +138,7 @@ async fn upgrade_all(cluster: &mut Cluster, earlier: &'static Path) -> Result<()
     }
     Terminal::of(cluster)?.ok(&["cluster", "finish-upgrade"]).await?;
     cluster.wait_for_convergence().await?;
-    let status = cluster.client.ask(v1::GetClusterStatusRequest {}).await?;
+    let status = cluster.client.request(v1::GetClusterStatusRequest {}).await?;
     ensure!(status.feature_level == FEATURE_LEVEL, "{status:?}");
     Ok(())
 }
@@ -178,7 +178,7 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
         }
         new.ok(&["cluster", "finish-upgrade"]).await?;
         new.ok(&["pool", "update", "default", "--set", "share_by=team"]).await?;
-        let told = cluster.client.ask(v1::ListWaitersRequest { job_id: "web-3".into(), ..Default::default() }).await?;
+        let told = cluster.client.request(v1::ListWaitersRequest { job_id: "web-3".into(), ..Default::default() }).await?;
         let told: Vec<_> = told.waiters.iter().map(|waiter| (waiter.place, waiter.ahead, waiter.team_has)).collect();
         ensure!(told == [(1, 1, 2)], "{told:?}");
         new.ok(&["stop", "web-1"]).await?;

@@ -77,7 +77,7 @@ fn read(expected: &Path, name: &str) -> Result<Value> {
 async fn check_state_matches(client: &Client, status: &Value, expected: &Path) -> Result<()> {
     let before = &status["replicas"][0];
     until("the last entry to be applied", limits::WAIT, async || {
-        let now = client.ask(v1::GetClusterStatusRequest {}).await?;
+        let now = client.request(v1::GetClusterStatusRequest {}).await?;
         let own = now
             .replicas
             .iter()

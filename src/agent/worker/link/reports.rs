@@ -2,8 +2,8 @@
 //!
 //! A streamed report is an ordinary attempt. If the stream breaks, the report is retried like any other call.
 
-use remuda_client::pipe::{self, Calls, Outgoing, Pipes, status_of};
-use remuda_client::{Attempt, Call as _, Error, signed};
+use remuda_client::pipe::{self, Calls, Outgoing, Pipes, failure_to_status};
+use remuda_client::{Attempt, Call as _, Error, with_access_token};
 use remuda_wire::v1;
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::report_answer::Answer;
@@ -64,7 +64,7 @@ impl Calls for CleaningReportCalls {
         let answer = |v1::ReportAnswer { tag, answer }| {
             let answer = match answer {
                 Some(Answer::ReportCleaning(answer)) => Ok(answer),
-                Some(Answer::Failure(failure)) => Err(status_of(failure)),
+                Some(Answer::Failure(failure)) => Err(failure_to_status(failure)),
                 None => Err(Status::internal("the replica sent a kind of response that this version does not support")),
             };
             (tag, answer)
@@ -78,6 +78,6 @@ impl Calls for CleaningReportCalls {
         asked: Outgoing<Self>,
     ) -> Result<Response<Streaming<v1::StreamReportsResponse>>, Status> {
         let service = AgentServiceClient::new(channel);
-        service.max_decoding_message_size(pipe::limits::ANSWER_BYTES).stream_reports(signed(asked)).await
+        service.max_decoding_message_size(pipe::limits::ANSWER_BYTES).stream_reports(with_access_token(asked)).await
     }
 }

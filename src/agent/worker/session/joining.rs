@@ -28,6 +28,6 @@ impl Joining {
     pub async fn join(&self, identity: &Identity) -> Result<(), Error> {
         let key_sha256 = AccessToken::of_agent(&identity.id, identity.key).hash().0.to_vec();
         let request = v1::EnrolAgentRequest { agent_id: identity.id.clone(), key_sha256 };
-        self.0.clone().build()?.ask(request).await.map(drop)
+        self.0.clone().build()?.request(request).await.map(drop)
     }
 }

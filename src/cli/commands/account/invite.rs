@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_client::{AccessToken, Client, Error, Login, Patience, reason};
+use remuda_client::{AccessToken, Client, Error, Login, CallOptions, reason};
 use remuda_daemon::files;
 use remuda_wire::v1::GetClusterStatusRequest;
 
@@ -42,7 +42,7 @@ impl InviteTemplate {
             (None, Some(replica)) => replica.read_ca()?,
             (None, None) => read_ca_of_socket(&client)?,
         };
-        let status = client.ask_with(Patience::within(CLUSTER_TIMEOUT), GetClusterStatusRequest {}).await;
+        let status = client.request_with(CallOptions::within(CLUSTER_TIMEOUT), GetClusterStatusRequest {}).await;
         let replicas = status.map_err(|error| explain_failure(error, local.is_some()))?.answer.replicas;
         let mut endpoints: Vec<String> = advertised.iter().map(|endpoint| endpoint.trim().to_owned()).collect();
         if endpoints.is_empty() {

@@ -57,7 +57,7 @@ impl CpuMeter {
 
 impl CpuSnapshot {
     async fn take(workload: &SharedWorkload) -> Option<Self> {
-        let status = workload.clients[0].ask(v1::GetClusterStatusRequest {}).await.ok()?;
+        let status = workload.clients[0].request(v1::GetClusterStatusRequest {}).await.ok()?;
         let own_cpu_time = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok()?;
         Self::from_status(&status, own_cpu_time)
     }

@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use remuda_client::{Client, From, Part, WatchOptions};
+use remuda_client::{Client, WatchStart, WatchItem, WatchOptions};
 use remuda_wire::v1::{self, worker::State};
 
 use super::ledger::{EventKind, LeaseEvent};
@@ -49,7 +49,7 @@ pub(super) async fn run_with_periodic_read<T>(
 pub(super) struct EventReader {
     client: Client,
     pool: String,
-    from: From,
+    from: WatchStart,
     /// The revision (Raft log index) of the latest event read so far.
     last_revision: u64,
     events: Vec<LeaseEvent>,
@@ -58,7 +58,7 @@ pub(super) struct EventReader {
 impl EventReader {
     /// Creates a reader that starts at `revision`.
     pub(super) fn starting_at(client: Client, pool: String, revision: u64) -> Self {
-        Self { client, pool, from: From::Revision(revision), last_revision: 0, events: Vec::new() }
+        Self { client, pool, from: WatchStart::Revision(revision), last_revision: 0, events: Vec::new() }
     }
 
     /// Reads events until `revision` has been reached.
@@ -78,17 +78,17 @@ impl EventReader {
         let mut changes = self.client.watch(options);
         while let Some(part) = changes.next().await {
             match part? {
-                Part::Events { events, token } => {
+                WatchItem::Events { events, token } => {
                     self.last_revision =
                         events.last().map_or(self.last_revision, |event| event.revision.max(self.last_revision));
                     self.events.extend(events.iter().filter_map(to_lease_event));
-                    self.from = From::Token(token);
+                    self.from = WatchStart::Token(token);
                 }
-                Part::Bookmark { revision, token } => {
+                WatchItem::Bookmark { revision, token } => {
                     self.last_revision = self.last_revision.max(revision);
-                    self.from = From::Token(token);
+                    self.from = WatchStart::Token(token);
                 }
-                Part::Workers { .. } => {}
+                WatchItem::Workers { .. } => {}
             }
         }
         Ok(())

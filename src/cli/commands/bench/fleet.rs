@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remuda_agent::worker::link::{self, Link, duration, stood_at};
-use remuda_client::{Answered, Attempt, Call as _, ClientBuilder, Error};
+use remuda_client::{CallResponse, Attempt, Call as _, ClientBuilder, Error};
 use remuda_wire::reasons::SESSION_ENDED;
 use remuda_wire::v1;
 use tokio::sync::oneshot;
@@ -273,7 +273,7 @@ impl SimulatedAgent {
             let send_heartbeats =
                 |attempt: Attempt| self.heartbeat_request(session).send(attempt.channel, attempt.timeout);
             match self.link.call(send_heartbeats).await {
-                Ok(Answered { answer: response, .. }) => {
+                Ok(CallResponse { answer: response, .. }) => {
                     interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(interval);
                 }
                 Err(refusal) if refusal.is(SESSION_ENDED.name) => return,
@@ -310,7 +310,7 @@ impl SimulatedAgent {
             let min_revision = self.state.lock().watch_position.0;
             let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
             let (replica, error) = match self.link.watch(message).await {
-                Ok(Answered { answer: stream, url, .. }) => (url, self.read_assignments(session, stream).await),
+                Ok(CallResponse { answer: stream, url, .. }) => (url, self.read_assignments(session, stream).await),
                 Err(refusal) => (String::new(), refusal),
             };
             if error.is(SESSION_ENDED.name) {

@@ -62,7 +62,7 @@ pub(super) async fn wait_until_available(workload: &Workload, workers: usize) ->
         Instant::now() + limits::WORKERS_AVAILABLE_TIMEOUT + limits::EXTRA_TIMEOUT_PER_THOUSAND_WORKERS * thousands;
     loop {
         let request = v1::GetPoolRequest { name: workload.pool.clone(), read: None };
-        let pool = workload.clients[0].ask(request).await?.pool;
+        let pool = workload.clients[0].request(request).await?.pool;
         let counts = pool.and_then(|pool| pool.workers).unwrap_or_default();
         if usize::try_from(counts.available).is_ok_and(|available| available == workers) {
             return Ok(());

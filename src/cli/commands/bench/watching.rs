@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use remuda_client::{Changes, From, Part, WatchOptions};
+use remuda_client::{WatchStream, WatchStart, WatchItem, WatchOptions};
 use remuda_measure::{Call, Load, LoadResult, Tally};
 use remuda_wire::v1;
 use tokio::task::JoinSet;
@@ -40,7 +40,7 @@ pub(super) struct EventWatchers {
 impl EventWatchers {
     /// Opens `count` watches and waits until each has delivered an event.
     pub(super) async fn open(workload: &SharedWorkload, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
-        let now = workload.clients[0].ask(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
+        let now = workload.clients[0].request(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
         let sent = Arc::default();
         let received = (0..count).map(|_| Arc::default()).collect();
@@ -48,7 +48,7 @@ impl EventWatchers {
             Self { sent, received, leases: workload.ledger.lease_and_return_counts().0 as u64, tasks: JoinSet::new() };
         for (number, received) in watchers.received.iter().enumerate() {
             let options =
-                WatchOptions { parent: workload.pool.clone(), from: From::Revision(from), ..Default::default() };
+                WatchOptions { parent: workload.pool.clone(), from: WatchStart::Revision(from), ..Default::default() };
             let changes = workload.clients[number % workload.clients.len()].watch(options);
             watchers.tasks.spawn(record_lease_events(
                 changes,
@@ -123,15 +123,15 @@ impl EventWatchers {
 
 /// Counts and times lease events until the task is aborted or the watch fails.
 async fn record_lease_events(
-    mut changes: Changes,
+    mut changes: WatchStream,
     sent: Arc<RwLock<HashMap<String, Instant>>>,
     received: Arc<AtomicU64>,
     tally: Arc<Tally>,
 ) {
     while let Some(part) = changes.next().await {
         let events = match part {
-            Ok(Part::Events { events, .. }) => events,
-            Ok(Part::Workers { .. } | Part::Bookmark { .. }) => continue,
+            Ok(WatchItem::Events { events, .. }) => events,
+            Ok(WatchItem::Workers { .. } | WatchItem::Bookmark { .. }) => continue,
             Err(error) => {
                 tally.failed("watch", error.reason());
                 return;

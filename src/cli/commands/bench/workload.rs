@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use remuda_client::{Client, Error, Outcome, Patience, Secret};
+use remuda_client::{Client, Error, Outcome, CallOptions, Secret};
 use remuda_measure::{Call, Tally};
 use remuda_wire::v1;
 
@@ -100,9 +100,9 @@ impl Workload {
             ..Default::default()
         };
         let timeouts = if self.wait.is_zero() {
-            Patience::default()
+            CallOptions::default()
         } else {
-            Patience::waiting(self.wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
+            CallOptions::waiting(self.wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
         };
         let answer = match self.client(caller).write_with(timeouts, request).await {
             Ok(answered) => answered.answer,
@@ -162,7 +162,7 @@ impl Workload {
             secret: taken.secret.bytes().to_vec(),
             ttl: None,
         };
-        let answer = self.client(caller).ask(v1::RenewLeasesRequest { renewals: vec![renewal] }).await;
+        let answer = self.client(caller).request(v1::RenewLeasesRequest { renewals: vec![renewal] }).await;
         let answer = answer.map_err(failure_reason)?;
         match answer.results.as_slice() {
             [result] if result.refused.is_empty() => Ok(()),
@@ -175,7 +175,7 @@ impl Workload {
     pub(super) async fn get_worker(&self, call: Call) -> Result<(), FailureReason> {
         let index = usize::try_from(call.number).unwrap_or(0) % self.workers.len();
         let request = v1::GetWorkerRequest { name: self.workers[index].clone(), read: self.read_options() };
-        self.client(call.caller).ask(request).await.map(drop).map_err(failure_reason)
+        self.client(call.caller).request(request).await.map(drop).map_err(failure_reason)
     }
 
     /// Lists one page of workers.
@@ -186,7 +186,7 @@ impl Workload {
             read: self.read_options(),
             ..Default::default()
         };
-        self.client(caller).ask(request).await.map(drop).map_err(failure_reason)
+        self.client(caller).request(request).await.map(drop).map_err(failure_reason)
     }
 
     fn read_options(&self) -> Option<v1::ReadOptions> {

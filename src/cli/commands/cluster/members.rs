@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use remuda_client::{Client, Error, Patience};
+use remuda_client::{Client, Error, CallOptions};
 use remuda_wire::reasons;
 use remuda_wire::v1::{
     AddReplicaRequest, AddReplicaResponse, GetClusterStatusRequest, GetClusterStatusResponse, RemoveReplicaRequest,
@@ -27,8 +27,8 @@ const NEW_REPLICA_REACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which new replicas are polled while they start or catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-fn membership_change_timeouts() -> Patience {
-    Patience { total: MEMBERSHIP_CHANGE_TIMEOUT, attempt: MEMBERSHIP_ATTEMPT_TIMEOUT, ..Patience::default() }
+fn membership_change_timeouts() -> CallOptions {
+    CallOptions { total: MEMBERSHIP_CHANGE_TIMEOUT, attempt: MEMBERSHIP_ATTEMPT_TIMEOUT, ..CallOptions::default() }
         .with_effect()
 }
 
@@ -36,7 +36,7 @@ pub(crate) async fn add_replicas(context: &Context, args: AddReplicaArgs) -> Res
     let client = context.client()?;
     let request = AddReplicaRequest { peer_endpoints: args.replicas };
     if args.no_wait {
-        return output::print(context.output, &client.ask_with(membership_change_timeouts(), request).await?.answer);
+        return output::print(context.output, &client.request_with(membership_change_timeouts(), request).await?.answer);
     }
     let added = add_when_reachable(&client, request).await?;
     wait_until_voters(&client, &added.replica_ids).await?;
@@ -48,7 +48,7 @@ async fn add_when_reachable(client: &Client, request: AddReplicaRequest) -> Resu
     let deadline = Instant::now() + NEW_REPLICA_REACHABLE_TIMEOUT;
     let mut notified = false;
     loop {
-        match client.ask_with(membership_change_timeouts(), request.clone()).await {
+        match client.request_with(membership_change_timeouts(), request.clone()).await {
             Err(error) if error.is(reasons::REPLICA_UNREACHABLE.name) && Instant::now() < deadline => {
                 if !notified {
                     print_note(format_args!(
@@ -70,7 +70,7 @@ async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> 
     let mut notified = false;
     let mut members = BTreeSet::new();
     loop {
-        let status = client.ask(GetClusterStatusRequest {}).await?;
+        let status = client.request(GetClusterStatusRequest {}).await?;
         if all_are_voters(&status, ids) {
             return Ok(());
         }
@@ -109,9 +109,9 @@ pub(crate) async fn remove_replica(context: &Context, args: RemoveReplicaArgs) -
     let client = context.client()?;
     let id = match args.replica.parse() {
         Ok(id) => id,
-        Err(_) => find_replica_id(&client.ask(GetClusterStatusRequest {}).await?, &args.replica)?,
+        Err(_) => find_replica_id(&client.request(GetClusterStatusRequest {}).await?, &args.replica)?,
     };
-    let answered = client.ask_with(membership_change_timeouts(), RemoveReplicaRequest { id }).await?;
+    let answered = client.request_with(membership_change_timeouts(), RemoveReplicaRequest { id }).await?;
     output::print(context.output, &answered.answer)
 }
 

@@ -30,7 +30,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use remuda_daemon::{escape, log};
 use remuda_wire::v1::{
     CreatePoolRequest, GetPoolRequest, GetTimeRequest, ListWorkersRequest, Pool, PoolSpec, RootSettings,
@@ -258,8 +258,8 @@ fn print_line(line: &str) {
 
 /// Waits until a replica responds. Polls at a fixed interval, because the client's own backoff would delay startup.
 async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> Result<(), Failure> {
-    let each_once = Patience { attempts: replicas.into(), ..Patience::default() };
-    while let Err(error) = client.ask_with(each_once.clone(), GetTimeRequest {}).await {
+    let each_once = CallOptions { attempts: replicas.into(), ..CallOptions::default() };
+    while let Err(error) = client.request_with(each_once.clone(), GetTimeRequest {}).await {
         pause_before_retry(error, deadline).await?;
     }
     Ok(())
@@ -290,13 +290,13 @@ async fn create_pool(
     if root_was_requested {
         set_fresh_root_source(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
     }
-    let pool = client.ask(GetPoolRequest { name: format!("pools/{POOL_NAME}"), read: None }).await?.pool;
+    let pool = client.request(GetPoolRequest { name: format!("pools/{POOL_NAME}"), read: None }).await?.pool;
     let none = || root.err().unwrap_or_else(|| "use --root host to enable it".to_owned());
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
 }
 
 async fn has_pool(client: &Client) -> bool {
-    client.ask(GetPoolRequest { name: format!("pools/{POOL_NAME}"), read: None }).await.is_ok()
+    client.request(GetPoolRequest { name: format!("pools/{POOL_NAME}"), read: None }).await.is_ok()
 }
 
 /// Sets the source from which each job's throwaway root file system is copied, or disables that feature if `from` is

@@ -128,7 +128,7 @@ pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<J
     while ended.len() < query.ended {
         let wanted = if number.is_some() { usize::MAX } else { query.ended - ended.len() };
         request.page_size = i32::try_from(wanted.min(1000)).unwrap_or_default();
-        let page = match client.ask(request.clone()).await {
+        let page = match client.request(request.clone()).await {
             Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => break,
             page => page?,
         };
@@ -222,7 +222,7 @@ fn job_running_on(mut worker: Worker) -> Option<JobEntry> {
 
 /// Returns the caller's team and role, or `None` if the caller has no account.
 pub(crate) async fn caller_team_and_role(client: &Client) -> Result<Option<(String, Role)>, Error> {
-    let account = match client.ask(WhoAmIRequest {}).await {
+    let account = match client.request(WhoAmIRequest {}).await {
         Err(error) if error.is(reasons::UNKNOWN_METHOD.name) => None,
         answer => answer?.account,
     };

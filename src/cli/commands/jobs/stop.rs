@@ -3,7 +3,7 @@
 //!
 //! The cluster decides whose jobs the caller may stop.
 
-use remuda_client::{Client, Error, Patience};
+use remuda_client::{Client, Error, CallOptions};
 use remuda_wire::reasons;
 use remuda_wire::v1::StopJobRequest;
 use serde_json::json;
@@ -87,7 +87,7 @@ async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(
         JobEntry::Waiting(waiter) => StopJobRequest { waiter: waiter.waiter, ..base_request },
         JobEntry::Leased(job, _) => StopJobRequest { worker: job.worker.clone(), epoch: job.epoch, ..base_request },
     };
-    client.ask_with(Patience::default().with_effect(), request).await.map(drop)
+    client.request_with(CallOptions::default().with_effect(), request).await.map(drop)
 }
 
 /// Stops the jobs of a removed account, or only warns about them. Detached jobs keep running without an account.

@@ -102,7 +102,7 @@ async fn verify_join_invite(invite: &Login) -> Result<Account, Failure> {
     if account.uses == Some(0) {
         let message = "the invite has already been used by as many hosts as it allows";
         let hint = "ask an admin for a new one from `remuda account create NAME --role join --invite`".to_owned();
-        let error = Error::own(JOIN_SPENT.name, JOIN_SPENT.code, Outcome::Absent, message);
+        let error = Error::local(JOIN_SPENT.name, JOIN_SPENT.code, Outcome::Absent, message);
         return Err(Failure::ClientSetup { error, hint });
     }
     Ok(account)

@@ -54,7 +54,7 @@ async fn apply_pool(
 ) -> Result<PoolChange, Failure> {
     crate::commands::pool::check_pool_settings_supported(client, &wanted.spec).await?;
     let pool = wanted.name.clone();
-    let found = client.ask(GetPoolRequest { name: pool.clone(), read: None }).await;
+    let found = client.request(GetPoolRequest { name: pool.clone(), read: None }).await;
     let current = match found {
         Ok(answer) => answer.pool.unwrap_or_default(),
         Err(error) if error.code() == tonic::Code::NotFound => {

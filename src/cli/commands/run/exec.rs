@@ -142,7 +142,7 @@ pub(super) fn find_and_hold_lease_blocking(
 /// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next
 /// command.
 pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
-    if !lease.key().secret.is_visit() && (lease.standing().held_until.is_none() || began.elapsed() > MAX_RENEWAL_AGE) {
+    if !lease.key().secret.is_visit() && (lease.status().held_until.is_none() || began.elapsed() > MAX_RENEWAL_AGE) {
         let _ = tokio::time::timeout(CLEANUP_TIMEOUT, client.renew(lease.key(), None)).await;
     }
 }

@@ -152,7 +152,7 @@ async fn wait_for_grace_period_end(grace_period: &mut Option<Pin<Box<impl Future
 /// Waits until the lease ends or the job is known to be gone, and returns the failure to report.
 pub(crate) async fn wait_until_lost(lease: &mut Lease) -> Failure {
     loop {
-        let standing = lease.standing();
+        let standing = lease.status();
         if let Some(ended) = standing.ended {
             let why = remuda_wire::state_reasons::with(&ended.reason, &ended.detail);
             let message = format!("the lease of {} ended before the job: {why}", lease.worker());

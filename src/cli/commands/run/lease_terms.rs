@@ -52,7 +52,7 @@ impl LeaseTerms {
     /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
     async fn fetch_pool_spec(&self) -> Option<PoolSpec> {
         let request = GetPoolRequest { name: self.pool.clone(), read: None };
-        timeout(limits::REQUEST_TIMEOUT, self.client.ask(request)).await.ok()?.ok()?.pool?.spec
+        timeout(limits::REQUEST_TIMEOUT, self.client.request(request)).await.ok()?.ok()?.pool?.spec
     }
 
     async fn fetch_lease_settings(&self) -> Option<LeaseSettings> {
@@ -102,7 +102,7 @@ impl LeaseTerms {
     pub(super) async fn explain_expiry<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
         let explained = async |error: Error| {
             let message = self.append_expiry_note(error.message().to_owned()).await;
-            Error::own(error.reason(), error.code(), error.outcome(), message)
+            Error::local(error.reason(), error.code(), error.outcome(), message)
         };
         match result {
             Err(Failure::JobLost { message, reason }) => {
@@ -163,7 +163,7 @@ fn truncate_to_seconds(time: Duration) -> Duration {
 /// Returns the failure to report if the cluster says that someone stopped the job.
 pub(super) async fn failure_if_job_stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
     let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
-    let job = timeout(limits::REQUEST_TIMEOUT, client.ask(request)).await.ok()?.ok()?.job?;
+    let job = timeout(limits::REQUEST_TIMEOUT, client.request(request)).await.ok()?.ok()?.job?;
     let message = remuda_daemon::escape::line(&crate::commands::jobs::describe_job_ending(&job)).into_owned();
     (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })
 }

@@ -135,7 +135,7 @@ async fn return_workers(
 ) -> Result<(), Failure> {
     let mut returned = Ok(());
     for CommandLease { lease, granted, .. } in leases {
-        let has_ended = lease.standing().ended.is_some();
+        let has_ended = lease.status().ended.is_some();
         if has_ended && !granted.commands_disabled {
             continue;
         }
@@ -172,7 +172,7 @@ async fn run_with_lease_files(
 async fn fetch_missing_metadata(client: &Client, granted: &mut v1::Lease) -> Result<(), Failure> {
     if granted.worker_labels.is_empty() && granted.worker_annotations.is_empty() {
         let request = v1::GetWorkerRequest { name: granted.worker.clone(), ..Default::default() };
-        let worker = client.ask(request).await?.worker.unwrap_or_default();
+        let worker = client.request(request).await?.worker.unwrap_or_default();
         granted.worker_labels = worker.labels;
         granted.worker_annotations = worker.annotations;
     }

@@ -68,7 +68,7 @@ impl JobReader {
     /// Fetches the job's current record, or returns `None` if the cluster cannot provide it.
     pub(super) async fn job(&self) -> Option<Job> {
         let request = GetJobRequest { worker: self.key.worker.to_string(), epoch: self.key.epoch, read: None };
-        self.client.ask(request).await.ok()?.job
+        self.client.request(request).await.ok()?.job
     }
 
     /// Returns `true` if a call failed because the job was lost together with its host.
@@ -135,7 +135,7 @@ impl JobReader {
                     return Err(cause.into());
                 }
                 let message = format!("{host} has the output but does not answer{how}");
-                return Err(Error::own(
+                return Err(Error::local(
                     reason::UNREACHABLE,
                     tonic::Code::Unavailable,
                     remuda_client::Outcome::Absent,
@@ -190,5 +190,5 @@ fn require_commands(job: Job) -> Result<Job, Failure> {
     let message =
         format!("{} has no output, because its worker {} runs no commands", job.job_id, short_name(&job.worker));
     let reason = reasons::COMMANDS_DISABLED;
-    Err(Error::own(reason.name, reason.code, remuda_client::Outcome::Absent, message).into())
+    Err(Error::local(reason.name, reason.code, remuda_client::Outcome::Absent, message).into())
 }

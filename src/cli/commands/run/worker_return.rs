@@ -46,7 +46,7 @@ pub(super) async fn return_worker(
     let result = result.into();
     let mut begun = pin!(async {
         match result {
-            Some((outcome, exit_code)) => client.begin_return_of(lease.key(), outcome, exit_code).await,
+            Some((outcome, exit_code)) => client.begin_return_with_exit_code(lease.key(), outcome, exit_code).await,
             None => client.return_unused_or(lease.key(), JobOutcome::Failure).await,
         }
     });

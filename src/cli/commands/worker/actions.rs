@@ -154,7 +154,7 @@ async fn send_action_to_workers(
         match action.send(client, &name, args).await {
             Ok(answer) => responses.push(answer),
             // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
-            Err(error) if !error.said_by_cluster() => return Ok((responses, Some(error.into()))),
+            Err(error) if !error.is_from_cluster() => return Ok((responses, Some(error.into()))),
             Err(error) if first.is_none() => first = Some(error.into()),
             Err(error) => streams::print_note(format_args!("error: {}", error.message())),
         }
@@ -182,7 +182,7 @@ async fn resolve_target_workers(
     for name in &args.workers {
         let name = names::resolve_worker(client, name).await?.to_string();
         if args.workers.len() > 1 {
-            client.ask(GetWorkerRequest { name: name.clone(), read: None }).await?;
+            client.request(GetWorkerRequest { name: name.clone(), read: None }).await?;
         }
         names.insert(name);
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{AccessToken, Client, From, Patience, WatchOptions};
+use remuda_client::{AccessToken, Client, WatchStart, CallOptions, WatchOptions};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -120,8 +120,8 @@ async fn a_hint_in_an_error_does_not_lead_into_another_cluster() {
     let client = Client::new([remote.url()]).unwrap();
     client.write(return_request()).await.unwrap();
     lose_leader(&remote, "remote", &local.url());
-    let patience = Patience { attempts: 3, ..Patience::default() };
-    assert!(client.write_with(patience, return_request()).await.unwrap_err().is("NO_LEADER"));
+    let call_options = CallOptions { attempts: 3, ..CallOptions::default() };
+    assert!(client.write_with(call_options, return_request()).await.unwrap_err().is("NO_LEADER"));
     assert_eq!((write_count(&remote), write_count(&local)), (4, 0));
 }
 
@@ -130,7 +130,7 @@ async fn a_watch_does_not_resume_in_another_cluster() {
     let local = member_of("local", "").await;
     let remote = member_of("remote", &local.url()).await;
     let client = Client::new([remote.url()]).unwrap();
-    let mut changes = client.watch(WatchOptions { from: From::Revision(1), ..Default::default() });
+    let mut changes = client.watch(WatchOptions { from: WatchStart::Revision(1), ..Default::default() });
     for _ in 0..3 {
         changes.next().await.unwrap().unwrap();
     }
@@ -142,7 +142,7 @@ async fn concurrent_calls_share_one_check_of_the_leader() {
     let leader = member_of("remote", "").await;
     let follower = member_of("remote", &leader.url()).await;
     let client = Client::new([follower.url()]).unwrap();
-    client.ask(v1::GetTimeRequest {}).await.unwrap();
+    client.request(v1::GetTimeRequest {}).await.unwrap();
     let mut calls = JoinSet::new();
     for _ in 0..20 {
         let client = client.clone();
@@ -178,7 +178,7 @@ async fn configured_endpoints_of_two_clusters_are_not_mixed() {
         if write_count(&one) > 0 { (&one, "one", &other) } else { (&other, "other", &one) };
     assert_eq!((write_count(chosen), write_count(ignored)), (4, 0));
     lose_leader(chosen, cluster, "");
-    client.write_with(Patience { attempts: 3, ..Patience::default() }, return_request()).await.unwrap_err();
+    client.write_with(CallOptions { attempts: 3, ..CallOptions::default() }, return_request()).await.unwrap_err();
     assert_eq!(write_count(ignored), 0);
 }
 
@@ -201,6 +201,6 @@ async fn a_replica_of_the_old_cluster_does_not_keep_a_new_client_from_the_restor
     lose_leader(&stale, "old", "");
     let restored = member_of("restored", "").await;
     let client = Client::new([stale.url(), restored.url()]).unwrap();
-    let patience = Patience { first: Some(stale.url()), attempts: 2, ..Patience::default() };
-    assert_eq!(client.ask_with(patience, v1::GetTimeRequest {}).await.unwrap().url, restored.url());
+    let call_options = CallOptions { first: Some(stale.url()), attempts: 2, ..CallOptions::default() };
+    assert_eq!(client.request_with(call_options, v1::GetTimeRequest {}).await.unwrap().url, restored.url());
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client, From, Part, WatchOptions};
+use remuda_client::{Acquire, Client, WatchStart, WatchItem, WatchOptions};
 use tokio::task::JoinSet;
 
 use crate::fake::{Replica, header};
@@ -34,7 +34,7 @@ async fn waiting_acquires_do_not_block_renewals_returns_or_cancels() {
     until("as many to wait as a connection takes", || a.scripts.acquire.seen().len() >= CALLS_PER_CONNECTION).await;
 
     let held = client.hold(key(WORKER));
-    until("a renewal", || held.standing().held_until.is_some()).await;
+    until("a renewal", || held.status().held_until.is_some()).await;
     let returned =
         tokio::time::timeout(Duration::from_secs(5), client.begin_return(held.key(), v1::JobOutcome::Success));
     assert_eq!(returned.await.expect("returned in time").expect("returned"), "r");
@@ -61,22 +61,22 @@ async fn unread_watches_do_not_block_other_calls() {
     });
     grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap();
-    let options = || WatchOptions { from: From::Revision(1), no_follow: true, ..Default::default() };
+    let options = || WatchOptions { from: WatchStart::Revision(1), no_follow: true, ..Default::default() };
     let mut unread = Vec::new();
     let short = Duration::from_secs(5);
     for _ in 0..5 {
         let mut changes = client.watch(options());
         let first = tokio::time::timeout(short, changes.next()).await.expect("no watch holds up the next one");
-        assert!(matches!(first, Some(Ok(Part::Bookmark { revision: 1, .. }))));
+        assert!(matches!(first, Some(Ok(WatchItem::Bookmark { revision: 1, .. }))));
         unread.push(changes);
     }
     let held = client.hold(key(WORKER));
-    until("a renewal", || held.standing().held_until.is_some()).await;
-    tokio::time::timeout(short, client.ask(v1::GetTimeRequest {})).await.expect("in time").expect("answered");
+    until("a renewal", || held.status().held_until.is_some()).await;
+    tokio::time::timeout(short, client.request(v1::GetTimeRequest {})).await.expect("in time").expect("answered");
     let mut changes = client.watch(options());
     for expected in 1..=PARTS {
         let part = tokio::time::timeout(short, changes.next()).await.expect("another watch goes on");
-        assert!(matches!(part, Some(Ok(Part::Bookmark { revision, .. })) if revision == expected));
+        assert!(matches!(part, Some(Ok(WatchItem::Bookmark { revision, .. })) if revision == expected));
     }
     assert_eq!(a.scripts.watch.seen().len(), unread.len() + 1, "none had to be opened again");
 }

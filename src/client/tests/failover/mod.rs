@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Client, Outcome, Patience};
+use remuda_client::{Client, Outcome, CallOptions};
 use tokio::net::TcpSocket;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -19,8 +19,8 @@ fn dead_endpoint() -> (TcpSocket, String) {
     (socket, url)
 }
 
-fn try_first(url: String) -> Patience {
-    Patience { first: Some(url), ..Patience::default() }
+fn try_first(url: String) -> CallOptions {
+    CallOptions { first: Some(url), ..CallOptions::default() }
 }
 
 #[tokio::test]
@@ -36,8 +36,8 @@ async fn the_first_retries_of_an_election_do_not_wait_for_the_suggested_delay() 
         Err(Status::with_error_details(Code::Unavailable, "no leader", details))
     });
     // Five suggested delays would take at least 1.25 seconds, even after capping and jitter.
-    let patience = Patience::within(Duration::from_millis(1_250));
-    Client::new([replica.url()]).unwrap().ask_with(patience, v1::GetTimeRequest {}).await.unwrap();
+    let call_options = CallOptions::within(Duration::from_millis(1_250));
+    Client::new([replica.url()]).unwrap().request_with(call_options, v1::GetTimeRequest {}).await.unwrap();
 }
 
 #[tokio::test]

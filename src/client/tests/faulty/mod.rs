@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Client, Error, Outcome, Patience, WatchOptions};
+use remuda_client::{Client, Error, Outcome, CallOptions, WatchOptions};
 use tokio::net::TcpListener;
 use tonic::Code;
 
@@ -41,7 +41,7 @@ fn fall_behind(replica: &Replica) {
 /// Sends a waiting acquire to `first`, and returns the URL of the replica that grants it.
 async fn acquire(client: &Client, first: String) -> Result<String, Error> {
     let wait = Some(prost_types::Duration { seconds: 3_600, nanos: 0 });
-    let timeouts = Patience { first: Some(first), ..Patience::waiting(NEVER) };
+    let timeouts = CallOptions { first: Some(first), ..CallOptions::waiting(NEVER) };
     let acquiring = client.write_with(timeouts, v1::AcquireWorkerRequest { wait, ..Default::default() });
     Ok(tokio::time::timeout(Duration::from_secs(60), acquiring).await.expect("the call moves on")?.url)
 }
@@ -54,9 +54,9 @@ async fn reads_writes_and_watches_leave_a_frozen_replica() {
     let client = || Client::new([frozen.clone(), healthy.url()]).unwrap();
     assert_eq!(acquire(&client(), frozen.clone()).await.unwrap(), healthy.url());
 
-    let timeouts = Patience { first: Some(frozen.clone()), ..Patience::waiting(NEVER) };
+    let timeouts = CallOptions { first: Some(frozen.clone()), ..CallOptions::waiting(NEVER) };
     let reader = client();
-    let read = tokio::time::timeout(Duration::from_secs(60), reader.ask_with(timeouts, v1::GetTimeRequest {})).await;
+    let read = tokio::time::timeout(Duration::from_secs(60), reader.request_with(timeouts, v1::GetTimeRequest {})).await;
     assert_eq!(read.expect("the read moves on").unwrap().url, healthy.url());
 
     let watcher = client();

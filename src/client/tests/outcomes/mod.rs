@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client, Outcome, Patience, WorkerReturnError};
+use remuda_client::{Acquire, Client, Outcome, CallOptions, WorkerReturnError};
 use tonic::{Code, Status};
 
 use crate::fake::{Replica, header};
@@ -25,11 +25,11 @@ async fn write_has_unknown_outcome_after_a_transport_error() {
         (Code::Unauthenticated, Outcome::Absent),
     ] {
         a.scripts.return_worker.set(move |_, _| Err(Status::new(code, "not of a replica")));
-        let patience = || Patience::within(Duration::from_millis(200));
-        let failed = client.write_with(patience(), return_request()).await.unwrap_err();
-        assert_eq!((failed.outcome(), failed.said_by_cluster()), (outcome, false), "{failed:?}");
+        let call_options = || CallOptions::within(Duration::from_millis(200));
+        let failed = client.write_with(call_options(), return_request()).await.unwrap_err();
+        assert_eq!((failed.outcome(), failed.is_from_cluster()), (outcome, false), "{failed:?}");
         a.scripts.list_pools.set(move |_, _| Err(Status::new(code, "not of a replica")));
-        let failed = client.ask_with(patience(), v1::ListPoolsRequest::default()).await.unwrap_err();
+        let failed = client.request_with(call_options(), v1::ListPoolsRequest::default()).await.unwrap_err();
         assert_eq!(failed.outcome(), Outcome::Absent, "a read has no effect: {failed:?}");
     }
 }

@@ -136,7 +136,7 @@ fn serve_as(listener: TcpListener, agent: Agent) -> Agent {
 async fn acquire(client: &Client) -> (Lease, Vec<WorkerId>) {
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(30));
     let mut given_up = Vec::new();
-    let acquired = client.acquire_in_reach(&asked, |worker| given_up.push(worker.clone()));
+    let acquired = client.acquire_reachable(&asked, |worker| given_up.push(worker.clone()));
     let lease = tokio::time::timeout(Duration::from_secs(15), acquired).await.expect("in time").expect("acquired");
     (lease, given_up)
 }
@@ -181,7 +181,7 @@ fn url(address: impl std::fmt::Display) -> String {
 async fn acquire_any(a: &Replica, client: &Client, pool: &str) -> (Vec<String>, Vec<String>, Vec<(String, i32)>) {
     let asked = Acquire::new(pool, "j".parse().unwrap()).wait(Duration::from_secs(30));
     let mut given_up = Vec::new();
-    let acquired = client.acquire_answering(&asked, 1, |worker| given_up.push(worker.bare().to_owned()));
+    let acquired = client.acquire_preferring_reachable(&asked, 1, |worker| given_up.push(worker.bare().to_owned()));
     let held = tokio::time::timeout(Duration::from_secs(15), acquired).await.expect("in time").expect("acquired");
     let kept = held.iter().map(|(key, granted)| {
         assert_eq!((key.worker.as_str(), key.epoch), (granted.worker.as_str(), granted.epoch));
@@ -260,7 +260,7 @@ async fn a_lease_that_ends_while_its_agent_is_waited_for_is_not_handed_out() {
         Ok(v1::RenewLeasesResponse { header: header(3), results })
     });
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
-    let ended = client.acquire_answering(&asked, 2, |_| {}).await.expect_err("one has ended");
+    let ended = client.acquire_preferring_reachable(&asked, 2, |_| {}).await.expect_err("one has ended");
     assert_eq!((ended.reason(), ended.outcome()), ("LEASE_ENDED", Outcome::Absent));
     let returned: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|request| request.worker).collect();
     assert_eq!(returned, [W1], "the other is not left behind");
@@ -274,7 +274,7 @@ async fn renews_leases_while_checking_many_agents() {
     // No single response is slow, but together they take a while.
     let _agent = serve_as(listener, Agent { response_delay: Duration::from_millis(150), ..Agent::default() });
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
-    let held = client.acquire_answering(&asked, 6, |_| {}).await.unwrap();
+    let held = client.acquire_preferring_reachable(&asked, 6, |_| {}).await.unwrap();
     assert_eq!(held.len(), 6);
     assert!(a.scripts.renew.seen().len() > 1, "not only at the end");
 }

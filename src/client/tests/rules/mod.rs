@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Client, Patience};
+use remuda_client::{Client, CallOptions};
 use serde_json::Value;
 use tonic::{Code, Status};
 
@@ -47,9 +47,9 @@ async fn client_follows_the_shared_retry_rules() {
         // A call without a final response would run until its deadline, which could interrupt the last attempt. Limit
         // the attempts instead.
         let attempts = if ends["attempts"].is_null() { 4 } else { u32::MAX };
-        let patience = Patience { attempts, ..Patience::within(Duration::from_secs(20)) };
+        let call_options = CallOptions { attempts, ..CallOptions::within(Duration::from_secs(20)) };
         let request = v1::ReturnWorkerRequest { epoch: rule["epoch"].as_u64().unwrap_or(0), ..return_request() };
-        let ended = client.write_with(patience, request).await;
+        let ended = client.write_with(call_options, request).await;
         let actual = ended.err().map(|error| (error.reason().to_owned(), error.outcome().to_string()));
         let expected = ends["reason"].as_str().zip(ends["outcome"].as_str());
         assert_eq!(actual.as_ref().map(|(reason, outcome)| (reason.as_str(), outcome.as_str())), expected, "{name}");

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client, Outcome, Patience};
+use remuda_client::{Acquire, Client, Outcome, CallOptions};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -26,14 +26,14 @@ fn script_returns_by_worker(replica: &Replica) {
 /// Returns `CALLS` workers concurrently, and checks that each call gets its own response.
 async fn return_all(client: &Client) {
     // Fetch the log time first, so that the calls do not wait for it separately and can be batched.
-    client.ask(v1::GetTimeRequest {}).await.expect("answered");
+    client.request(v1::GetTimeRequest {}).await.expect("answered");
     let mut calls = JoinSet::new();
     for number in 0..CALLS {
         let client = client.clone();
         calls.spawn(async move {
             let worker = format!("pools/ci/workers/w-{number}");
             let request = v1::ReturnWorkerRequest { worker: worker.clone(), ..Default::default() };
-            let answered = client.write_with(Patience::default(), request).await.expect("answered");
+            let answered = client.write_with(CallOptions::default(), request).await.expect("answered");
             assert_eq!(answered.answer.return_name, format!("{worker}/returns/1"));
             assert_eq!(answered.answer.header.map(|header| (header.revision, header.term)), Some((5, 1)));
             answered.attempt
@@ -71,7 +71,7 @@ async fn callers_woken_together_batch_their_next_calls() {
     let a = Replica::start().await;
     script_returns_by_worker(&a);
     let client = Client::new([a.url()]).unwrap().streamed();
-    client.ask(v1::GetTimeRequest {}).await.expect("answered");
+    client.request(v1::GetTimeRequest {}).await.expect("answered");
     let mut callers = JoinSet::new();
     for caller in 0..CALLERS {
         let client = client.clone();
@@ -117,7 +117,7 @@ async fn streamed_error_matches_the_unary_error() {
     let alone = client.write(request()).await.unwrap_err();
     let streamed = client.streamed().write(request()).await.unwrap_err();
     assert_eq!(format!("{alone:?}"), format!("{streamed:?}"));
-    assert!(streamed.is("STALE_LEASE") && streamed.said_by_cluster() && streamed.outcome() == Outcome::Absent);
+    assert!(streamed.is("STALE_LEASE") && streamed.is_from_cluster() && streamed.outcome() == Outcome::Absent);
     assert_eq!(streamed.fact("current_token"), Some("8"));
 }
 
@@ -138,7 +138,7 @@ async fn a_lease_is_acquired_and_claimed_on_the_stream() {
     let client = Client::new([a.url()]).unwrap().streamed();
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(std::time::Duration::from_secs(20));
     let lease = client.acquire(&asked).await.unwrap();
-    assert!(lease.epoch() == 9 && lease.standing().held_until.is_some(), "{lease:?}");
+    assert!(lease.epoch() == 9 && lease.status().held_until.is_some(), "{lease:?}");
     assert_eq!(*a.scripts.messages.lock().unwrap(), [1, 1]);
     let id = a.scripts.acquire.seen()[0].request.clone().unwrap().request_id;
     assert!(!id.contains('/'), "{id}: a waiting acquire must use an id outside the sequence");
@@ -149,11 +149,11 @@ async fn a_call_whose_caller_has_given_up_is_not_sent() {
     let a = Replica::start().await;
     script_returns_by_worker(&a);
     let client = Client::new([a.url()]).unwrap().streamed();
-    client.ask(v1::GetTimeRequest {}).await.expect("answered");
+    client.request(v1::GetTimeRequest {}).await.expect("answered");
     let returning = |worker: &str| {
         let request = v1::ReturnWorkerRequest { worker: worker.to_owned(), ..Default::default() };
         let client = client.clone();
-        async move { client.write_with(Patience::default(), request).await.map(drop) }
+        async move { client.write_with(CallOptions::default(), request).await.map(drop) }
     };
     returning("pools/ci/workers/first").await.expect("answered");
     // The test has one thread and does not yield here, so the call is queued but the transport has not taken it yet.

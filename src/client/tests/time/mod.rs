@@ -40,7 +40,7 @@ async fn paused_client_refreshes_log_time_and_retries() {
         });
         let paused = async || {
             let client = Client::new([a.url()]).unwrap();
-            client.ask(v1::GetTimeRequest {}).await.expect("answered");
+            client.request(v1::GetTimeRequest {}).await.expect("answered");
             client
         };
         let client = paused().await;
@@ -69,11 +69,11 @@ fn a_client_outlives_the_runtime_in_which_it_was_first_used() {
         let runtime: Runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let all = async {
-                client.ask(v1::GetTimeRequest {}).await.expect("answered");
+                client.request(v1::GetTimeRequest {}).await.expect("answered");
                 client.write(return_request()).await.expect("answered");
                 streamed.write(return_request()).await.expect("answered on a stream");
                 let lease = client.hold(LeaseKey { epoch, ..key(WORKER) });
-                until("a renewal", || lease.standing().held_until.is_some()).await;
+                until("a renewal", || lease.status().held_until.is_some()).await;
             };
             tokio::time::timeout(Duration::from_secs(8), all).await.expect("the client works in each runtime");
         });

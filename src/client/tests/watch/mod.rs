@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::fake::{Replica, error, header};
 use remuda_client::wire::v1;
-use remuda_client::{Client, From, Part, WatchOptions};
+use remuda_client::{Client, WatchStart, WatchItem, WatchOptions};
 use tonic::{Code, Status};
 
 fn events(revision: u64) -> Result<v1::WatchEventsResponse, Status> {
@@ -26,17 +26,17 @@ fn bookmark(revision: u64) -> Result<v1::WatchEventsResponse, Status> {
     })
 }
 
-fn options(from: From, no_follow: bool) -> WatchOptions {
+fn options(from: WatchStart, no_follow: bool) -> WatchOptions {
     WatchOptions { from, no_follow, ..Default::default() }
 }
 
-async fn next(changes: &mut remuda_client::Changes) -> Option<Result<Part, remuda_client::Error>> {
+async fn next(changes: &mut remuda_client::WatchStream) -> Option<Result<WatchItem, remuda_client::Error>> {
     tokio::time::timeout(Duration::from_secs(10), changes.next()).await.expect("the watch goes on")
 }
 
-fn revision(part: Option<Result<Part, remuda_client::Error>>) -> u64 {
+fn revision(part: Option<Result<WatchItem, remuda_client::Error>>) -> u64 {
     match part {
-        Some(Ok(Part::Events { events, .. })) => events[0].revision,
+        Some(Ok(WatchItem::Events { events, .. })) => events[0].revision,
         other => panic!("expected events, got {other:?}"),
     }
 }
@@ -54,11 +54,11 @@ async fn broken_stream_resumes_at_another_replica_with_the_last_token() {
         });
     }
     let client = Client::new([a.url(), b.url()]).unwrap();
-    let mut changes = client.watch(options(From::Revision(5), false));
+    let mut changes = client.watch(options(WatchStart::Revision(5), false));
     for expected in [5, 6, 7] {
         assert_eq!(revision(next(&mut changes).await), expected);
     }
-    assert!(matches!(next(&mut changes).await, Some(Ok(Part::Bookmark { revision: 9, .. }))));
+    assert!(matches!(next(&mut changes).await, Some(Ok(WatchItem::Bookmark { revision: 9, .. }))));
     assert_eq!(changes.token(), Some("t9"));
     let at_a = a.scripts.watch.seen();
     let at_b = b.scripts.watch.seen();
@@ -72,7 +72,7 @@ async fn compacted_revision_ends_the_watch_with_an_error() {
     let a = Replica::start().await;
     a.scripts.watch.set(|_, _| Err(error(Code::OutOfRange, "REVISION_COMPACTED", "absent")));
     let client = Client::new([a.url()]).unwrap();
-    let mut changes = client.watch(options(From::Revision(1), false));
+    let mut changes = client.watch(options(WatchStart::Revision(1), false));
     let failed = next(&mut changes).await.expect("an error").expect_err("an error");
     assert!(failed.is("REVISION_COMPACTED"));
     assert!(next(&mut changes).await.is_none(), "and nothing follows");
@@ -87,7 +87,7 @@ async fn watch_from_now_keeps_its_start_revision_when_the_stream_breaks() {
         _ => Ok(vec![events(42)]),
     });
     let client = Client::new([a.url()]).unwrap();
-    let mut changes = client.watch(options(From::Now, false));
+    let mut changes = client.watch(options(WatchStart::Now, false));
     assert_eq!(revision(next(&mut changes).await), 42);
     let starts: Vec<_> = a.scripts.watch.seen().iter().map(|r| r.start_revision).collect();
     assert_eq!(starts, [42, 42]);
@@ -102,7 +102,7 @@ async fn a_slow_consumer_resumes_after_what_it_got() {
         _ => Ok(vec![events(6)]),
     });
     let client = Client::new([a.url()]).unwrap();
-    let mut changes = client.watch(options(From::Revision(5), false));
+    let mut changes = client.watch(options(WatchStart::Revision(5), false));
     assert_eq!(revision(next(&mut changes).await), 5);
     assert_eq!(revision(next(&mut changes).await), 6);
 }
@@ -116,7 +116,7 @@ async fn resumes_a_stream_that_broke_while_the_caller_was_idle() {
     });
     let client = Client::new([a.url()]).unwrap();
     let give_up = Duration::from_secs(2);
-    let mut changes = client.watch(WatchOptions { give_up: Some(give_up), ..options(From::Revision(5), false) });
+    let mut changes = client.watch(WatchOptions { give_up: Some(give_up), ..options(WatchStart::Revision(5), false) });
     assert_eq!(revision(next(&mut changes).await), 5);
     // Sleep past the retry timeout, to check that time spent not reading does not count toward it.
     tokio::time::sleep(give_up + Duration::from_millis(50)).await;
@@ -128,9 +128,9 @@ async fn watch_with_no_follow_ends() {
     let a = Replica::start().await;
     a.scripts.watch.set(|_, _| Ok(vec![events(5), bookmark(8)]));
     let client = Client::new([a.url()]).unwrap();
-    let mut changes = client.watch(options(From::Revision(1), true));
+    let mut changes = client.watch(options(WatchStart::Revision(1), true));
     assert_eq!(revision(next(&mut changes).await), 5);
-    assert!(matches!(next(&mut changes).await, Some(Ok(Part::Bookmark { revision: 8, .. }))));
+    assert!(matches!(next(&mut changes).await, Some(Ok(WatchItem::Bookmark { revision: 8, .. }))));
     assert!(next(&mut changes).await.is_none());
 }
 
@@ -148,9 +148,9 @@ async fn interrupted_worker_listing_restarts_and_is_marked_as_first() {
         }
     });
     let client = Client::new([a.url()]).unwrap();
-    let mut changes = client.watch(options(From::Workers, false));
+    let mut changes = client.watch(options(WatchStart::Workers, false));
     let mut firsts = Vec::new();
-    while let Some(Ok(Part::Workers { workers, first })) = next(&mut changes).await {
+    while let Some(Ok(WatchItem::Workers { workers, first })) = next(&mut changes).await {
         firsts.push((workers.len(), first));
     }
     assert_eq!(firsts, [(2, true), (1, false), (3, true)]);
@@ -175,9 +175,9 @@ async fn revision_split_across_messages_is_delivered_whole() {
         _ => Ok(vec![part(0, true), part(1, true), part(2, false), events(6)]),
     });
     let client = Client::new([a.url()]).unwrap();
-    let mut changes = client.watch(options(From::Revision(5), false));
+    let mut changes = client.watch(options(WatchStart::Revision(5), false));
     match next(&mut changes).await {
-        Some(Ok(Part::Events { events, token })) => {
+        Some(Ok(WatchItem::Events { events, token })) => {
             assert_eq!(events.iter().map(|event| event.ordinal).collect::<Vec<_>>(), [0, 1, 2]);
             assert_eq!(token, "t5");
         }

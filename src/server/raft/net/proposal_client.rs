@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
-use remuda_transport::calls::{Answer, CallStream, Rules, Standing};
+use remuda_transport::calls::{Answer, CallStream, Rules, StreamState};
 use remuda_wire::raft::v1 as peer;
 
 use super::channel::PeerClient;
@@ -40,11 +40,11 @@ impl Proposals {
     ) -> Result<Option<Answer<peer::ProposalAnswer>>, String> {
         let mut current = self.0.lock();
         let stream =
-            match current.as_ref().filter(|(to, _)| *to == leader).map(|(_, stream)| (stream.standing(), stream)) {
-                Some((Standing::Open, stream)) => stream,
+            match current.as_ref().filter(|(to, _)| *to == leader).map(|(_, stream)| (stream.state(), stream)) {
+                Some((StreamState::Open, stream)) => stream,
                 // The leader cannot have been upgraded since, because a restarted replica leads in a different term.
-                Some((Standing::Unserved, _)) => return Ok(None),
-                Some((Standing::Ended, _)) | None => &current.insert((leader, open(peer_client()?))).1,
+                Some((StreamState::Unserved, _)) => return Ok(None),
+                Some((StreamState::Ended, _)) | None => &current.insert((leader, open(peer_client()?))).1,
             };
         let size = proposal.encoded_len();
         let Ok(answer) = stream.send(|tag| Ok::<_, Infallible>((peer::Proposal { tag, ..proposal }, size)));

@@ -82,6 +82,6 @@ async fn replace_leader(cluster: &mut Cluster, upgraded: &[usize], settings: &[&
 }
 
 async fn term(cluster: &Cluster) -> Result<u64> {
-    let response = cluster.client.ask(v1::ListPoolsRequest::default()).await?;
+    let response = cluster.client.request(v1::ListPoolsRequest::default()).await?;
     Ok(response.header.context("the response has no header")?.term)
 }

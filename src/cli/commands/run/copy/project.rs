@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use remuda_client::execution::Execution;
-use remuda_client::{Client, Error, Lease, LeaseKey, Outcome, Patience, reason};
+use remuda_client::{Client, Error, Lease, LeaseKey, Outcome, CallOptions, reason};
 use remuda_transfer::project::{self, Progress, Sent, Source, Wanted, is_in_git_directory};
 use remuda_transfer::{Report, shown};
 use remuda_wire::agent::v1::file_copy::Direction;
@@ -230,7 +230,7 @@ pub(in crate::commands::run) fn print_progress(lease: &Lease, what: &str) {
 async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
     let request = GetPoolRequest { name: lease.worker().pool().to_owned(), read: None };
     let pool = client
-        .ask_with(Patience::once(limits::PROGRESS_INTERVAL), request)
+        .request_with(CallOptions::once(limits::PROGRESS_INTERVAL), request)
         .await
         .ok()
         .and_then(|response| response.answer.pool);
@@ -240,7 +240,7 @@ async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
 fn agent_too_old_error(lease: &Lease) -> Failure {
     let message =
         format!("the agent of {} runs an earlier release, which supports neither projects nor --fetch", lease.worker());
-    Error::own(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
+    Error::local(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
 }
 
 /// Formats the first few of the paths that a worker has reported, each followed by `suffix`.
