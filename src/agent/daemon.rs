@@ -22,7 +22,7 @@ use anyhow::Context as _;
 use futures_util::future::join_all;
 use remuda_client::{AccessToken, Client, ClientBuilder, transport_is_private};
 use remuda_daemon::parent;
-use remuda_transport::{CANCELLED_CALLS, Door, Fingerprint, Protocol, make};
+use remuda_transport::{CANCELLED_CALLS, Acceptor, Fingerprint, Protocol, make};
 use remuda_wire::agent::v1::execution_service_server::ExecutionServiceServer;
 use remuda_wire::agent::v1::output_service_server::OutputServiceServer;
 use remuda_wire::convert::agent::COMMANDS_CAPABILITY;
@@ -43,7 +43,7 @@ use crate::processes::stop_lease;
 use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
 use crate::worker::execution::{Executions, job_lost};
 use crate::worker::link::Link;
-use crate::worker::session::{Farewell, HostDescription, Joining, SessionManager, SessionStatus};
+use crate::worker::session::{RetirementAcks, HostDescription, Joining, SessionManager, SessionStatus};
 use crate::worker::state::Facts;
 use crate::worker::state_folder::{Identity, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, CleaningSlots, HostCleaner, Workers};
@@ -153,7 +153,7 @@ impl Agent {
         });
         let listener = TcpListener::bind(config.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {} (setting `listen`)", config.listen))?;
-        let (door, certificate) =
+        let (acceptor, certificate) =
             build_connection_acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
         let endpoint = config.execution_address(listener.local_addr()?);
         if let Some(templates) = context.cleaner.templates() {
@@ -174,7 +174,7 @@ impl Agent {
             commands: config.commands,
         };
         executions.resume().await;
-        let serving = serve_grpc_services(listener, door, executions, status.subscribe(), stop.clone())?;
+        let serving = serve_grpc_services(listener, acceptor, executions, status.subscribe(), stop.clone())?;
         let capabilities = host.capabilities();
         let mut missing_capabilities = capabilities.missing();
         if host.lacks_cpuset() {
@@ -203,7 +203,7 @@ impl Agent {
             describe_workers,
             joining: Joining::of(config),
             status,
-            farewell: Farewell::default(),
+            farewell: RetirementAcks::default(),
         };
         let finish_timeout = (config.on_stop == OnStop::Finish).then(|| Duration::from_secs(config.finish_seconds));
         Ok(Agent { host, workers, sessions, removed, leaving, closing, stop, serving, finish_timeout })
@@ -431,13 +431,13 @@ fn build_connection_acceptor(
     state_dir: &StateFolder,
     secure: bool,
     protocol: Protocol,
-) -> anyhow::Result<(Door, Option<Fingerprint>)> {
+) -> anyhow::Result<(Acceptor, Option<Fingerprint>)> {
     if !secure {
-        return Ok((Door::default(), None));
+        return Ok((Acceptor::default(), None));
     }
     let text = state_dir.certificate()?;
     let name = Path::new("the agent's certificate");
-    Ok((Door::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
+    Ok((Acceptor::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
 }
 
 /// Serves the metrics and the health checks at the `admin` address, if it is set.
@@ -455,8 +455,8 @@ async fn serve_admin_pages(
         Some(workers) => status.borrow().check_ready(&workers),
         None => Err("workers none: the agent is stopping".to_owned()),
     };
-    let (door, _) = build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
-    let bound = metrics::serve(address, door, Arc::clone(&context.metrics), ready, context.stop.clone()).await;
+    let (acceptor, _) = build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
+    let bound = metrics::serve(address, acceptor, Arc::clone(&context.metrics), ready, context.stop.clone()).await;
     let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;
     tracing::info!(%bound, "metrics served");
     Ok(())
@@ -465,7 +465,7 @@ async fn serve_admin_pages(
 /// Serves the execution, output, health and reflection services until `stop` is cancelled.
 fn serve_grpc_services(
     listener: TcpListener,
-    door: Door,
+    acceptor: Acceptor,
     executions: Executions,
     mut session: watch::Receiver<SessionStatus>,
     stop: CancellationToken,
@@ -490,7 +490,7 @@ fn serve_grpc_services(
         .add_service(reflection().build_v1alpha()?)
         .add_service(OutputServiceServer::new(executions.clone()))
         .add_service(ExecutionServiceServer::new(executions))
-        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), stop.clone().cancelled_owned());
+        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, acceptor), stop.clone().cancelled_owned());
     tokio::spawn(async move {
         loop {
             // Without a session, running executions continue, but the agent is not ready to accept new ones.

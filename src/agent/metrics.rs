@@ -19,7 +19,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use remuda_transport::Door;
+use remuda_transport::Acceptor;
 use remuda_wire::v1;
 use tokio_util::sync::CancellationToken;
 
@@ -202,7 +202,7 @@ fn probe_label(probe: &v1::Probe) -> &'static str {
 /// failed check if the agent is not ready.
 pub async fn serve(
     address: SocketAddr,
-    door: Door,
+    acceptor: Acceptor,
     metrics: Arc<Metrics>,
     ready: impl Fn() -> Result<(), String> + Clone + Send + Sync + 'static,
     stop: CancellationToken,
@@ -220,13 +220,13 @@ pub async fn serve(
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let door = door.clone();
+            let acceptor = acceptor.clone();
             let metrics = Arc::clone(&metrics);
             let ready = ready.clone();
             let stop = stop.clone();
             let serving = async move {
                 // The acceptor logs why it rejected the connection.
-                let Ok(connection) = door.take(stream).await else { return };
+                let Ok(connection) = acceptor.take(stream).await else { return };
                 let service = service_fn(move |request: Request<Incoming>| {
                     std::future::ready(Ok::<_, Infallible>(handle_request(&request, &metrics, &ready)))
                 });

@@ -143,7 +143,7 @@ impl Error {
         if let Some(error) = find_cause::<Self>(status) {
             return error.clone();
         }
-        if let Some(why) = remuda_transport::misfit(status) {
+        if let Some(why) = remuda_transport::tls_mismatch(status) {
             return Self::local(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
         }
         let details = status.get_error_details();

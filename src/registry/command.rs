@@ -21,7 +21,7 @@ use crate::model::job::{LiveJob, Visitor};
 use crate::model::lease::{JobOutcome, Renewal};
 use crate::model::plan::EncodedReceipt;
 use crate::model::pool::PoolSpec;
-use crate::model::worker::{RunStage, Then};
+use crate::model::worker::{RunStage, TargetState};
 use crate::scheduling::selector::{Labels, Selector};
 use crate::store::digest::Digest;
 use crate::time::Millis;
@@ -506,7 +506,7 @@ pub enum Operation {
         /// The time until the lease is ended. Zero corresponds to `--now`.
         within: Millis,
         /// The state that the worker moves to afterward.
-        then: Then,
+        then: TargetState,
     },
     /// Moves the worker to Maintenance, after its current lease or cleaning if it has one.
     Maintain {

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Each transition emits exactly one [`Fact::Worker`], in the log entry that made it.
+//! * Each transition emits exactly one [`EventKind::Worker`], in the log entry that made it.
 //! * Events contain no secrets and no hashes of secrets.
 
 mod display;
@@ -16,7 +16,7 @@ use crate::id::{
 };
 use crate::model::lease::Declaration;
 use crate::model::plan::Evidence;
-use crate::model::worker::{Cause, MaintenanceReason, RetiredReason, RunStage, StateKind, Step, Then, Verdict};
+use crate::model::worker::{Cause, MaintenanceReason, RetiredReason, RunStage, StateKind, Step, TargetState, Verdict};
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::sharing::Grounds;
 use crate::store::digest::Digest;
@@ -36,14 +36,14 @@ pub struct Event {
     /// so that a replay gives the same result even after the worker has changed or been removed.
     pub labels: Option<Arc<Labels>>,
     /// The change that the event describes.
-    pub fact: Fact,
+    pub fact: EventKind,
 }
 
 impl Event {
     /// Returns `true` if the event is about a worker that matches `selector`, or that matched it until this event.
     pub fn fits(&self, selector: &Selector) -> bool {
         let before = match &self.fact {
-            Fact::WorkerNoted { note: Note::LabelsChanged { before }, .. } => Some(before),
+            EventKind::WorkerNoted { note: Note::LabelsChanged { before }, .. } => Some(before),
             _ => None,
         };
         before.into_iter().chain(&self.labels).any(|labels| selector.matches(labels))
@@ -52,7 +52,7 @@ impl Event {
 
 /// A change in the registry that an event reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
-pub enum Fact {
+pub enum EventKind {
     /// A worker was registered, changed state or was removed.
     Worker(Box<WorkerMoved>),
     /// Something happened to a worker without changing its state.
@@ -331,7 +331,7 @@ pub enum Note {
         /// The time at which the lease is ended.
         deadline: LogTime,
         /// The state that the worker moves to afterward.
-        then: Then,
+        then: TargetState,
         /// The name of the actor that started the drain.
         actor: Arc<str>,
         /// The reason for the drain.
@@ -340,7 +340,7 @@ pub enum Note {
     /// An operator chose the state that the worker moves to after its current lease or cleaning.
     NextOrdered {
         /// The requested state.
-        then: Then,
+        then: TargetState,
         /// The name of the operator.
         actor: Arc<str>,
         /// The reason that the operator gave.
@@ -440,7 +440,7 @@ pub enum ReturnResult {
     /// The cleaning receipt was accepted, but the holder or its job had declared that the worker must not be reused.
     NotReused,
     /// The cleaning receipt was accepted, and the worker moved to the state that an operator had requested.
-    Diverted(Then),
+    Diverted(TargetState),
     /// The worker went to Maintenance because of a failure.
     Failed(MaintenanceReason),
     /// The worker's agent went silent.
@@ -487,3 +487,7 @@ impl WaiterEnd {
         }
     }
 }
+
+/// The former name of [`EventKind`].
+#[doc(hidden)]
+pub use EventKind as Fact;

@@ -46,7 +46,7 @@ pub use store::{digest, row, state, view};
 pub use apply::{Applied, ClockBehind, NewCluster, apply, apply_membership, renew};
 pub use command::Command;
 pub use due::{due, has_deadline};
-pub use event::{Event, Fact};
+pub use event::{Event, EventKind};
 pub use frame::{EncodedRequests, Frame, Request, RequestMark};
 pub use id::{
     AccountId, AgentId, ClientId, ClusterId, Identity, JobId, PoolId, ReceiptDigest, ReplicaId, RequestId, Revision,
@@ -60,3 +60,7 @@ pub use store::job_index::EndedJobFilter;
 pub use store::load::StateLoader;
 pub use store::state::{LoadError, State};
 pub use time::{LogTime, Millis};
+
+/// The former name of [`EventKind`].
+#[doc(hidden)]
+pub use event::EventKind as Fact;

@@ -21,7 +21,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_daemon::escape;
 use remuda_registry::Revision;
 use remuda_registry::limits::DIGEST_MARK_REVISIONS;
-use remuda_transport::{Connection, Door};
+use remuda_transport::{Connection, Acceptor};
 use remuda_wire::json::to_json;
 use remuda_wire::reasons;
 use serde::Deserialize;
@@ -56,8 +56,8 @@ pub struct Admin {
 }
 
 /// Serves the admin pages and the routes in `more` until the process exits or the replica closes.
-pub async fn serve(listener: TcpListener, door: Door, admin: Arc<Admin>, more: Router) {
-    let port = AdminListener(remuda_transport::incoming(listener, door).boxed());
+pub async fn serve(listener: TcpListener, acceptor: Acceptor, admin: Arc<Admin>, more: Router) {
+    let port = AdminListener(remuda_transport::incoming(listener, acceptor).boxed());
     let closing = admin.closing.clone();
     let router = Router::new()
         .route("/metrics", get(metrics))
@@ -284,8 +284,8 @@ mod tests {
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let door = Door::with_files(&cert, &key, Protocol::Http).unwrap();
-        tokio::spawn(serve(listener, door, Arc::new(admin), Router::new()));
+        let acceptor = Acceptor::with_files(&cert, &key, Protocol::Http).unwrap();
+        tokio::spawn(serve(listener, acceptor, Arc::new(admin), Router::new()));
         let command = MANUAL.lines().find(|line| line.starts_with("curl ")).expect("the manual says how");
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(command.replace("r1.example:7402", &address)).env("no_proxy", "*");

@@ -18,7 +18,7 @@ use std::sync::{Arc, Weak};
 
 use hashbrown::HashMap;
 use parking_lot::Mutex;
-use remuda_registry::{Event, Fact, Revision, SessionId, WaiterId, WorkerId};
+use remuda_registry::{Event, EventKind, Revision, SessionId, WaiterId, WorkerId};
 use tokio::sync::{Notify, watch};
 
 use crate::raft::{AppliedEntry, Sink};
@@ -231,9 +231,9 @@ impl Drop for Inbox {
 /// Returns the key whose subscribers `event` should wake, if there is one.
 fn subscription_key(event: &Event) -> Option<Key> {
     match &event.fact {
-        Fact::SessionOpened { replaced, .. } => replaced.map(Key::Session),
-        Fact::SessionEnded { session, .. } => Some(Key::Session(*session)),
-        Fact::WaiterEnded { waiter, .. } => Some(Key::Waiter(*waiter)),
+        EventKind::SessionOpened { replaced, .. } => replaced.map(Key::Session),
+        EventKind::SessionEnded { session, .. } => Some(Key::Session(*session)),
+        EventKind::WaiterEnded { waiter, .. } => Some(Key::Waiter(*waiter)),
         fact => fact.worker().cloned().map(Key::Worker),
     }
 }

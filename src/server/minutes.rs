@@ -22,7 +22,7 @@ use remuda_registry::limits::EVENTS_MAX;
 use remuda_registry::row;
 use remuda_registry::statistics::Durations;
 use remuda_registry::worker::{StateKind, Step};
-use remuda_registry::{Event, Fact, Millis, PoolId, Revision, State, Token};
+use remuda_registry::{Event, EventKind, Millis, PoolId, Revision, State, Token};
 use remuda_wire::convert::{duration, timestamp};
 use remuda_wire::v1;
 
@@ -97,7 +97,7 @@ impl PoolActivity {
         for event in events {
             let at = event.wall_ms / MINUTE_MS;
             match &event.fact {
-                Fact::Worker(moved) if moved.from != moved.to => {
+                EventKind::Worker(moved) if moved.from != moved.to => {
                     let change = i64::from(moved.to == Some(StateKind::Available))
                         - i64::from(moved.from == Some(StateKind::Available));
                     if change == 0 {
@@ -110,12 +110,12 @@ impl PoolActivity {
                         minute.waits.count(waited.copied().unwrap_or_default());
                     }
                 }
-                Fact::WaiterQueued { pool, .. } => self.minute(pool, at).waiting.step(1),
-                Fact::WaiterEnded { pool, .. } => self.minute(pool, at).waiting.step(-1),
-                Fact::ReturnEnded(ended) if ended.result == ReturnResult::Clean => {
+                EventKind::WaiterQueued { pool, .. } => self.minute(pool, at).waiting.step(1),
+                EventKind::WaiterEnded { pool, .. } => self.minute(pool, at).waiting.step(-1),
+                EventKind::ReturnEnded(ended) if ended.result == ReturnResult::Clean => {
                     self.minute(&ended.worker.pool, at).returns.count(ended.took);
                 }
-                Fact::PoolDeleted { pool, .. } => drop(self.0.remove(pool)),
+                EventKind::PoolDeleted { pool, .. } => drop(self.0.remove(pool)),
                 _ => {}
             }
         }
@@ -149,10 +149,10 @@ fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     let mut ended = None;
     for event in events.iter().rev() {
         match &event.fact {
-            Fact::WaiterEnded { end, waited, .. } => {
+            EventKind::WaiterEnded { end, waited, .. } => {
                 ended = end.granted().map(|(_, epoch)| (epoch, *waited)).or(ended);
             }
-            Fact::Worker(moved) if moved.step == Some(Step::Acquire) => {
+            EventKind::Worker(moved) if moved.step == Some(Step::Acquire) => {
                 let waited = moved.epoch.zip(ended).filter(|(epoch, (first, _))| epoch >= first);
                 found.extend(waited.map(|(epoch, (_, waited))| (epoch, waited)));
             }
@@ -360,13 +360,13 @@ mod tests {
 
     use super::*;
 
-    fn event(minute: u64, fact: Fact) -> Event {
+    fn event(minute: u64, fact: EventKind) -> Event {
         Event { at: LogTime(0), wall_ms: minute * MINUTE_MS, term: 1, labels: None, fact }
     }
 
     fn moved(minute: u64, from: StateKind, to: StateKind) -> Event {
         let acquired = to == StateKind::Busy;
-        let fact = Fact::Worker(Box::new(WorkerMoved {
+        let fact = EventKind::Worker(Box::new(WorkerMoved {
             worker: WorkerId::new("ci", "w-1"),
             step: acquired.then_some(Step::Acquire),
             from: Some(from),
@@ -400,7 +400,7 @@ mod tests {
             attempts: 1,
             took: Millis(took),
         };
-        event(minute, Fact::ReturnEnded(Box::new(ended)))
+        event(minute, EventKind::ReturnEnded(Box::new(ended)))
     }
 
     #[test]
@@ -408,14 +408,14 @@ mod tests {
         use StateKind::{Available, Busy, Cleaning};
         let pool = PoolId::from("ci");
         let mut counted = PoolActivity::default();
-        let wait = |waited| Fact::WaiterEnded {
+        let wait = |waited| EventKind::WaiterEnded {
             pool: pool.clone(),
             waiter: WaiterId(1),
             request: None,
             end: WaiterEnd::Granted { worker: WorkerId::new("ci", "w-1"), epoch: Token(7) },
             waited: Millis(waited),
         };
-        let queued = Fact::WaiterQueued { pool: pool.clone(), waiter: WaiterId(1), job: "j".into(), request: None };
+        let queued = EventKind::WaiterQueued { pool: pool.clone(), waiter: WaiterId(1), job: "j".into(), request: None };
         counted.add(&[moved(100, Available, Busy), moved(100, Available, Busy)]);
         counted.add(&[event(101, queued)]);
         counted.add(&[moved(102, Cleaning, Available), moved(102, Available, Busy), event(102, wait(1_500))]);
@@ -441,7 +441,7 @@ mod tests {
     fn each_lease_of_a_multi_worker_acquire_gets_its_wait_time() {
         let leased = |epoch| {
             let mut event = moved(1, StateKind::Available, StateKind::Busy);
-            if let Fact::Worker(moved) = &mut event.fact {
+            if let EventKind::Worker(moved) = &mut event.fact {
                 moved.epoch = Some(Token(epoch));
             }
             event
@@ -450,7 +450,7 @@ mod tests {
         let pool = PoolId::from("ci");
         let waiter = WaiterId(1);
         let waited = Millis(1_500);
-        let served = event(1, Fact::WaiterEnded { pool, waiter, request: None, end, waited });
+        let served = event(1, EventKind::WaiterEnded { pool, waiter, request: None, end, waited });
         let found = wait_times_by_epoch(&[leased(4), leased(5), leased(6), served, leased(7)]);
         assert_eq!(found, BTreeMap::from([(Token(5), waited), (Token(6), waited)]));
     }

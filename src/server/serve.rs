@@ -17,7 +17,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
-use remuda_transport::{CANCELLED_CALLS, CoalescedWrites, Connection, Door, JointTasks};
+use remuda_transport::{CANCELLED_CALLS, CoalescedWrites, Connection, Acceptor, JointTasks};
 use remuda_wire::FILE_DESCRIPTOR_SET;
 use remuda_wire::v1::access_service_server::AccessServiceServer;
 use remuda_wire::v1::agent_service_server::AgentServiceServer;
@@ -308,13 +308,13 @@ impl ConnectionLimit {
 
 /// Waits for a new connection's first byte and performs the handshake that the port requires. Returns `None` if the
 /// connection stays silent or is rejected.
-async fn handshake(door: Door, stream: TcpStream) -> Option<Connection> {
+async fn handshake(acceptor: Acceptor, stream: TcpStream) -> Option<Connection> {
     let sends = tokio::time::timeout(limits::FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await;
     if !matches!(sends, Ok(Ok(1..))) {
         return None;
     }
-    // `Door::take` logs the reason if it rejects the connection.
-    door.take(stream).await.ok()
+    // `Acceptor::take` logs the reason if it rejects the connection.
+    acceptor.take(stream).await.ok()
 }
 
 #[cfg(test)]

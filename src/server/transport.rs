@@ -16,7 +16,7 @@
 use std::time::{Duration, SystemTime};
 
 use remuda_transport::make::{Validity, accepted};
-use remuda_transport::{Dialer, Door, Protocol, TlsError};
+use remuda_transport::{Dialer, Acceptor, Protocol, TlsError};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
@@ -32,11 +32,11 @@ const RENEW_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * 86_400);
 #[derive(Debug, Clone, Default)]
 pub struct Transport {
     /// Accepts connections on the client port, with or without TLS.
-    pub clients: Door,
+    pub clients: Acceptor,
     /// Accepts connections on the HTTP admin port, with or without TLS.
-    pub operators: Door,
+    pub operators: Acceptor,
     /// Accepts connections from other replicas on the peer port, with or without TLS.
-    pub peers: Door,
+    pub peers: Acceptor,
     /// The TLS connector for calls to other replicas, or `None` to call them in plain text.
     pub dialer: Option<Dialer>,
     /// Whether plain text is accepted in addition to TLS, as during a migration to TLS.
@@ -52,19 +52,19 @@ impl Transport {
         let Some(files) = config.tls.replica() else { return Ok(Self::default()) };
         let public_port = |protocol| match config.tls.for_clients() {
             // A separate certificate for clients may be signed by a CA that the replica does not know.
-            Some((cert, key)) if cert != files.cert => Door::with_files(cert, key, protocol),
-            Some(_) | None => Door::with_replica_files(&files, protocol),
+            Some((cert, key)) if cert != files.cert => Acceptor::with_files(cert, key, protocol),
+            Some(_) | None => Acceptor::with_replica_files(&files, protocol),
         };
         let allows_plain_text = config.insecure;
         let operators = if config.protects_admin() {
             public_port(Protocol::Http)?.or_plain(allows_plain_text)
         } else {
-            Door::default()
+            Acceptor::default()
         };
         Ok(Self {
             clients: public_port(Protocol::Grpc)?.or_plain(allows_plain_text),
             operators,
-            peers: Door::for_replicas(&files)?.or_plain(allows_plain_text),
+            peers: Acceptor::for_replicas(&files)?.or_plain(allows_plain_text),
             dialer: Some(Dialer::to_replicas(&files, allows_plain_text)?),
             allows_plain_text,
         })
@@ -80,21 +80,21 @@ impl Transport {
     /// rejected and would make the next start fail, or a certificate that is not valid yet.
     pub fn problem(&self) -> Option<String> {
         let refused = self.dialer.as_ref().and_then(Dialer::refused);
-        let refused = refused.or_else(|| self.acceptors().into_iter().find_map(Door::refused));
+        let refused = refused.or_else(|| self.acceptors().into_iter().find_map(Acceptor::refused));
         if let Some(why) = refused {
             return Some(format!("changed certificate files are not in use: {why}"));
         }
         self.validity_periods().find_map(Validity::begins_later)
     }
 
-    fn acceptors(&self) -> [&Door; 3] {
+    fn acceptors(&self) -> [&Acceptor; 3] {
         [&self.peers, &self.clients, &self.operators]
     }
 
     /// Returns the validity period of the certificate that each port presents.
     fn validity_periods(&self) -> impl Iterator<Item = Validity> {
         let cas = self.peers.trusted();
-        self.acceptors().into_iter().filter_map(move |door| accepted(&door.shown(), &cas))
+        self.acceptors().into_iter().filter_map(move |acceptor| accepted(&acceptor.shown(), &cas))
     }
 
     /// Returns the earliest expiry time among the certificates that are due for renewal, in milliseconds since the Unix
@@ -128,11 +128,11 @@ impl Transport {
     /// Reloads changed certificates, even on ports that get no new connections. If a CA is no longer trusted, the
     /// connections that were authenticated through it are closed.
     async fn reload_certificates(&self) {
-        for door in self.acceptors() {
-            door.look().await;
+        for acceptor in self.acceptors() {
+            acceptor.reload_certificates().await;
         }
         if let Some(dialer) = &self.dialer {
-            dialer.look().await;
+            dialer.reload_certificates().await;
         }
     }
 }
@@ -226,7 +226,7 @@ mod tests {
         let old = transport.peers.shown();
 
         write(directory.path(), "own", &signed(&new_ca, 600));
-        let has_reloaded = |door: &&Door| door.refused().is_some() || door.shown() != old;
+        let has_reloaded = |acceptor: &&Acceptor| acceptor.refused().is_some() || acceptor.shown() != old;
         until(&transport, |transport| [&transport.peers, &transport.clients].iter().all(has_reloaded)).await;
         assert!(transport.clients.shown() == old && transport.peers.shown() == old, "the new certificate is served");
         let problem = transport.problem().unwrap();

@@ -159,9 +159,14 @@ impl Dialer {
 
     /// Reloads the certificate files if they have changed. If a CA was removed from them, closes the connections that
     /// were opened while it was trusted.
-    pub async fn look(&self) {
+    pub async fn reload_certificates(&self) {
         self.tls.current().await;
     }
+
+/// The former name of [`Self::reload_certificates`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `reload_certificates`")]
+pub async fn look(&self) { self.reload_certificates().await; }
 
     /// Opens a TLS connection to the host and port of `uri`, for use with [`connect_with`](crate::connect_with).
     ///
@@ -351,7 +356,7 @@ impl From<io::Error> for DialError {
 
 /// Returns a description of `error` if the call failed because one side does not speak TLS or rejects the other's
 /// certificate. The server has not started the call in that case, and a retry would fail in the same way.
-pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+pub fn tls_mismatch(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<DialError>() {

@@ -47,9 +47,9 @@ use rustls::pki_types::ServerName;
 
 pub use coalesced::CoalescedWrites;
 pub use custom::{ByteStream, connect_with};
-pub use dial::{DialError, Dialer, connect, connect_with_guard, misfit};
+pub use dial::{DialError, Dialer, connect, connect_with_guard, tls_mismatch};
 pub use joint_tasks::{JointTasks, own_task};
-pub use listen::{CANCELLED_CALLS, Connection, Door, Protocol, incoming};
+pub use listen::{CANCELLED_CALLS, Connection, Acceptor, Protocol, incoming};
 
 /// The default DNS name that the certificates of all replicas in a cluster share.
 pub const REPLICA_NAME: &str = "replica.remuda.internal";
@@ -95,3 +95,13 @@ pub fn provider() -> Arc<CryptoProvider> {
         LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
     Arc::clone(&CRYPTO_PROVIDER)
 }
+
+/// The former name of [`Acceptor`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `Acceptor`")]
+pub type Door = Acceptor;
+
+/// The former name of [`tls_mismatch`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `tls_mismatch`")]
+pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> { tls_mismatch(error) }

@@ -108,7 +108,7 @@ impl TrustedCas {
 /// Accepts the connections of one port, with or without TLS. The default value accepts only plaintext, and clones share
 /// their state.
 #[derive(Debug, Clone, Default)]
-pub struct Door {
+pub struct Acceptor {
     tls: Option<Arc<ReloadingFiles<ServerTls>>>,
     also_plain: bool,
     /// The number of open plaintext connections.
@@ -116,7 +116,7 @@ pub struct Door {
     rejection_logged_at: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Door {
+impl Acceptor {
     /// Creates a TLS acceptor that presents the certificate in the given files and requires none from clients.
     ///
     /// # Errors
@@ -219,11 +219,16 @@ impl Door {
 
     /// Reloads the certificate files if they have changed. If a CA was removed from them, closes the connections that
     /// were accepted while it was trusted.
-    pub async fn look(&self) {
+    pub async fn reload_certificates(&self) {
         if let Some(tls) = &self.tls {
             tls.current().await;
         }
     }
+
+/// The former name of [`Self::reload_certificates`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `reload_certificates`")]
+pub async fn look(&self) { self.reload_certificates().await; }
 
     /// Sets up an accepted TCP connection, performing the TLS handshake if there is one.
     ///
@@ -365,7 +370,7 @@ fn http1_bad_request(reason: &str) -> Vec<u8> {
 
 /// Returns a stream of the connections that `listener` accepts, each after the given acceptor has completed its TLS
 /// handshake, if any.
-pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Result<Connection>> + Send {
+pub fn incoming(listener: TcpListener, acceptor: Acceptor) -> impl Stream<Item = io::Result<Connection>> + Send {
     let accepted = stream::unfold(listener, |listener| async move {
         loop {
             match listener.accept().await {
@@ -378,8 +383,8 @@ pub fn incoming(listener: TcpListener, door: Door) -> impl Stream<Item = io::Res
         }
     });
     let connection = accepted.map(move |stream| {
-        let door = door.clone();
-        async move { door.take(stream).await }
+        let acceptor = acceptor.clone();
+        async move { acceptor.take(stream).await }
     });
     connection.buffer_unordered(limits::MAX_CONCURRENT_HANDSHAKES)
 }

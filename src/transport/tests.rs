@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::make::{self, Pair, Validity};
 use crate::pem_file::PemFile;
-use crate::{Connection, Dialer, Door, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
+use crate::{Connection, Dialer, Acceptor, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
 
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,10 +57,10 @@ impl Authority {
         self.replica(name, &[], REPLICA_NAME, Validity::days(1));
     }
 
-    fn door(&self, name: &str) -> Door {
+    fn acceptor(&self, name: &str) -> Acceptor {
         let cert = self.path(&format!("{name}.pem"));
         let key = self.path(&format!("{name}.key"));
-        Door::with_files(&cert, &key, Protocol::Grpc).unwrap()
+        Acceptor::with_files(&cert, &key, Protocol::Grpc).unwrap()
     }
 
     fn files(&self, name: &str) -> ReplicaFiles {
@@ -73,16 +73,16 @@ impl Authority {
     }
 }
 
-async fn serve(door: Door) -> Uri {
-    serve_at("127.0.0.1:0", door).await
+async fn serve(acceptor: Acceptor) -> Uri {
+    serve_at("127.0.0.1:0", acceptor).await
 }
 
 /// Serves a port that greets each client and then echoes what it sends. It ends with the test's runtime.
-async fn serve_at(address: &str, door: Door) -> Uri {
+async fn serve_at(address: &str, acceptor: Acceptor) -> Uri {
     let listener = TcpListener::bind(address).await.unwrap();
     let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
     tokio::spawn(async move {
-        let mut connections = pin!(incoming(listener, door));
+        let mut connections = pin!(incoming(listener, acceptor));
         while let Some(connection) = connections.next().await {
             let Ok(mut connection) = connection else { continue };
             tokio::spawn(async move {
@@ -143,21 +143,21 @@ async fn client_accepts_trusted_servers_and_explains_rejections() {
     ours.replica("early", &[], REPLICA_NAME, Validity { from: now + THREE_DAYS, until: now + THREE_DAYS * 2 });
     other.good("other");
     let client = ours.trusted();
-    assert!(connect_and_read_greeting(&client, &serve(ours.door("good")).await).await.unwrap().is_secure());
+    assert!(connect_and_read_greeting(&client, &serve(ours.acceptor("good")).await).await.unwrap().is_secure());
     assert_fails_with(
-        connect_and_read_greeting(&client, &serve(ours.door("old")).await).await,
+        connect_and_read_greeting(&client, &serve(ours.acceptor("old")).await).await,
         "its certificate expired at",
     );
     assert_fails_with(
-        connect_and_read_greeting(&client, &serve(ours.door("early")).await).await,
+        connect_and_read_greeting(&client, &serve(ours.acceptor("early")).await).await,
         "this host's clock says",
     );
     assert_fails_with(
-        connect_and_read_greeting(&client, &serve(other.door("other")).await).await,
+        connect_and_read_greeting(&client, &serve(other.acceptor("other")).await).await,
         "not signed by a CA that is trusted here",
     );
     assert_fails_with(
-        connect_and_read_greeting(&client, &serve_at("127.0.0.2:0", ours.door("good")).await).await,
+        connect_and_read_greeting(&client, &serve_at("127.0.0.2:0", ours.acceptor("good")).await).await,
         "127.0.0.1, ::1, replica.remuda.internal, not for 127.0.0.2",
     );
 }
@@ -178,19 +178,19 @@ async fn explains_problems_in_third_party_certificates() {
     let ours = Authority::new();
     write_third_party_certificate(&ours, "nameless", &[], ExtendedKeyUsagePurpose::ServerAuth);
     assert_fails_with(
-        connect_and_read_greeting(&ours.trusted(), &serve(ours.door("nameless")).await).await,
+        connect_and_read_greeting(&ours.trusted(), &serve(ours.acceptor("nameless")).await).await,
         "it has no Subject Alternative Name",
     );
     // Common mistakes are to serve the CA's certificate, or to trust the server's certificate as the CA.
     fs::write(ours.path("ca.key"), &ours.ca.key).unwrap();
     assert_fails_with(
-        connect_and_read_greeting(&ours.trusted(), &serve(ours.door("ca")).await).await,
+        connect_and_read_greeting(&ours.trusted(), &serve(ours.acceptor("ca")).await).await,
         "a CA certificate, which may only sign others",
     );
     let refused = Dialer::trusting(&ours.path("nameless.pem")).unwrap_err().to_string();
     assert!(refused.contains("it contains a server certificate but no CA certificate"), "{refused}");
     write_third_party_certificate(&ours, "server", &[REPLICA_NAME], ExtendedKeyUsagePurpose::ServerAuth);
-    let refused = Door::for_replicas(&ours.files("server")).unwrap_err().to_string();
+    let refused = Acceptor::for_replicas(&ours.files("server")).unwrap_err().to_string();
     assert!(refused.contains("does not allow client authentication"), "{refused}");
     // Otherwise a reload would use it for calls to the other replicas, which refuse it.
     let refused = Dialer::to_replicas(&ours.files("server"), false).unwrap_err().to_string();
@@ -207,7 +207,7 @@ async fn detects_plaintext_and_tls_mismatch_in_both_directions() {
     );
 
     // HTTP/2 and HTTP/1 clients are rejected in their own protocols, unless the port allows plaintext.
-    let uri = serve(ours.door("r")).await;
+    let uri = serve(ours.acceptor("r")).await;
     let response = send_plaintext(&uri, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
     assert_eq!(response[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS come first");
     assert_eq!((response[12], usize::from(response[11])), (7, response.len() - 18), "GOAWAY, as long as it says");
@@ -222,7 +222,7 @@ async fn detects_plaintext_and_tls_mismatch_in_both_directions() {
         assert!(response.ends_with("use an https:// address\n"), "{response}");
     }
 
-    let both = ours.door("r").or_plain(true);
+    let both = ours.acceptor("r").or_plain(true);
     let uri = serve(both.clone()).await;
     let mut plain = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
     plain.write_all(b"PRI").await.unwrap();
@@ -243,7 +243,7 @@ async fn plaintext_rejection_is_sent_before_take_returns() {
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     client.shutdown().await.unwrap();
     let (stream, _) = listener.accept().await.unwrap();
-    assert!(ours.door("r").take(stream).await.is_err());
+    assert!(ours.acceptor("r").take(stream).await.is_err());
     // Read in a blocking way on the only thread, so that no background task can still be writing the response.
     let client = client.into_std().unwrap();
     client.set_nonblocking(false).unwrap();
@@ -282,7 +282,7 @@ async fn peer_port_accepts_only_replicas_of_its_cluster() {
     ours.good("b");
     ours.replica("foreign", &[], "replica.other.internal", Validity::days(1));
     other.good("c");
-    let uri = serve(Door::for_replicas(&ours.files("a")).unwrap()).await;
+    let uri = serve(Acceptor::for_replicas(&ours.files("a")).unwrap()).await;
     assert!(
         connect_and_read_greeting(&Dialer::to_replicas(&ours.files("b"), false).unwrap(), &uri)
             .await
@@ -331,7 +331,7 @@ async fn falls_back_to_plaintext_only_for_peers_without_tls() {
     let dialer = Dialer::to_replicas(&ours.files("a"), true).unwrap();
     let plain = dialer.dial(serve_http2().await, TEST_TIMEOUT).await.unwrap();
     assert!(!plain.is_secure());
-    let uri = serve(Door::for_replicas(&other.files("c")).unwrap().or_plain(true)).await;
+    let uri = serve(Acceptor::for_replicas(&other.files("c")).unwrap().or_plain(true)).await;
     assert_fails_with(connect_and_read_greeting(&dialer, &uri).await, "not signed by a CA");
     let strict = Dialer::to_replicas(&ours.files("a"), false).unwrap();
     assert_fails_with(connect_and_read_greeting(&strict, &serve_http2().await).await, "it speaks plain text");
@@ -343,7 +343,7 @@ async fn an_agent_is_known_by_its_fingerprint() {
     let text = |pair: Pair| format!("{}{}", pair.cert, pair.key);
     let own = text(make::agent().unwrap());
     let other = text(make::agent().unwrap());
-    let uri = serve(Door::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
+    let uri = serve(Acceptor::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
     let dialer = |text: &str| Dialer::to_certificate(make::fingerprint(name, text).unwrap());
     assert!(connect_and_read_greeting(&dialer(&own), &uri).await.unwrap().is_secure());
     assert_fails_with(
@@ -366,7 +366,7 @@ async fn renewed_certificates_serve_new_connections_and_damaged_ones_change_noth
     let now = SystemTime::now();
     ours.replica("r", &[], REPLICA_NAME, Validity { from: now - THREE_DAYS * 2, until: now - THREE_DAYS });
     let client = ours.trusted();
-    let uri = serve(ours.door("r")).await;
+    let uri = serve(ours.acceptor("r")).await;
     assert_fails_with(connect_and_read_greeting(&client, &uri).await, "expired");
     ours.good("r");
     let mut before = retry_until_some(async || connect_and_read_greeting(&client, &uri).await.ok()).await;
@@ -389,7 +389,7 @@ async fn connection_error_mentions_failed_ca_reload() {
     let other = Authority::new();
     other.good("r");
     let client = ours.trusted();
-    let uri = serve(other.door("r")).await;
+    let uri = serve(other.acceptor("r")).await;
     fs::write(ours.path("ca.pem"), &other.ca.cert[..99]).unwrap();
     let why = retry_until_some(async || {
         connect_and_read_greeting(&client, &uri).await.err().filter(|why| why.contains("could not be loaded"))
@@ -406,8 +406,8 @@ async fn removing_a_ca_closes_connections_but_adding_one_does_not() {
     old.good("a");
     old.good("b");
     new.good("b");
-    let door = Door::for_replicas(&old.files("a")).unwrap();
-    let uri = serve(door.clone()).await;
+    let acceptor = Acceptor::for_replicas(&old.files("a")).unwrap();
+    let uri = serve(acceptor.clone()).await;
     let mut first =
         connect_and_read_greeting(&Dialer::to_replicas(&old.files("b"), false).unwrap(), &uri).await.unwrap();
 
@@ -428,7 +428,7 @@ async fn removing_a_ca_closes_connections_but_adding_one_does_not() {
         loop {
             tokio::select! {
                 read = &mut read => return read.is_err(),
-                () = tokio::time::sleep(Duration::from_millis(100)) => door.look().await,
+                () = tokio::time::sleep(Duration::from_millis(100)) => acceptor.reload_certificates().await,
             }
         }
     };

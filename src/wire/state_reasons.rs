@@ -8,7 +8,7 @@ use remuda_registry::event::WaiterEnd;
 use remuda_registry::failure_policy::NoRetryReason;
 use remuda_registry::lease::Declaration;
 use remuda_registry::needs::NeedKind;
-use remuda_registry::worker::{Cause, MaintenanceReason, RetiredReason, Then, Verdict};
+use remuda_registry::worker::{Cause, MaintenanceReason, RetiredReason, TargetState, Verdict};
 
 /// A reason code that explains a worker's state, the result of its cleaning or an event, with a description and advice
 /// for users.
@@ -189,7 +189,7 @@ state_reasons! {
             "Check the worker's host. The worker is cleaned again when the agent reconnects."
         Overtaken OVERTAKEN "An operator held or resumed the worker during the cleaning run, so a new run replaced it." ""
     }
-    OPERATOR_TARGETS then Then "of an operator action on a worker" {
+    OPERATOR_TARGETS then TargetState "of an operator action on a worker" {
         Ready READY
             "The worker is cleaned and stays cordoned."
             "Run `remuda worker uncordon` to put it back."

@@ -30,7 +30,7 @@ use remuda_registry::plan::{Probe, ProbeAction};
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::worker::{Maintenance, WorkerState};
 use remuda_registry::{
-    Applied, ClusterId, Command, Digest, Fact, Frame, LogTime, Millis, PoolId, ReplicaId, Request, Revision, SessionId,
+    Applied, ClusterId, Command, Digest, EventKind, Frame, LogTime, Millis, PoolId, ReplicaId, Request, Revision, SessionId,
     State, WaiterId, apply,
 };
 use remuda_tests::guarantees::history::Statement;
@@ -258,12 +258,12 @@ impl World {
         self.count_probation(replica, &applied);
         self.record.committed(revision, &applied.events, &late);
         for event in &applied.events {
-            self.faults.keys_fenced += u64::from(matches!(event.fact, Fact::JobKeyFenced { .. }));
-            let fenced = matches!(event.fact, Fact::WorkerNoted { note: Note::Fenced { .. }, .. });
+            self.faults.keys_fenced += u64::from(matches!(event.fact, EventKind::JobKeyFenced { .. }));
+            let fenced = matches!(event.fact, EventKind::WorkerNoted { note: Note::Fenced { .. }, .. });
             self.faults.workers_fenced += u64::from(fenced);
-            self.faults.probes_suspended += u64::from(matches!(event.fact, Fact::ProbeSuspended { .. }));
-            self.faults.pool_outages += u64::from(matches!(event.fact, Fact::PoolOutageBegan { .. }));
-            let flaps = matches!(event.fact, Fact::WorkerNoted { note: Note::Flapping { .. }, .. });
+            self.faults.probes_suspended += u64::from(matches!(event.fact, EventKind::ProbeSuspended { .. }));
+            self.faults.pool_outages += u64::from(matches!(event.fact, EventKind::PoolOutageBegan { .. }));
+            let flaps = matches!(event.fact, EventKind::WorkerNoted { note: Note::Flapping { .. }, .. });
             self.faults.workers_flapping += u64::from(flaps);
         }
         self.record.accepted(&entry.frame.requests, &applied.results);
@@ -286,7 +286,7 @@ impl World {
     fn count_probation(&mut self, replica: usize, applied: &Applied) {
         let state = &self.cluster.replicas[replica].state;
         for event in &applied.events {
-            let Fact::Worker(moved) = &event.fact else { continue };
+            let EventKind::Worker(moved) = &event.fact else { continue };
             let Some(worker) = state.worker(&moved.worker).filter(|worker| Some(worker.state.kind()) == moved.to)
             else {
                 continue;

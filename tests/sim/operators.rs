@@ -2,7 +2,7 @@
 //! Their actions are random rather than sensible.
 
 use remuda_registry::command::Operation;
-use remuda_registry::worker::Then;
+use remuda_registry::worker::TargetState;
 use remuda_registry::{Command, Millis, PoolId, Request, WorkerId};
 use remuda_tests::guarantees::history::Call;
 
@@ -82,8 +82,8 @@ impl World {
         match self.rng.below(22) {
             0..=2 => Operation::Cordon,
             3..=9 => Operation::Uncordon,
-            10 => Operation::Drain { within: Millis(self.rng.below(4_000)), then: Then::Ready },
-            11 => Operation::Drain { within: Millis(0), then: Then::Maintenance },
+            10 => Operation::Drain { within: Millis(self.rng.below(4_000)), then: TargetState::Ready },
+            11 => Operation::Drain { within: Millis(0), then: TargetState::Maintenance },
             12 => Operation::Maintain { now },
             13 => Operation::Hold { now },
             14 => Operation::Release,
@@ -97,7 +97,7 @@ impl World {
         if self.rng.chance(500) {
             Operation::Retire { now }
         } else {
-            Operation::Drain { within: Millis(self.rng.below(4_000)), then: Then::Retired }
+            Operation::Drain { within: Millis(self.rng.below(4_000)), then: TargetState::Retired }
         }
     }
 

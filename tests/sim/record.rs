@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_registry::event::Note;
 use remuda_registry::worker::{Cause, StateKind};
-use remuda_registry::{Event, Fact, Outcome, Refusal, Request, RequestId, WorkerId};
+use remuda_registry::{Event, EventKind, Outcome, Refusal, Request, RequestId, WorkerId};
 use remuda_tests::guarantees::history::{
     Answer, Call, Committed, Condition, Deed, Effect, Event as HistoryEvent, History, HostRecord, Op,
 };
@@ -82,12 +82,12 @@ impl Record {
     pub(crate) fn committed(&mut self, revision: u64, events: &[Event], deadlines_before: &BTreeMap<WorkerId, u64>) {
         self.history.to_revision = revision;
         for (ordinal, event) in (0..).zip(events) {
-            if let Fact::Worker(moved) = &event.fact
+            if let EventKind::Worker(moved) = &event.fact
                 && let Some(deadline) = deadlines_before.get(&moved.worker)
             {
                 self.deadlines.insert((revision, ordinal), *deadline);
             }
-            if let Fact::WaiterQueued { waiter, job, .. } = &event.fact {
+            if let EventKind::WaiterQueued { waiter, job, .. } = &event.fact {
                 self.waiters.insert(*waiter, job.to_string());
             }
             self.track_blocked_keys(revision, &event.fact);
@@ -97,15 +97,15 @@ impl Record {
     }
 
     /// Tracks which job keys are blocked, and records any lease that is granted to a job with a blocked key.
-    fn track_blocked_keys(&mut self, revision: u64, fact: &Fact) {
+    fn track_blocked_keys(&mut self, revision: u64, fact: &EventKind) {
         match fact {
-            Fact::JobKeyFenced { pool, key, .. } => {
+            EventKind::JobKeyFenced { pool, key, .. } => {
                 self.fenced.insert((pool.to_string(), key.to_string()));
             }
-            Fact::JobKeyUnfenced { pool, key, .. } => {
+            EventKind::JobKeyUnfenced { pool, key, .. } => {
                 self.fenced.remove(&(pool.to_string(), key.to_string()));
             }
-            Fact::Worker(moved) if moved.to == Some(StateKind::Busy) => {
+            EventKind::Worker(moved) if moved.to == Some(StateKind::Busy) => {
                 let job = moved.job.as_ref().map(ToString::to_string).unwrap_or_default();
                 if self.keys.get(&job).is_some_and(|key| self.fenced.contains(key)) {
                     self.granted_fenced
@@ -155,7 +155,7 @@ impl Record {
             ..HistoryEvent::default()
         };
         match &event.fact {
-            Fact::Worker(moved) => {
+            EventKind::Worker(moved) => {
                 judged.from = moved.from.map(condition);
                 judged.to = moved.to.map(condition);
                 judged.cause = moved.cause.map(|cause| cause.to_string()).unwrap_or_default();
@@ -166,27 +166,27 @@ impl Record {
                 judged.agent = moved.agent.to_string();
                 judged.verdict = moved.verdict.as_ref().map(ToString::to_string).unwrap_or_default();
             }
-            Fact::SessionOpened { agent, .. } | Fact::SessionEnded { agent, .. } => judged.agent = agent.to_string(),
-            Fact::WorkerNoted { note: Note::Draining { actor, .. }, .. } => judged.actor = actor.to_string(),
-            Fact::WaiterQueued { waiter, .. } | Fact::WaiterEnded { waiter, .. } => {
+            EventKind::SessionOpened { agent, .. } | EventKind::SessionEnded { agent, .. } => judged.agent = agent.to_string(),
+            EventKind::WorkerNoted { note: Note::Draining { actor, .. }, .. } => judged.actor = actor.to_string(),
+            EventKind::WaiterQueued { waiter, .. } | EventKind::WaiterEnded { waiter, .. } => {
                 judged.job = self.waiters.get(waiter).cloned().unwrap_or_default();
             }
-            Fact::WorkerNoted { .. }
-            | Fact::ReturnEnded(..)
-            | Fact::PoolCreated { .. }
-            | Fact::PoolUpdated { .. }
-            | Fact::PoolDeleted { .. }
-            | Fact::JobKeyFenced { .. }
-            | Fact::JobKeyUnfenced { .. }
-            | Fact::ProbeSuspended { .. }
-            | Fact::ProbeResumed { .. }
-            | Fact::StepSuspect { .. }
-            | Fact::PoolOutageBegan { .. }
-            | Fact::PoolOutageEnded { .. }
-            | Fact::Bootstrapped { .. }
-            | Fact::FeatureLevelRaised { .. }
-            | Fact::DigestAgreed { .. }
-            | Fact::DigestDiverged { .. } => {}
+            EventKind::WorkerNoted { .. }
+            | EventKind::ReturnEnded(..)
+            | EventKind::PoolCreated { .. }
+            | EventKind::PoolUpdated { .. }
+            | EventKind::PoolDeleted { .. }
+            | EventKind::JobKeyFenced { .. }
+            | EventKind::JobKeyUnfenced { .. }
+            | EventKind::ProbeSuspended { .. }
+            | EventKind::ProbeResumed { .. }
+            | EventKind::StepSuspect { .. }
+            | EventKind::PoolOutageBegan { .. }
+            | EventKind::PoolOutageEnded { .. }
+            | EventKind::Bootstrapped { .. }
+            | EventKind::FeatureLevelRaised { .. }
+            | EventKind::DigestAgreed { .. }
+            | EventKind::DigestDiverged { .. } => {}
         }
         judged
     }
@@ -197,10 +197,10 @@ impl Record {
 fn is_effect(request: &Request, event: &Event) -> bool {
     use remuda_registry::Command;
     match (&request.command, &event.fact) {
-        (Command::AcquireWorker(acquire), Fact::Worker(moved)) => {
+        (Command::AcquireWorker(acquire), EventKind::Worker(moved)) => {
             moved.to == Some(StateKind::Busy) && moved.job.as_ref() == Some(&acquire.job)
         }
-        (Command::BeginReturn { worker, epoch, .. }, Fact::Worker(moved)) => {
+        (Command::BeginReturn { worker, epoch, .. }, EventKind::Worker(moved)) => {
             // A timeout or an operator may have ended the lease earlier in the same entry.
             let returned = moved.cause == Some(Cause::Returned);
             returned && moved.worker == *worker && moved.from == Some(StateKind::Busy) && moved.epoch == Some(*epoch)

@@ -38,7 +38,7 @@ use super::walk::TreeDeleter;
 use crate::directories::caches::{
     self, CACHE_SIZES_FILE, CacheEvictionUnit, CacheSizes, SHARED_CACHE_DIRECTORY, TRASH_DIRECTORY,
 };
-use crate::host::{Host, Roots};
+use crate::host::{Host, WorkerPaths};
 use crate::os::{open, record};
 use crate::processes::{StepControl, StepError, StepTally, log_and_continue};
 
@@ -57,7 +57,7 @@ mod limits {
 /// the leases whose epoch is at most `run_token`, the cleaning run's fencing token.
 ///
 /// The `files` step calls this before it deletes the lease directories.
-pub(super) fn store_and_trim_caches(worker_paths: &Roots, run_token: u64, max_bytes: u64, tally: &mut StepTally) {
+pub(super) fn store_and_trim_caches(worker_paths: &WorkerPaths, run_token: u64, max_bytes: u64, tally: &mut StepTally) {
     let store = caches::cache_store_path(&worker_paths.folder());
     let mut keep_and_trim = || -> io::Result<()> {
         let is_unprotected = max_bytes > 0 && !caches::supports_caches(worker_paths);
@@ -232,7 +232,7 @@ pub(crate) struct CacheTrimmer {
 
 impl CacheTrimmer {
     /// Schedules a worker's caches, if it has any, to be measured and trimmed to `max_bytes`.
-    pub(crate) fn request_trim(&self, worker_paths: &Roots, max_bytes: u64) {
+    pub(crate) fn request_trim(&self, worker_paths: &WorkerPaths, max_bytes: u64) {
         let store = caches::cache_store_path(&worker_paths.folder());
         if store.exists() {
             self.pending_limits.lock().insert(store, max_bytes);

@@ -32,7 +32,7 @@ use super::walk::{TreeDeleter, is_disk_space_low};
 use crate::directories::attributes::DirectoryAttributes;
 use crate::directories::{aside, attributes};
 use crate::failpoint;
-use crate::host::{CACHE_LINK_PREFIX, Roots};
+use crate::host::{CACHE_LINK_PREFIX, WorkerPaths};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
@@ -64,7 +64,7 @@ pub(crate) enum DeletionWait {
 /// Removes the directories of ended leases, and any unexpected entries in the worker's directory. Leases with an epoch
 /// above `run_token`, the cleaning run's fencing token, are left alone.
 pub(crate) fn remove_lease_directories(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     run_token: u64,
     (control, wait): (&StepControl, DeletionWait),
     tally: &mut StepTally,
@@ -86,7 +86,7 @@ pub(crate) fn remove_lease_directories(
 /// Removes the temporary directories of ended leases, and empties the extra directories that the pool configures.
 /// Leases with an epoch above `run_token`, the cleaning run's fencing token, are left alone.
 pub(crate) fn remove_temporary_files(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     run_token: u64,
     directories: &[PathBuf],
     baseline_mounts: &Stacks,
@@ -107,7 +107,7 @@ pub(crate) fn remove_temporary_files(
 /// Empties a directory in place, restores its original attributes and counts the entries that remain. The operator's
 /// mounts are kept.
 fn empty_directory(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     directory: &Path,
     original: Option<&DirectoryAttributes>,
     baseline_mounts: &Stacks,
@@ -163,7 +163,7 @@ fn add_deletions_to_tally(walker: TreeDeleter<'_>, tally: &mut StepTally) {
 /// The state of one cleaning step that removes ended leases' files from a worker's directory. All access goes through
 /// file descriptors.
 struct LeaseFileRemoval<'a> {
-    roots: &'a Roots,
+    roots: &'a WorkerPaths,
     worker: OwnedFd,
     aside: OwnedFd,
     run: u64,
@@ -175,7 +175,7 @@ struct LeaseFileRemoval<'a> {
 
 impl<'a> LeaseFileRemoval<'a> {
     fn begin(
-        worker_paths: &'a Roots,
+        worker_paths: &'a WorkerPaths,
         run_token: u64,
         (control, wait): (&'a StepControl, DeletionWait),
     ) -> Result<Self, StepError> {

@@ -24,7 +24,7 @@ use remuda_wire::v1::Declaration;
 use rustix::fs::{FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{JOB_OUTCOME_FILE, LeasePaths, Roots};
+use crate::host::{JOB_OUTCOME_FILE, LeasePaths, WorkerPaths};
 use crate::os::{open, record};
 
 /// The value saved in place of a job's declaration that its worker is unfit, after an operator has resumed the worker.
@@ -46,7 +46,7 @@ pub(super) struct UnfitDeclaration {
 impl UnfitDeclaration {
     /// Saves the job's declaration in a directory that cleaning does not remove. Returns `false` if the write fails,
     /// for example on a full disk.
-    pub(super) fn save(&self, worker_paths: &Roots) -> bool {
+    pub(super) fn save(&self, worker_paths: &WorkerPaths) -> bool {
         let written = record::write(&saved_declaration_path(worker_paths), self);
         if let Err(error) = &written {
             tracing::warn!(worker = worker_paths.worker(), %error, "cannot save a job's report that its worker is broken or must not be reused");
@@ -59,7 +59,7 @@ impl UnfitDeclaration {
 /// that declares nothing cancels an earlier declaration.
 ///
 /// Returns the claim if it could not be saved, so that the caller can retry after freeing disk space.
-pub(super) fn save_declaration_before_removal(worker_paths: &Roots, run_token: u64) -> Option<UnfitDeclaration> {
+pub(super) fn save_declaration_before_removal(worker_paths: &WorkerPaths, run_token: u64) -> Option<UnfitDeclaration> {
     if let Some(claim) = find_newest_declaration(worker_paths, run_token) {
         return (!claim.save(worker_paths)).then_some(claim);
     }
@@ -75,7 +75,7 @@ pub(super) fn save_declaration_before_removal(worker_paths: &Roots, run_token: u
 
 /// Returns the newest declaration that the worker is unfit, among the leases whose epoch is at most `run_token`. Leases
 /// from before an operator last resumed the worker are ignored.
-fn find_newest_declaration(worker_paths: &Roots, run_token: u64) -> Option<UnfitDeclaration> {
+fn find_newest_declaration(worker_paths: &WorkerPaths, run_token: u64) -> Option<UnfitDeclaration> {
     let resumed_epoch = read_saved_declaration(worker_paths)
         .filter(|saved| saved.word == RESUMED_MARKER)
         .map_or(0, |saved| saved.epoch);
@@ -88,7 +88,7 @@ fn find_newest_declaration(worker_paths: &Roots, run_token: u64) -> Option<Unfit
 
 /// Returns whether the worker's last job declared it broken or not to be reused. The declaration comes from the job's
 /// marker file, or from the copy that an earlier cleaning run saved.
-pub(super) fn last_job_declaration(worker_paths: &Roots, run_token: u64) -> Declaration {
+pub(super) fn last_job_declaration(worker_paths: &WorkerPaths, run_token: u64) -> Declaration {
     let newest = worker_paths.epochs().unwrap_or_default().last().copied().unwrap_or(0);
     let claim = find_newest_declaration(worker_paths, run_token)
         .or_else(|| read_saved_declaration(worker_paths).filter(|saved| saved.epoch >= newest));
@@ -98,7 +98,7 @@ pub(super) fn last_job_declaration(worker_paths: &Roots, run_token: u64) -> Decl
 /// Discards all jobs' declarations that the worker is unfit, after an operator has put it back into service.
 ///
 /// This includes marker files that still exist because the cleaning plan was reduced to its `stop` step.
-pub(crate) fn discard_unfit_declarations(worker_paths: &Roots) {
+pub(crate) fn discard_unfit_declarations(worker_paths: &WorkerPaths) {
     let newest = worker_paths.epochs().unwrap_or_default().last().copied().unwrap_or(0);
     let epoch = read_saved_declaration(worker_paths).map_or(newest, |saved| saved.epoch.max(newest));
     if epoch > 0 {
@@ -106,11 +106,11 @@ pub(crate) fn discard_unfit_declarations(worker_paths: &Roots) {
     }
 }
 
-fn read_saved_declaration(worker_paths: &Roots) -> Option<UnfitDeclaration> {
+fn read_saved_declaration(worker_paths: &WorkerPaths) -> Option<UnfitDeclaration> {
     record::read(&saved_declaration_path(worker_paths)).ok().flatten()
 }
 
-fn saved_declaration_path(worker_paths: &Roots) -> PathBuf {
+fn saved_declaration_path(worker_paths: &WorkerPaths) -> PathBuf {
     worker_paths.kept().join("declared.json")
 }
 

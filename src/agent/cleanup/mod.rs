@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::directories::links;
 use crate::host::job_access::HostWriteAccess;
-use crate::host::{Roots, job_access};
+use crate::host::{WorkerPaths, job_access};
 use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, truncate};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::rootfs::TemplateManager;
@@ -124,7 +124,7 @@ pub(crate) async fn run_plan_with_templates(
 
 /// Returns the epochs of the worker's leases. A job that runs as the agent's user can lock the agent out of the worker's
 /// directories, so this reopens them if necessary. The `files` step restores their exact modes.
-fn list_leases(worker: &Roots) -> std::io::Result<Vec<u64>> {
+fn list_leases(worker: &WorkerPaths) -> std::io::Result<Vec<u64>> {
     match worker.epochs() {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
             for directory in [worker.folder(), worker.leases()] {
@@ -262,7 +262,7 @@ async fn run_steps(
 
 /// Returns the paths of the extra directories that the pool's cleaning plan empties for this worker.
 fn extra_directories(plan: &CleaningPlan, target: &Target) -> Vec<PathBuf> {
-    plan.folders.iter().map(|directory| target.roots.further(directory)).collect()
+    plan.folders.iter().map(|directory| target.roots.extra_directory(directory)).collect()
 }
 
 fn skipped_step(name: &str, failed_step: &str) -> StepResult {

@@ -21,7 +21,7 @@ use rustix::io::Errno;
 
 use super::ipc;
 use super::walk::TreeDeleter;
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::host::job_access::HostWriteAccess;
 use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
@@ -40,7 +40,7 @@ const HOST_SHARED_DIRECTORIES: [&str; 5] = ["/run/lock", "/var/spool/cron", "/va
 ///
 /// The pool's extra `directories` may lie inside these locations. They have already been emptied and are kept.
 pub(super) fn remove_owned_files(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     directories: &[PathBuf],
     control: &StepControl,
     tally: &mut StepTally,

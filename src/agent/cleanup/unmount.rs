@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::mounts;
 use crate::os::mounts::{Mount, Stacks};
 use crate::processes::{Backoff, StepControl, StepError, StepTally};
@@ -35,7 +35,7 @@ mod limits {
 /// Unmounts everything below the worker's directory, and all mounts on or in the extra `directories` except
 /// `baseline_mounts`, which the operator made.
 pub(crate) fn unmount_leftovers(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     directories: &[PathBuf],
     baseline_mounts: &Stacks,
     control: &StepControl,
@@ -55,7 +55,7 @@ pub(crate) fn unmount_leftovers(
 /// Returns an error if a mount covers the state directory or one of its ancestors, because a worker must not remove
 /// such a mount.
 pub(crate) fn unmount_covering_mounts(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     control: &StepControl,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {

@@ -164,7 +164,7 @@ async fn metrics_are_served_and_count_runs_and_heartbeats() {
     let metrics = Metrics::new();
     let stop = CancellationToken::new();
     let any = ([127, 0, 0, 1], 0).into();
-    let bound = metrics::serve(any, Door::default(), Arc::clone(&metrics), || Err("session none".into()), stop.clone())
+    let bound = metrics::serve(any, Acceptor::default(), Arc::clone(&metrics), || Err("session none".into()), stop.clone())
         .await
         .unwrap();
     metrics.heartbeat_answered();

@@ -15,16 +15,16 @@ use std::path::{Component, Path, PathBuf};
 
 use super::links;
 use super::system::SystemDirectories;
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::supervisor;
 
 /// Expands `{worker}` in a pool's extra directories and returns their real paths for this worker. Fails if any of them
 /// is not allowed.
-pub(crate) fn resolve_extra_directories(configured_paths: &[String], worker_paths: &Roots) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn resolve_extra_directories(configured_paths: &[String], worker_paths: &WorkerPaths) -> io::Result<Vec<PathBuf>> {
     if configured_paths.is_empty() {
         return Ok(Vec::new());
     }
-    let own = |worker_paths: &Roots| configured_paths.iter().map(|name| worker_paths.further(name)).collect::<Vec<_>>();
+    let own = |worker_paths: &WorkerPaths| configured_paths.iter().map(|name| worker_paths.extra_directory(name)).collect::<Vec<_>>();
     let names = own(worker_paths);
     names.iter().try_for_each(|name| check_absolute(name))?;
     let directories = links::resolve_real_paths(&names, worker_paths)?;
@@ -122,7 +122,7 @@ mod tests {
         let host = bench.roots.host();
         let other = host.roots("pools/ci/workers/w-10").unwrap();
         let elsewhere = host.roots("pools/gpu/workers/g-1").unwrap();
-        let allowed = |names: &[&str], roots: &Roots| {
+        let allowed = |names: &[&str], roots: &WorkerPaths| {
             super::resolve_extra_directories(&names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(), roots)
         };
         for wrong in
@@ -132,7 +132,7 @@ mod tests {
             assert!(refused.contains("pools/ci/workers/w-10") && refused.contains("{worker}"), "{refused}");
         }
         for right in ["/scratch/{worker}", "/scratch-{worker}", "/scratch/{worker}/x"] {
-            assert_eq!(allowed(&[right], &bench.roots).unwrap(), [bench.roots.further(right)]);
+            assert_eq!(allowed(&[right], &bench.roots).unwrap(), [bench.roots.extra_directory(right)]);
         }
         // A worker that is alone in its pool may use the directory, until a lease in another pool gets an overlapping
         // one.

@@ -24,7 +24,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 
-use crate::host::{Host, Roots};
+use crate::host::{Host, WorkerPaths};
 use crate::os::mounts;
 use crate::os::open::proc_path;
 
@@ -75,7 +75,7 @@ pub(crate) fn all_pending_deletion_directories(host: &Host) -> io::Result<Vec<Pa
 }
 
 /// Moves a directory aside, to be deleted in the background.
-pub(crate) fn set_aside_for_deletion(directory: &Path, worker: &Roots) -> io::Result<()> {
+pub(crate) fn set_aside_for_deletion(directory: &Path, worker: &WorkerPaths) -> io::Result<()> {
     let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
     let closed = fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o700));
     match closed.and_then(|()| fs::rename(directory, aside)) {

@@ -31,7 +31,7 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{JOB_OUTCOME_FILE, LeasePaths, Roots};
+use crate::host::{JOB_OUTCOME_FILE, LeasePaths, WorkerPaths};
 use crate::os::{process, record};
 use crate::{failpoint, sandbox};
 
@@ -102,7 +102,7 @@ fn leased_cache_path(lease: &LeasePaths) -> PathBuf {
     lease.folder().join("cache")
 }
 
-fn stored_cache_path(worker_paths: &Roots, name: &str) -> PathBuf {
+fn stored_cache_path(worker_paths: &WorkerPaths, name: &str) -> PathBuf {
     cache_store_path(&worker_paths.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn read_cache_sizes(cache: &Path) -> CacheSizes {
 }
 
 /// Returns `true` if this worker can have caches, which requires that jobs cannot reach each other's.
-pub(crate) fn supports_caches(worker_paths: &Roots) -> bool {
+pub(crate) fn supports_caches(worker_paths: &WorkerPaths) -> bool {
     worker_paths.uid().is_some()
         || worker_paths.host().capabilities().namespaces && worker_paths.host().restricts_privileges()
 }
@@ -220,7 +220,7 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
 }
 
 /// Discards all of a worker's caches, including those held by its leases.
-pub(crate) fn discard_all_caches(worker_paths: &Roots) -> io::Result<()> {
+pub(crate) fn discard_all_caches(worker_paths: &WorkerPaths) -> io::Result<()> {
     for epoch in worker_paths.epochs()? {
         ignore_not_found(fs::remove_file(leased_cache_path(&worker_paths.lease(epoch)).join(RECORD_FILE)))?;
     }

@@ -25,7 +25,7 @@ use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::Deserialize;
 
-use crate::host::{Roots, job_access};
+use crate::host::{WorkerPaths, job_access};
 use crate::os::{mounts, record};
 
 /// The maximum number of symlinks to follow in one path, which matches the kernel's limit.
@@ -35,7 +35,7 @@ const MAX_SYMLINKS: u32 = 40;
 type RealPaths = BTreeMap<PathBuf, PathBuf>;
 
 /// Returns the real paths of these directories, in the same order.
-pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &Roots) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &WorkerPaths) -> io::Result<Vec<PathBuf>> {
     if configured.is_empty() {
         return Ok(Vec::new());
     }
@@ -44,7 +44,7 @@ pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &Roots) -
     // workers.
     let job_users = LazyCell::new(|| -> io::Result<Vec<u32>> {
         let others = worker_paths.host().other_workers(worker_paths.worker())?;
-        Ok(others.iter().chain([worker_paths]).filter_map(Roots::uid).collect())
+        Ok(others.iter().chain([worker_paths]).filter_map(WorkerPaths::uid).collect())
     });
     let is_job_user = |user: u32| match &*job_users {
         Ok(job_users) => Ok(job_users.contains(&user)),
@@ -71,7 +71,7 @@ pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &Roots) -
 
 /// Returns `true` if the worker's recorded clean state shows that a job was given this directory, one of the extra ones
 /// that its pool configures.
-fn was_given_to_job(worker_paths: &Roots, directory: &Path) -> io::Result<bool> {
+fn was_given_to_job(worker_paths: &WorkerPaths, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
         #[serde(default)]
@@ -83,7 +83,7 @@ fn was_given_to_job(worker_paths: &Roots, directory: &Path) -> io::Result<bool> 
 
 /// Records the real paths of the pool's extra directories, with symlinks resolved, before a job starts.
 pub(crate) fn record_real_paths(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     configured: &[String],
     directories: &[PathBuf],
 ) -> io::Result<()> {
@@ -91,20 +91,20 @@ pub(crate) fn record_real_paths(
         return Ok(());
     }
     let real_paths: RealPaths =
-        configured.iter().map(|name| worker_paths.further(name)).zip(directories.iter().cloned()).collect();
+        configured.iter().map(|name| worker_paths.extra_directory(name)).zip(directories.iter().cloned()).collect();
     record::write_unsynced(&record_path(worker_paths), &real_paths)
 }
 
 /// Accepts the current targets of the symlinks that lead to the pool's extra directories, after an operator has resumed
 /// the worker. Paths that had no links still may not gain any.
-pub(crate) fn accept_link_targets(worker_paths: &Roots) -> io::Result<()> {
+pub(crate) fn accept_link_targets(worker_paths: &WorkerPaths) -> io::Result<()> {
     let Some(mut real_paths) = record::read::<RealPaths>(&record_path(worker_paths))? else { return Ok(()) };
     real_paths.retain(|name, real| name == real);
     record::write_unsynced(&record_path(worker_paths), &real_paths)
 }
 
 /// Deletes the recorded real paths of the pool's extra directories, if the cleaning plan has emptied those directories.
-pub(crate) fn clear_real_paths(worker_paths: &Roots, plan: &CleaningPlan) -> io::Result<()> {
+pub(crate) fn clear_real_paths(worker_paths: &WorkerPaths, plan: &CleaningPlan) -> io::Result<()> {
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());
     }
@@ -114,7 +114,7 @@ pub(crate) fn clear_real_paths(worker_paths: &Roots, plan: &CleaningPlan) -> io:
     }
 }
 
-fn record_path(worker_paths: &Roots) -> PathBuf {
+fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
     worker_paths.kept().join("ways")
 }
 

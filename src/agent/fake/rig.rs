@@ -24,7 +24,7 @@ use crate::host::fixtures::launcher;
 use crate::metrics::Metrics;
 use crate::sandbox::Launcher;
 use crate::worker::link::Link;
-use crate::worker::session::{Farewell, HostDescription, Joining, SessionManager};
+use crate::worker::session::{RetirementAcks, HostDescription, Joining, SessionManager};
 use crate::worker::state::Facts;
 use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, Cleaner, CleaningSlots, Workers};
@@ -113,7 +113,7 @@ impl Rig {
         let served = Arc::clone(&workers);
         let joining = self.joining.clone();
         let host = description;
-        let farewell = Farewell::default();
+        let farewell = RetirementAcks::default();
         let sessions = SessionManager { identity, host, workers: served, describe_workers, joining, status, farewell };
         let until = stop.clone();
         let session_task = tokio::spawn(async move { sessions.keep(&until).await });

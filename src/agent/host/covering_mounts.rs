@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags};
 
-use super::{Host, Roots, WORKER_SUBDIRECTORIES};
+use super::{Host, WorkerPaths, WORKER_SUBDIRECTORIES};
 use crate::os::mounts::Mount;
 use crate::os::{mounts, open, record};
 
@@ -54,7 +54,7 @@ impl Host {
     }
 }
 
-impl Roots {
+impl WorkerPaths {
     /// Returns the mounts over the worker's directories that the operator did not make, newest first.
     pub(crate) fn covering_mounts(&self) -> io::Result<Vec<Mount>> {
         let directory = self.folder();

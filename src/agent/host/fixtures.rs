@@ -50,7 +50,7 @@ pub(crate) fn copy_program(from: &str, to: &Path) {
 pub(crate) struct TestHost {
     /// A directory outside the state directory, for files that cleaning must not touch.
     pub(crate) outside: PathBuf,
-    pub(crate) roots: Roots,
+    pub(crate) roots: WorkerPaths,
     folder: Option<TempDir>,
 }
 
@@ -135,7 +135,7 @@ impl TestHost {
     }
 
     /// Reopens the host with the named capabilities disabled, as a restarted agent would, and returns the same worker.
-    pub(crate) fn reopen(&self, disabled_capabilities: &[&str]) -> Roots {
+    pub(crate) fn reopen(&self, disabled_capabilities: &[&str]) -> WorkerPaths {
         let switches = Switches::without(disabled_capabilities.iter().copied()).unwrap();
         let host = Host::open(self.roots.host().state(), &switches, launcher()).unwrap();
         host.roots(self.roots.worker()).unwrap()

@@ -16,7 +16,7 @@ use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::{Deserialize, Serialize};
 
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::record;
 
 /// The name of the file, in the worker's `kept` directory, that records how much of the host its jobs could modify.
@@ -35,7 +35,7 @@ pub(crate) enum HostWriteAccess {
 
 impl HostWriteAccess {
     /// Returns how much of the host the worker's next job will be able to modify.
-    pub(crate) fn for_next_job(worker_paths: &Roots) -> Self {
+    pub(crate) fn for_next_job(worker_paths: &WorkerPaths) -> Self {
         match (worker_paths.uid().is_some(), worker_paths.host().capabilities().namespaces) {
             (true, true) => Self::Nothing,
             (false, true) => Self::Files,
@@ -47,31 +47,31 @@ impl HostWriteAccess {
     ///
     /// With a dedicated user, the result is at least the reach of the current containment. Anything that such a user
     /// owns is a leftover, however old, so cleaning always searches for it where that is cheap.
-    pub(crate) fn widest_since_last_clean(worker_paths: &Roots) -> io::Result<Self> {
+    pub(crate) fn widest_since_last_clean(worker_paths: &WorkerPaths) -> io::Result<Self> {
         let always = if worker_paths.uid().is_some() { Self::for_next_job(worker_paths) } else { Self::Nothing };
         Ok(recorded_access(worker_paths)?.max(always))
     }
 }
 
 /// Reads from disk how much of the host the worker's jobs could modify since it was last clean.
-pub(crate) fn recorded_access(worker_paths: &Roots) -> io::Result<HostWriteAccess> {
+pub(crate) fn recorded_access(worker_paths: &WorkerPaths) -> io::Result<HostWriteAccess> {
     Ok(record::read(&record_path(worker_paths))?.unwrap_or(HostWriteAccess::Nothing))
 }
 
 /// Returns `true` if a job that could modify the host has been recorded.
-pub(crate) fn has_access_record(worker_paths: &Roots) -> io::Result<bool> {
+pub(crate) fn has_access_record(worker_paths: &WorkerPaths) -> io::Result<bool> {
     Ok(recorded_access(worker_paths)? > HostWriteAccess::Nothing)
 }
 
 /// Records how much of the host a job that is about to start will be able to modify.
-pub(crate) fn record_job_access(worker_paths: &Roots) -> io::Result<()> {
+pub(crate) fn record_job_access(worker_paths: &WorkerPaths) -> io::Result<()> {
     let reach = HostWriteAccess::for_next_job(worker_paths);
     if reach > recorded_access(worker_paths)? { record::write(&record_path(worker_paths), &reach) } else { Ok(()) }
 }
 
 /// Clears the record of what jobs could modify after cleaning found no leftovers, if the plan searched everywhere that
 /// a job could have reached.
-pub(crate) fn clear_access_record(worker_paths: &Roots, plan: &CleaningPlan) -> io::Result<()> {
+pub(crate) fn clear_access_record(worker_paths: &WorkerPaths, plan: &CleaningPlan) -> io::Result<()> {
     let required_step = if worker_paths.uid().is_some() { Kind::Temp } else { Kind::Baseline };
     if !plan.steps.iter().any(|step| step.kind() == required_step) {
         return Ok(());
@@ -82,6 +82,6 @@ pub(crate) fn clear_access_record(worker_paths: &Roots, plan: &CleaningPlan) -> 
     }
 }
 
-fn record_path(worker_paths: &Roots) -> PathBuf {
+fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
     worker_paths.kept().join(RECORD_FILE)
 }

@@ -167,7 +167,7 @@ impl Host {
 
     /// Returns the paths of `worker`, given as `pools/{pool}/workers/{worker}`, and creates its directories if they are
     /// missing.
-    pub fn roots(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
+    pub fn roots(self: &Arc<Self>, worker: &str) -> io::Result<WorkerPaths> {
         let roots = self.paths_for_worker(worker.into())?;
         if lock_ignoring_poison(&self.served_workers).insert(Arc::clone(&roots.worker)) {
             self.record_operator_mounts(&roots.folder())?;
@@ -178,23 +178,23 @@ impl Host {
 
     /// Returns the paths of a worker like [`Self::roots`], for internal work that needs its own directories, such as
     /// building templates. [`Self::other_workers`] does not list such a worker.
-    pub(crate) fn internal_worker_paths(self: &Arc<Self>, worker: &str) -> io::Result<Roots> {
+    pub(crate) fn internal_worker_paths(self: &Arc<Self>, worker: &str) -> io::Result<WorkerPaths> {
         let roots = self.paths_for_worker(worker.into())?;
         roots.create_directories()?;
         Ok(roots)
     }
 
-    fn paths_for_worker(self: &Arc<Self>, worker: Arc<str>) -> io::Result<Roots> {
+    fn paths_for_worker(self: &Arc<Self>, worker: Arc<str>) -> io::Result<WorkerPaths> {
         let uid = self.uid_for_worker(&worker)?;
         let name = worker_directory_name(&worker).into();
-        Ok(Roots { host: Arc::clone(self), worker, name, uid })
+        Ok(WorkerPaths { host: Arc::clone(self), worker, name, uid })
     }
 
     /// Returns all workers that this process serves except `worker`.
     ///
     /// Fails if the user ID of any of them cannot be read. Omitting that worker could let another worker's cleaning
     /// empty its directories.
-    pub(crate) fn other_workers(self: &Arc<Self>, worker: &str) -> io::Result<Vec<Roots>> {
+    pub(crate) fn other_workers(self: &Arc<Self>, worker: &str) -> io::Result<Vec<WorkerPaths>> {
         let served_workers = lock_ignoring_poison(&self.served_workers);
         let others = served_workers.iter().filter(|other| &***other != worker);
         others.map(|other| self.paths_for_worker(Arc::clone(other))).collect()
@@ -260,14 +260,14 @@ impl Host {
 
 /// The directories, cgroups and user ID of one worker. This is unrelated to fresh root file systems.
 #[derive(Debug, Clone)]
-pub struct Roots {
+pub struct WorkerPaths {
     host: Arc<Host>,
     worker: Arc<str>,
     name: Arc<str>,
     uid: Option<u32>,
 }
 
-impl Roots {
+impl WorkerPaths {
     /// Returns the worker's full name, `pools/{pool}/workers/{worker}`.
     pub fn worker(&self) -> &str {
         &self.worker
@@ -340,10 +340,15 @@ impl Roots {
 
     /// Returns the path of one of the pool's extra directories for this worker, by replacing `{worker}` with the
     /// worker's ID.
-    pub fn further(&self, directory: &str) -> PathBuf {
+    pub fn extra_directory(&self, directory: &str) -> PathBuf {
         let id = self.worker.rsplit('/').next().unwrap_or(&self.worker);
         PathBuf::from(directory.replace("{worker}", id))
     }
+
+/// The former name of [`Self::extra_directory`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `extra_directory`")]
+pub fn further(&self, directory: &str) -> PathBuf { self.extra_directory(directory) }
 
     /// Returns the worker's existing cgroups, each with the fencing token of the lease or cleaning run that it belongs
     /// to.
@@ -386,7 +391,7 @@ impl Roots {
 /// The directories and cgroup of one lease on this host, or of one command (an *execution*) that runs under that lease.
 #[derive(Debug, Clone)]
 pub struct LeasePaths {
-    roots: Roots,
+    roots: WorkerPaths,
     epoch: u64,
     /// The ID of the execution, or `None` for the lease's main command.
     execution: Option<Arc<str>>,
@@ -399,7 +404,7 @@ impl LeasePaths {
     }
 
     /// Returns the paths of the lease's worker.
-    pub fn roots(&self) -> &Roots {
+    pub fn roots(&self) -> &WorkerPaths {
         &self.roots
     }
 
@@ -487,3 +492,8 @@ pub(crate) mod fixtures;
 
 #[cfg(test)]
 mod tests;
+
+/// The former name of [`WorkerPaths`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `WorkerPaths`")]
+pub type Roots = WorkerPaths;

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use super::oom_log;
 use super::oom_log::OomKill;
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::{kernel, process, record};
 
 /// The maximum number of attempts to read the host's kill count and the kernel log without a kill happening in between.
@@ -175,7 +175,7 @@ impl OomRecord {
 ///
 /// If `resumed` is set, an operator has inspected the worker and all counts are reset. `last_available_token` is the
 /// highest token at which the worker is known to have been available or leased.
-pub fn begin(worker_paths: &Roots, resumed: bool, last_available_token: u64) -> io::Result<()> {
+pub fn begin(worker_paths: &WorkerPaths, resumed: bool, last_available_token: u64) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
     let before = read_record(worker_paths)?;
     let groups = worker_paths.groups()?;
@@ -195,7 +195,7 @@ pub fn begin(worker_paths: &Roots, resumed: bool, last_available_token: u64) -> 
 
 /// Excludes all earlier out-of-memory kills from attribution to the job that is about to start. By the time it ends,
 /// the kernel log may no longer list them.
-pub(crate) fn skip_earlier_oom_kills(worker_paths: &Roots) -> io::Result<()> {
+pub(crate) fn skip_earlier_oom_kills(worker_paths: &WorkerPaths) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
     let before = read_record(worker_paths)?;
     let mut oom_record = before.clone();
@@ -205,7 +205,7 @@ pub(crate) fn skip_earlier_oom_kills(worker_paths: &Roots) -> io::Result<()> {
 
 /// Returns a predicate that tells whether a killed process belonged to the worker's jobs. Jobs that run as the agent's
 /// user are recognized by being in its cgroup.
-fn worker_oom_kill_filter(worker_paths: &Roots) -> impl Fn(&OomKill) -> Option<bool> {
+fn worker_oom_kill_filter(worker_paths: &WorkerPaths) -> impl Fn(&OomKill) -> Option<bool> {
     let own = worker_paths.uid();
     let me = rustix::process::geteuid().as_raw();
     let group = oom_log::own_cgroup();
@@ -240,12 +240,12 @@ pub(crate) fn users_killed_since(earlier_count: u64) -> io::Result<Vec<u32>> {
     Ok(log.iter().rev().take(new_kills).filter_map(|killed| killed.uid).collect())
 }
 
-fn cgroups_count_kills(worker_paths: &Roots) -> bool {
+fn cgroups_count_kills(worker_paths: &WorkerPaths) -> bool {
     cgroup_parent(worker_paths).is_some_and(|groups| has_memory_controller(&groups))
 }
 
 /// Returns the out-of-memory kills since the registry last accepted a cleaning receipt for the worker.
-pub fn kills(worker_paths: &Roots) -> io::Result<OomKills> {
+pub fn kills(worker_paths: &WorkerPaths) -> io::Result<OomKills> {
     let _guard = RECORD_LOCK.lock();
     let oom_record = read_record(worker_paths)?;
     let kills = oom_record.unacknowledged_oom_kills(host_oom_kill_count()?);
@@ -255,7 +255,7 @@ pub fn kills(worker_paths: &Roots) -> io::Result<OomKills> {
 }
 
 /// Records that a cleaning receipt with these out-of-memory kills is about to be reported.
-pub fn report(worker_paths: &Roots, run_token: u64, kills: OomKills) -> io::Result<()> {
+pub fn report(worker_paths: &WorkerPaths, run_token: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
     }
@@ -270,7 +270,7 @@ pub fn report(worker_paths: &Roots, run_token: u64, kills: OomKills) -> io::Resu
 
 /// Records that the registry accepted a cleaning receipt with these out-of-memory kills, so that they are not reported
 /// again.
-pub fn accept(worker_paths: &Roots, run_token: u64, kills: OomKills) -> io::Result<()> {
+pub fn accept(worker_paths: &WorkerPaths, run_token: u64, kills: OomKills) -> io::Result<()> {
     if kills.is_none() {
         return Ok(());
     }
@@ -283,7 +283,7 @@ pub fn accept(worker_paths: &Roots, run_token: u64, kills: OomKills) -> io::Resu
 
 /// Reads the worker's record of out-of-memory kills for the current boot. If there is none, creates one that starts at
 /// the host's current count.
-fn read_record(worker_paths: &Roots) -> io::Result<OomRecord> {
+fn read_record(worker_paths: &WorkerPaths) -> io::Result<OomRecord> {
     let boot_id = process::boot_id()?;
     let path = record_path(worker_paths)?;
     match record::read::<OomRecord>(&path)? {
@@ -301,13 +301,13 @@ fn read_record(worker_paths: &Roots) -> io::Result<OomRecord> {
 
 /// Returns the path of the worker's record of out-of-memory kills. It is outside the worker's directory, so that
 /// cleaning does not remove it.
-fn record_path(worker_paths: &Roots) -> io::Result<PathBuf> {
+fn record_path(worker_paths: &WorkerPaths) -> io::Result<PathBuf> {
     let directory = worker_paths.folder();
     let name = directory.file_name().ok_or(io::ErrorKind::NotFound)?;
     Ok(worker_paths.host().state().join("oom").join(name).with_added_extension("json"))
 }
 
-fn write_record(worker_paths: &Roots, before: &OomRecord, oom_record: &OomRecord) -> io::Result<()> {
+fn write_record(worker_paths: &WorkerPaths, before: &OomRecord, oom_record: &OomRecord) -> io::Result<()> {
     if oom_record == before { Ok(()) } else { record::write_unsynced(&record_path(worker_paths)?, oom_record) }
 }
 
@@ -321,7 +321,7 @@ pub(crate) fn cgroup_oom_kill_count(group: &Path) -> Option<u64> {
     parse_counter(&kernel::read_text(group.join("memory.events")).ok()?, "oom_kill")
 }
 
-fn cgroup_parent(worker_paths: &Roots) -> Option<PathBuf> {
+fn cgroup_parent(worker_paths: &WorkerPaths) -> Option<PathBuf> {
     worker_paths.group(0).and_then(|group| group.path().parent().map(Path::to_path_buf))
 }
 

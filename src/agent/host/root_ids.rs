@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::id_ranges::{HostUidSpace, are_disjoint};
-use super::{Host, Roots, user_ids};
+use super::{Host, WorkerPaths, user_ids};
 use crate::os::record;
 use crate::sandbox::root::MAPPED_UID_COUNT;
 
@@ -40,7 +40,7 @@ impl Host {
     }
 }
 
-impl Roots {
+impl WorkerPaths {
     /// Returns the first host user ID that is mapped into this worker's fresh root file systems, claiming a range on
     /// first use.
     pub(crate) fn claim_fresh_root_uid_range(&self) -> io::Result<u32> {

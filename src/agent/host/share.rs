@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::Roots;
+use super::WorkerPaths;
 use super::capability::Capabilities;
 use crate::os::cpus::CpuLimit;
 use crate::os::memory_limit::MemoryLimit;
@@ -56,7 +56,7 @@ impl Enforcement {
     }
 }
 
-impl Roots {
+impl WorkerPaths {
     /// Returns the worker's share of its host.
     pub(crate) fn share(&self) -> &Share {
         self.host.job_defaults().shares.of(&self.worker)

@@ -34,7 +34,7 @@ use std::{fs, io};
 
 use remuda_daemon::files;
 
-use super::{LeasePaths, Roots};
+use super::{LeasePaths, WorkerPaths};
 use crate::sandbox;
 
 /// The parent of the fixed paths at which jobs see their directories. On the host, they are empty mount points.
@@ -182,7 +182,7 @@ impl LeasePaths {
     }
 }
 
-impl Roots {
+impl WorkerPaths {
     /// Returns `true` if the worker's jobs have their own namespaces and user, and no supplementary groups.
     ///
     /// A group such as `docker` would let them pass paths to a daemon, which resolves them on the host.

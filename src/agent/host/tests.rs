@@ -19,7 +19,7 @@ fn instance_id_survives_restarts_and_differs_between_agents() {
         let host = open(directory);
         let roots = host.roots(worker).unwrap();
         assert!(roots.epochs().unwrap().is_empty());
-        assert_eq!(roots.further("/cache/{worker}/x"), Path::new("/cache/w-1/x"));
+        assert_eq!(roots.extra_directory("/cache/{worker}/x"), Path::new("/cache/w-1/x"));
         host.dissolve();
         roots.mark(7)
     });

@@ -26,7 +26,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::directories::aside::set_aside_for_deletion;
-use crate::host::{Host, Roots};
+use crate::host::{Host, WorkerPaths};
 use crate::os::{process, record};
 
 /// The subdirectory of the agent's state directory that holds the layers. It is not among the templates, where earlier
@@ -124,7 +124,7 @@ impl Layer {
         unpacked: &Path,
         bytes: u64,
         parent: Option<&Self>,
-        (holder, worker): (&Path, &Roots),
+        (holder, worker): (&Path, &WorkerPaths),
     ) -> io::Result<()> {
         record::write_unsynced(&unpacked.join(RECORD_FILE), &LayerRecord { bytes, boot_id: process::boot_id()? })?;
         File::create(unpacked.join(REFERENCE_COUNT_FILE))?;
@@ -141,7 +141,7 @@ impl Layer {
     }
 
     /// Sets the layer aside for deletion unless it is pinned. Returns `true` if it did.
-    fn evict(&self, worker: &Roots) -> io::Result<bool> {
+    fn evict(&self, worker: &WorkerPaths) -> io::Result<bool> {
         let Ok(used) = File::open(self.0.join(REFERENCE_COUNT_FILE)) else { return Ok(false) };
         if used.try_lock().is_err() || used.metadata()?.nlink() > 1 {
             return Ok(false);
@@ -188,7 +188,7 @@ pub(crate) fn sync_layers(host: &Host) -> io::Result<()> {
 
 /// Evicts the least recently used layer that is not pinned, into this worker's directory for deletion. Returns its
 /// size, or `None` if there is no such layer.
-pub(crate) fn evict_oldest_layer(worker: &Roots) -> io::Result<Option<u64>> {
+pub(crate) fn evict_oldest_layer(worker: &WorkerPaths) -> io::Result<Option<u64>> {
     let (mut layers, _) = list_layers(worker.host());
     layers.sort_by_cached_key(|layer| fs::metadata(layer.0.join(REFERENCE_COUNT_FILE)).ok()?.modified().ok());
     for layer in layers {
@@ -203,7 +203,7 @@ pub(crate) fn evict_oldest_layer(worker: &Roots) -> io::Result<Option<u64>> {
 
 /// Evicts layers until the store is within its capacity, and removes what crashes and power cuts have left. Returns
 /// `true` if any layers were set aside for deletion in this worker's directory.
-pub(crate) fn trim_store(worker: &Roots) -> io::Result<bool> {
+pub(crate) fn trim_store(worker: &WorkerPaths) -> io::Result<bool> {
     let (layers, locked) = list_layers(worker.host());
     // Releasing a lock removes its file.
     locked.iter().for_each(|layer| drop(layer.try_lock()));

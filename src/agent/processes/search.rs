@@ -35,7 +35,7 @@ use std::path::PathBuf;
 
 use parking_lot::Mutex;
 
-use crate::host::{LeasePaths, MARK, Roots};
+use crate::host::{LeasePaths, MARK, WorkerPaths};
 use crate::os::cgroup::Cgroup;
 use crate::os::listing::Listing;
 use crate::os::process::{Id, Process};
@@ -61,7 +61,7 @@ struct UnrelatedProcesses {
 #[derive(Debug, Clone)]
 pub(crate) struct ProcessSearchScope {
     /// The worker's paths.
-    pub(crate) roots: Roots,
+    pub(crate) roots: WorkerPaths,
     /// The range of fencing tokens of the leases and cleaning runs to include.
     pub(crate) tokens: RangeInclusive<u64>,
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 
 /// The worker and job that a cleaning run cleans up.
 #[derive(Debug, Clone)]
 pub struct Target {
     /// The worker's paths.
-    pub roots: Roots,
+    pub roots: WorkerPaths,
     /// The cleaning run's fencing token. Leases with a higher epoch are newer than the run, and are not touched.
     pub run: u64,
     /// The ID of the job to clean up after, or an empty string if there was none.

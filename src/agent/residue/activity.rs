@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::exited_units::ExitedUnitsCpuTime;
 use super::units::{RunningUnit, UnitKind, UnitPaths, unit_containing_process};
 use super::{daemons, unit_files};
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::process::Pid;
 use crate::os::{process, record};
 
@@ -55,7 +55,7 @@ pub(super) struct HostActivity {
 }
 
 /// Records the CPU times of all systemd units before a job starts.
-pub(super) fn record_cpu_times(worker_paths: &Roots) -> io::Result<()> {
+pub(super) fn record_cpu_times(worker_paths: &WorkerPaths) -> io::Result<()> {
     let now = HostActivity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
     let recorded = UnitCpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
@@ -64,12 +64,12 @@ pub(super) fn record_cpu_times(worker_paths: &Roots) -> io::Result<()> {
 }
 
 /// Returns `true` if a job has started since the worker was last found clean.
-pub(super) fn has_cpu_time_record(worker_paths: &Roots) -> io::Result<bool> {
+pub(super) fn has_cpu_time_record(worker_paths: &WorkerPaths) -> io::Result<bool> {
     record_path(worker_paths).try_exists()
 }
 
 /// Deletes the recorded CPU times once the worker has been found clean.
-pub(super) fn clear_cpu_time_record(worker_paths: &Roots) -> io::Result<()> {
+pub(super) fn clear_cpu_time_record(worker_paths: &WorkerPaths) -> io::Result<()> {
     match fs::remove_file(record_path(worker_paths)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -78,7 +78,7 @@ pub(super) fn clear_cpu_time_record(worker_paths: &Roots) -> io::Result<()> {
 
 impl HostActivity {
     /// Measures the host's activity since this worker's last job started.
-    pub(super) fn since_job_start(worker_paths: &Roots) -> io::Result<Self> {
+    pub(super) fn since_job_start(worker_paths: &WorkerPaths) -> io::Result<Self> {
         let boot_id = process::boot_id()?;
         // Treat a corrupt record like a missing one.
         let recorded = record::read::<UnitCpuTimes>(&record_path(worker_paths)).ok().flatten();
@@ -187,7 +187,7 @@ fn acts_only_on_request(unit: &str) -> bool {
     ["/systemd-", "/virtlockd.", "/virtlogd."].iter().any(|name| unit.contains(name))
 }
 
-fn record_path(worker_paths: &Roots) -> PathBuf {
+fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
     worker_paths.kept().join("activity")
 }
 

@@ -32,7 +32,7 @@ use std::{fs, io};
 use super::activity::HostActivity;
 use super::snapshot::{HostSnapshot, SnapshotDifference};
 use super::{daemons, ipc_objects, listeners, shared_directories, snapshot};
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::{mounts, process};
 
 /// Changes on the host, divided by whether this worker's jobs are responsible.
@@ -50,11 +50,11 @@ pub(crate) struct ChangeAttribution {
 }
 
 /// A function that returns the host's snapshot from before a worker's job, or `None` if there is none.
-type BaselineLookup = fn(&Roots) -> io::Result<Option<HostSnapshot>>;
+type BaselineLookup = fn(&WorkerPaths) -> io::Result<Option<HostSnapshot>>;
 
 /// Separates the changes that this worker's jobs made from those that someone else may have made.
 pub(crate) fn attribute_changes(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     found: Vec<SnapshotDifference>,
     baseline_of: BaselineLookup,
 ) -> io::Result<ChangeAttribution> {
@@ -68,7 +68,7 @@ pub(crate) fn attribute_changes(
 /// `has_programs` says whether other programs that may leave temporary files are running. Both are only called when
 /// needed.
 fn attribute_with_activity(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     found: Vec<SnapshotDifference>,
     baseline_of: BaselineLookup,
     activity: impl FnOnce() -> HostActivity,
@@ -113,7 +113,7 @@ fn attribute_with_activity(
 
 /// Another of this agent's workers whose job has not been cleaned up yet.
 struct BusyWorker {
-    roots: Roots,
+    roots: WorkerPaths,
     /// The host's snapshot from before that worker's job.
     before: Option<HostSnapshot>,
 }
@@ -125,7 +125,7 @@ impl BusyWorker {
     }
 }
 
-fn busy_workers(worker_paths: &Roots, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
+fn busy_workers(worker_paths: &WorkerPaths, baseline_of: BaselineLookup) -> io::Result<Vec<BusyWorker>> {
     let others = worker_paths.host().other_workers(worker_paths.worker())?.into_iter().filter(daemons::can_use_daemon);
     // A worker's lease directory is removed before its own check, so if two workers return together, one of them is
     // held responsible.
@@ -172,7 +172,7 @@ fn items_in_use(found: &[SnapshotDifference]) -> io::Result<HashSet<String>> {
 
 /// Returns `true` if a program other than the agent and its jobs may have left temporary files as the agent's user.
 /// Such a program shares the host's temporary directories and has been active since the job started.
-fn user_has_other_programs(worker_paths: &Roots, activity: &HostActivity) -> io::Result<bool> {
+fn user_has_other_programs(worker_paths: &WorkerPaths, activity: &HostActivity) -> io::Result<bool> {
     let me = rustix::process::geteuid().as_raw();
     let all = process::all()?.processes;
     let ancestors = process::ancestors_in(&all);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     /// Attributes one change on a host with the given activity and no other running programs.
-    fn attribute_one(worker_paths: &Roots, found: SnapshotDifference, activity: HostActivity) -> ChangeAttribution {
+    fn attribute_one(worker_paths: &WorkerPaths, found: SnapshotDifference, activity: HostActivity) -> ChangeAttribution {
         attribute_with_activity(worker_paths, vec![found], baseline::stored_host_snapshot, || activity, |_| false)
             .unwrap()
     }

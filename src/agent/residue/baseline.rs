@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use crate::directories::attributes::AttributesByDirectory;
 use crate::directories::{aside, attributes, links};
 use crate::host::job_access::HostWriteAccess;
-use crate::host::{Roots, oom};
+use crate::host::{WorkerPaths, oom};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, record};
 use crate::processes::ProcessSearchScope;
@@ -119,7 +119,7 @@ impl Baseline {
     /// Takes a snapshot of the worker, covering the leases and cleaning runs whose fencing token is at most
     /// `run_token`.
     pub fn take(
-        worker_paths: &Roots,
+        worker_paths: &WorkerPaths,
         run_token: u64,
         directories: &[PathBuf],
         coverage: PlanCoverage,
@@ -219,7 +219,7 @@ fn contains_mount_point(path: &Path, point: &str) -> bool {
 ///
 /// This accepts the mounts in the extra directories as the operator's, accepts whatever the job's user already has on
 /// the host, and records the metadata of the directories that cleaning keeps.
-pub(crate) fn update_baseline_before_job(worker_paths: &Roots, directories: &[PathBuf]) -> io::Result<()> {
+pub(crate) fn update_baseline_before_job(worker_paths: &WorkerPaths, directories: &[PathBuf]) -> io::Result<()> {
     let file = worker_paths.folder().join("baseline.json");
     let before = record::read::<Baseline>(&file)?;
     let mut now = before.clone().unwrap_or_else(pristine_baseline);
@@ -244,7 +244,7 @@ pub(crate) fn update_baseline_before_job(worker_paths: &Roots, directories: &[Pa
 }
 
 /// Reads the metadata of the worker's own and extra directories, skipping any that do not exist.
-fn read_directory_attributes(worker_paths: &Roots, directories: &[PathBuf]) -> io::Result<AttributesByDirectory> {
+fn read_directory_attributes(worker_paths: &WorkerPaths, directories: &[PathBuf]) -> io::Result<AttributesByDirectory> {
     let own = WORKER_OWNED_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(worker_paths, part)));
     let extra = directories.iter().map(|directory| (mounts::shown(directory), directory.clone()));
     let mut found = AttributesByDirectory::new();
@@ -257,7 +257,7 @@ fn read_directory_attributes(worker_paths: &Roots, directories: &[PathBuf]) -> i
 /// Returns the path and the metadata recorded before the last job for each of the worker's own and extra directories.
 /// Directories without a record are skipped.
 pub(crate) fn recorded_directory_attributes(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     directories: &[PathBuf],
 ) -> io::Result<Vec<(PathBuf, attributes::DirectoryAttributes)>> {
     let recorded = record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.unwrap_or_default().tops;
@@ -266,13 +266,13 @@ pub(crate) fn recorded_directory_attributes(
     Ok(own.chain(extra).filter_map(|(name, directory)| Some((directory, recorded.get(&name)?.clone()))).collect())
 }
 
-fn own_directory(worker_paths: &Roots, part: &str) -> PathBuf {
+fn own_directory(worker_paths: &WorkerPaths, part: &str) -> PathBuf {
     if part.is_empty() { worker_paths.folder() } else { worker_paths.folder().join(part) }
 }
 
 /// Returns the operator's mounts at or below the pool's extra directories. These are the ones that existed before the
 /// last job, plus all mounts in directories that no job of this worker has been given yet.
-pub(crate) fn operator_mounts(worker_paths: &Roots, directories: &[PathBuf]) -> io::Result<Stacks> {
+pub(crate) fn operator_mounts(worker_paths: &WorkerPaths, directories: &[PathBuf]) -> io::Result<Stacks> {
     let before =
         record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.unwrap_or_else(pristine_baseline);
     let mut given = before.mounted;
@@ -288,14 +288,14 @@ pub(crate) fn operator_mounts(worker_paths: &Roots, directories: &[PathBuf]) -> 
 
 /// Returns the host's snapshot from before the worker's job or from when it was last clean, or `None` if none was
 /// taken.
-pub(crate) fn stored_host_snapshot(worker_paths: &Roots) -> io::Result<Option<HostSnapshot>> {
+pub(crate) fn stored_host_snapshot(worker_paths: &WorkerPaths) -> io::Result<Option<HostSnapshot>> {
     Ok(record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.and_then(|stored| stored.around))
 }
 
 /// Compares the `scope` parts of the host with the worker's recorded clean state. Returns the differences, divided by
 /// who may have caused them, and the new snapshot.
 pub(crate) fn host_differences(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     scope: &SnapshotScope,
 ) -> io::Result<(ChangeAttribution, HostSnapshot)> {
     let before = stored_host_snapshot(worker_paths)?;
@@ -317,7 +317,7 @@ pub(crate) fn host_differences(
 /// Compares the host with the worker's recorded clean state, retrying while there are leftovers and `should_retry`
 /// returns `true`. This avoids reporting items that are in the middle of being removed.
 pub(crate) fn host_differences_after_retries<E: From<io::Error>>(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     scope: &SnapshotScope,
     mut should_retry: impl FnMut() -> Result<bool, E>,
 ) -> Result<(ChangeAttribution, HostSnapshot), E> {
@@ -332,7 +332,7 @@ pub(crate) fn host_differences_after_retries<E: From<io::Error>>(
 
 /// Adds the leftovers that were reported to the operator, if they still exist, to the worker's recorded clean state, so
 /// that they are not reported again. Called once the operator has resumed the worker.
-pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &Roots) -> io::Result<()> {
+pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &WorkerPaths) -> io::Result<()> {
     let file = worker_paths.folder().join("baseline.json");
     let named = reported::read_reported_leftovers(worker_paths)?;
     if let (false, Some(mut stored)) = (named.is_empty(), record::read::<Baseline>(&file)?) {
@@ -353,7 +353,7 @@ pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &Roots) -> io::Re
 /// If there is none, the current state becomes the baseline. The host's part is updated after any plan, but the
 /// worker's only after a plan with full coverage.
 pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     run_token: u64,
     directories: &[PathBuf],
     (coverage, scope): (PlanCoverage, &SnapshotScope),

@@ -21,7 +21,7 @@ use std::time::SystemTime;
 use rustix::fs::Access;
 
 use super::units;
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 
 /// A container or VM daemon, or a set of daemons that work together.
 struct ContainerDaemon {
@@ -69,14 +69,14 @@ struct JobUser {
 
 /// Returns `true` if a worker's jobs can ask a daemon to start something. Jobs that run as the agent's user always can,
 /// if only through cron.
-pub(super) fn can_use_daemon(worker_paths: &Roots) -> bool {
+pub(super) fn can_use_daemon(worker_paths: &WorkerPaths) -> bool {
     job_user(worker_paths)
         .is_none_or(|user| CONTAINER_DAEMONS.iter().any(|daemon| user.can_use_daemon(daemon, Path::new("/"))))
 }
 
 /// Returns `true` if a worker's jobs could have started this systemd unit. Root can start any unit. Other users can
 /// start units in their own service manager, or through a daemon that they have access to.
-pub(super) fn job_could_have_started_unit(worker_paths: &Roots, unit: &str) -> bool {
+pub(super) fn job_could_have_started_unit(worker_paths: &WorkerPaths, unit: &str) -> bool {
     let host = Path::new("/");
     let daemon = daemon_for_unit(unit);
     match job_user(worker_paths) {
@@ -104,7 +104,7 @@ pub(super) fn started_container_on_request(root: &Path, service: &str, container
     daemon.containers.iter().find_map(created).is_some_and(|created| created >= since)
 }
 
-fn job_user(worker_paths: &Roots) -> Option<JobUser> {
+fn job_user(worker_paths: &WorkerPaths) -> Option<JobUser> {
     worker_paths
         .uid()
         .map(|uid| JobUser { uid, groups: worker_paths.host().job_defaults().groups(worker_paths.worker()) })

@@ -15,7 +15,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::activity::{self, HostActivity};
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::{packages, record};
 use crate::processes::StepEvidence;
 
@@ -61,7 +61,7 @@ impl PackagesAndUsers {
 }
 
 /// Records the host's packages and users, if the job about to start runs as root.
-pub(super) fn record_packages_and_users(worker_paths: &Roots) -> io::Result<()> {
+pub(super) fn record_packages_and_users(worker_paths: &WorkerPaths) -> io::Result<()> {
     if !job_runs_as_root(worker_paths) {
         return Ok(());
     }
@@ -71,7 +71,7 @@ pub(super) fn record_packages_and_users(worker_paths: &Roots) -> io::Result<()> 
 }
 
 /// Adds the packages and users that changed since the worker's job started to the cleaning step's report.
-pub(crate) fn report_changes(worker_paths: &Roots, evidence: &mut StepEvidence) -> io::Result<()> {
+pub(crate) fn report_changes(worker_paths: &WorkerPaths, evidence: &mut StepEvidence) -> io::Result<()> {
     if job_runs_as_root(worker_paths)
         && activity::has_cpu_time_record(worker_paths)?
         && let Some(before) = read_recorded_packages_and_users(worker_paths)
@@ -87,15 +87,15 @@ pub(crate) fn report_changes(worker_paths: &Roots, evidence: &mut StepEvidence) 
     Ok(())
 }
 
-fn job_runs_as_root(worker_paths: &Roots) -> bool {
+fn job_runs_as_root(worker_paths: &WorkerPaths) -> bool {
     worker_paths.uid().is_none() && rustix::process::geteuid().is_root()
 }
 
-fn read_recorded_packages_and_users(worker_paths: &Roots) -> Option<PackagesAndUsers> {
+fn read_recorded_packages_and_users(worker_paths: &WorkerPaths) -> Option<PackagesAndUsers> {
     record::read(&record_path(worker_paths)).ok().flatten()
 }
 
-fn record_path(worker_paths: &Roots) -> PathBuf {
+fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
     worker_paths.kept().join("installed")
 }
 

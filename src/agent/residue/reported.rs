@@ -8,29 +8,29 @@ use std::path::PathBuf;
 use std::{fs, io};
 
 use super::snapshot::SnapshotDifference;
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::record;
 
 /// Records the leftovers on the host that a cleaning run reported.
-pub(crate) fn record_reported_leftovers(worker_paths: &Roots, found: &[SnapshotDifference]) -> io::Result<()> {
+pub(crate) fn record_reported_leftovers(worker_paths: &WorkerPaths, found: &[SnapshotDifference]) -> io::Result<()> {
     let things: Vec<&SnapshotDifference> =
         found.iter().filter(|difference| difference.may_be_caused_by_others()).collect();
     if things.is_empty() { Ok(()) } else { record::write(&record_path(worker_paths), &things) }
 }
 
 /// Returns the leftovers on the host that were most recently reported.
-pub(crate) fn read_reported_leftovers(worker_paths: &Roots) -> io::Result<Vec<SnapshotDifference>> {
+pub(crate) fn read_reported_leftovers(worker_paths: &WorkerPaths) -> io::Result<Vec<SnapshotDifference>> {
     Ok(record::read(&record_path(worker_paths))?.unwrap_or_default())
 }
 
 /// Deletes the record of reported leftovers, once an operator has accepted them or they have disappeared.
-pub(crate) fn clear_reported_leftovers(worker_paths: &Roots) -> io::Result<()> {
+pub(crate) fn clear_reported_leftovers(worker_paths: &WorkerPaths) -> io::Result<()> {
     match fs::remove_file(record_path(worker_paths)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn record_path(worker_paths: &Roots) -> PathBuf {
+fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
     worker_paths.kept().join("named")
 }

@@ -29,7 +29,7 @@ use super::disk::{DiskGrowthLimits, DiskUsage};
 use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers, unit_files};
 use crate::directories;
 use crate::directories::aside;
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::host::job_access::HostWriteAccess;
 use crate::os::process::Id;
 use crate::os::{mounts, process};
@@ -156,7 +156,7 @@ impl SnapshotDifference {
 impl HostSnapshot {
     /// Takes a snapshot of the `scope` parts of the host that this worker's jobs could reach.
     pub(crate) fn capture(
-        worker_paths: &Roots,
+        worker_paths: &WorkerPaths,
         scope: &SnapshotScope,
         job_access: HostWriteAccess,
     ) -> io::Result<Self> {
@@ -174,7 +174,7 @@ impl HostSnapshot {
             }
             if scope.everything {
                 let mut directories: Vec<PathBuf> =
-                    scope.folders.iter().map(|directory| worker_paths.further(directory)).collect();
+                    scope.folders.iter().map(|directory| worker_paths.extra_directory(directory)).collect();
                 directories.extend(directories::resolve_real_paths(&directories, worker_paths).unwrap_or_default());
                 let shown: Vec<PathBuf> = directories.iter().map(|directory| mounts::shown(directory).into()).collect();
                 let is_pool_directory = |thing: &str| {
@@ -245,7 +245,7 @@ impl HostSnapshot {
         Ok(())
     }
 
-    fn add_sockets_and_orphans(&mut self, scope: &SnapshotScope, worker_paths: &Roots) -> io::Result<()> {
+    fn add_sockets_and_orphans(&mut self, scope: &SnapshotScope, worker_paths: &WorkerPaths) -> io::Result<()> {
         let own = worker_paths.uid();
         let others =
             if own.is_some() || !scope.sockets { HashSet::new() } else { other_workers_processes(worker_paths)? };
@@ -350,7 +350,7 @@ impl HostSnapshot {
 const REMOVED_ITEM_SUFFIX: &str = " is gone";
 
 /// Returns the processes and supervisors of the agent's other workers.
-fn other_workers_processes(worker_paths: &Roots) -> io::Result<HashSet<Id>> {
+fn other_workers_processes(worker_paths: &WorkerPaths) -> io::Result<HashSet<Id>> {
     let mut found = HashSet::new();
     for other in worker_paths.host().other_workers(worker_paths.worker())? {
         let theirs = ProcessSearchScope { roots: other, tokens: 0..=u64::MAX }.scan_by_all_methods()?;

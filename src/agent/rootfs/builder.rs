@@ -28,7 +28,7 @@ use super::store::{self, CurrentTemplate, Template};
 use super::{lease, owners};
 use crate::directories::aside::set_aside_for_deletion;
 use crate::failpoint;
-use crate::host::{Host, LeasePaths, Roots};
+use crate::host::{Host, LeasePaths, WorkerPaths};
 use crate::images::{self, ImagePuller, PullError, PullProgress};
 use crate::os::record;
 use crate::processes::{self, ProcessSearchScope, StepControl, StepError, StepTally, Target};
@@ -61,12 +61,12 @@ mod limits {
 
 /// Builds the root file system templates of one pool, until it is cancelled.
 pub(super) struct TemplateBuilder {
-    pub(super) roots: Roots,
+    pub(super) roots: WorkerPaths,
     pub(super) cancel: CancellationToken,
 }
 
 /// Returns the directories and cgroups of a pool's template builder, which is treated as an extra worker.
-pub(super) fn template_builder_paths(host: &Arc<Host>, pool: &str) -> io::Result<Roots> {
+pub(super) fn template_builder_paths(host: &Arc<Host>, pool: &str) -> io::Result<WorkerPaths> {
     host.internal_worker_paths(&format!("pools/{pool}/workers/{BUILDER_WORKER_NAME}"))
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use remuda_wire::v1::{RootSettings, root_settings::Network};
 
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::os::cgroup;
 use crate::sandbox::root::find_pasta;
 
@@ -14,7 +14,7 @@ const FIRST_RECOMMENDED_PASST: Duration = Duration::from_secs(1_721_952_000);
 const EARLIEST_PLAUSIBLE_PASST: Duration = Duration::from_secs(1_577_836_800);
 
 /// Returns one clause for each limit, to be appended to the description of a root. It is empty if there is none.
-pub(super) fn describe_host_limits(worker_paths: &Roots, settings: &RootSettings) -> String {
+pub(super) fn describe_host_limits(worker_paths: &WorkerPaths, settings: &RootSettings) -> String {
     let mut text = String::new();
     if !matches!(settings.network(), Network::Host | Network::None) && is_passt_old() {
         text += "; passt is old, so some connections hang";

@@ -34,7 +34,7 @@ use super::source::TemplateSource;
 use super::store::{self, CurrentTemplate, Template};
 use super::waiting::WaitingRoots;
 use super::{host_limits, lease};
-use crate::host::{Host, Roots};
+use crate::host::{Host, WorkerPaths};
 use crate::images::{ImagePuller, PullErrorKind, PullProgress};
 use crate::os::record;
 use crate::processes::{StepControl, StepError, Target, log_and_continue};
@@ -129,7 +129,7 @@ impl TemplateManager {
     /// settings that they were built with. Free workers would otherwise not learn of a change until their next job.
     pub(crate) fn resume(self: &Arc<Self>, workers: impl Iterator<Item = String>) {
         // Open all workers first, because each task releases the templates of the pools that seem to have none.
-        let workers: Vec<Roots> = workers.filter_map(|worker| self.host.roots(&worker).ok()).collect();
+        let workers: Vec<WorkerPaths> = workers.filter_map(|worker| self.host.roots(&worker).ok()).collect();
         if !self.host.state().join(store::TEMPLATES_DIRECTORY).exists() {
             return;
         }
@@ -205,7 +205,7 @@ impl TemplateManager {
     }
 
     /// Notes whether the last root of a worker was broken, before its cleaning run removes that root.
-    pub(crate) fn begin_cleaning(&self, worker_paths: &Roots, settings: Option<&RootSettings>) {
+    pub(crate) fn begin_cleaning(&self, worker_paths: &WorkerPaths, settings: Option<&RootSettings>) {
         let has_failed = settings.is_some() && lease::has_root_creation_failed(worker_paths);
         self.waiting.begin_cleaning(worker_paths.worker(), has_failed);
         // Other workers that create roots on demand would only find out by failing a job each, so test the template.
@@ -287,7 +287,7 @@ impl TemplateManager {
     }
 
     /// Records the template status that a worker's cleaning receipt is about to report.
-    fn note_reported(&self, worker_paths: &Roots, description: &str) {
+    fn note_reported(&self, worker_paths: &WorkerPaths, description: &str) {
         let report = (description.to_owned(), Instant::now());
         let worker = worker_paths.worker().to_owned();
         let last = self.pools.lock().get_mut(worker_paths.pool()).and_then(|pool| pool.reported.insert(worker, report));
@@ -300,7 +300,7 @@ impl TemplateManager {
     /// Returns the specification of the pool's root for a job on this worker. `settings` come from the job's lease.
     pub(crate) fn root_for_job(
         self: &Arc<Self>,
-        worker_paths: &Roots,
+        worker_paths: &WorkerPaths,
         settings: &RootSettings,
     ) -> io::Result<RootSpec> {
         let mut current = CurrentTemplate::clone(&*self.current_template(worker_paths.pool(), settings)?);

@@ -24,7 +24,7 @@ use super::source;
 use super::store::{self, CurrentTemplate};
 use crate::config::is_reserved_variable;
 use crate::directories::aside::set_aside_for_deletion;
-use crate::host::{LeasePaths, MARK, Roots, outcome_file};
+use crate::host::{LeasePaths, MARK, WorkerPaths, outcome_file};
 use crate::os::{orphans, record};
 use crate::processes::Target;
 use crate::sandbox::root::{
@@ -38,7 +38,7 @@ use crate::{directories, failpoint, supervisor};
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Checks, without creating one, that this host supports fresh root file systems. The error says what is missing.
-pub(super) fn check_host_supports_fresh_roots(worker_paths: &Roots) -> io::Result<()> {
+pub(super) fn check_host_supports_fresh_roots(worker_paths: &WorkerPaths) -> io::Result<()> {
     let capabilities = worker_paths.host().capabilities();
     Err(io::Error::other(match () {
         () if !capabilities.root => "a fresh root needs an agent that runs as root",
@@ -53,7 +53,7 @@ pub(super) fn check_host_supports_fresh_roots(worker_paths: &Roots) -> io::Resul
 
 /// Builds the specification of a fresh root file system for this worker, without the pool's extra directories.
 pub(crate) fn build_root_spec(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     CurrentTemplate { settings, template }: &CurrentTemplate,
 ) -> io::Result<RootSpec> {
     Ok(RootSpec {
@@ -66,7 +66,7 @@ pub(crate) fn build_root_spec(
 
 /// Builds the specification of a root from a job's own image. The pool's `prepare` and `start` do not apply to it.
 pub(super) fn build_image_root_spec(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     settings: &RootSettings,
     image: Image,
 ) -> io::Result<RootSpec> {
@@ -75,7 +75,7 @@ pub(super) fn build_image_root_spec(
 
 /// Builds the parts of a root's specification that do not depend on a template.
 fn build_common_spec(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     settings: &RootSettings,
     image: Option<Image>,
     is_of_host: bool,
@@ -155,7 +155,7 @@ pub(super) fn create_root_in_advance(
 }
 
 /// Returns those of the pool's extra directories that exist for this worker.
-pub(super) fn existing_extra_directories(worker_paths: &Roots, folders: &[String]) -> io::Result<Vec<PathBuf>> {
+pub(super) fn existing_extra_directories(worker_paths: &WorkerPaths, folders: &[String]) -> io::Result<Vec<PathBuf>> {
     let directories = directories::resolve_extra_directories(folders, worker_paths)?;
     Ok(directories.into_iter().filter(|directory| directory.is_dir()).collect())
 }
@@ -231,7 +231,7 @@ pub(super) fn check_root_usable(directory: &Path) -> io::Result<()> {
 
 /// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned. A root that
 /// a job requested does not count, because that job's image or settings may be at fault.
-pub(super) fn has_root_creation_failed(worker_paths: &Roots) -> bool {
+pub(super) fn has_root_creation_failed(worker_paths: &WorkerPaths) -> bool {
     let failed = |token: &u64| {
         let directory = root_directory(&worker_paths.lease(*token));
         matches!(RootCreationResult::read(&directory), Some(RootCreationResult::Failed(_)))
@@ -242,7 +242,7 @@ pub(super) fn has_root_creation_failed(worker_paths: &Roots) -> bool {
 
 /// Kills and removes the root file systems that were created in advance for a worker that is being retired or whose
 /// agent is stopping. Does nothing if it has a job.
-pub(crate) fn discard_unused_roots(worker_paths: &Roots) -> io::Result<()> {
+pub(crate) fn discard_unused_roots(worker_paths: &WorkerPaths) -> io::Result<()> {
     let tokens: Vec<LeasePaths> = worker_paths.epochs()?.into_iter().map(|token| worker_paths.lease(token)).collect();
     for token in &tokens {
         if supervisor::has_prepared_execution(token)? {

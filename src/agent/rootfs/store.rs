@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::directories::aside::set_aside_for_deletion;
 use crate::failpoint;
-use crate::host::{Host, Roots};
+use crate::host::{Host, WorkerPaths};
 use crate::os::record;
 use crate::sandbox::root::Image;
 
@@ -183,13 +183,13 @@ pub(crate) fn discard_unused_templates(host: &Arc<Host>) -> io::Result<bool> {
 impl CurrentTemplate {
     /// Loads the current template of a pool from the directories of its template builder. Returns `None` if there is
     /// none.
-    pub(super) fn load(builder: &Roots) -> Option<Self> {
+    pub(super) fn load(builder: &WorkerPaths) -> Option<Self> {
         let (settings, directory): (Vec<u8>, PathBuf) =
             record::read(&builder.kept().join(CURRENT_TEMPLATE_FILE)).ok().flatten()?;
         Some(Self { settings: RootSettings::decode(&settings[..]).ok()?, template: Template::load_from(&directory)? })
     }
 
-    pub(super) fn save(&self, builder: &Roots) -> io::Result<()> {
+    pub(super) fn save(&self, builder: &WorkerPaths) -> io::Result<()> {
         let directory = &self.template.folder;
         let held = builder.kept().join(directory.file_name().unwrap_or_default());
         add_template_reference(directory, &held)?;

@@ -23,7 +23,7 @@ use super::spec::ExecutionSpec;
 use super::usage::Usage;
 use super::{Chunk, ExecutionState, Exit, HelperWork, Stream, execution_state, executions, spool, supervisor_record};
 use crate::host::archive::{self, RECORD_FILE, RetentionInfo};
-use crate::host::{LeasePaths, Roots};
+use crate::host::{LeasePaths, WorkerPaths};
 use crate::os::record;
 use crate::transfer::{self, Task};
 
@@ -297,7 +297,7 @@ fn open_regular_file(segment: &Path) -> Option<File> {
 
 /// Moves the commands and output of ended leases into the host's archive, for all lease epochs up to the cleaning run's
 /// fencing token `run_token`. Failures are only logged, and the output is then deleted with its lease.
-pub(crate) fn archive_jobs(worker_paths: &Roots, run_token: u64) {
+pub(crate) fn archive_jobs(worker_paths: &WorkerPaths, run_token: u64) {
     if !worker_paths.host().archives_job_output() {
         return;
     }

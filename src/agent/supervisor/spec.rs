@@ -23,7 +23,7 @@ use super::{
     JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers, terminal,
 };
 use crate::config::is_reserved_variable;
-use crate::host::{LeasePaths, MARK, Roots, ShortPaths, job_access, outcome_file};
+use crate::host::{LeasePaths, MARK, WorkerPaths, ShortPaths, job_access, outcome_file};
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;
@@ -251,7 +251,7 @@ pub(super) fn build_execution_spec(
 
 /// Returns the standard environment variables of a user session. `tools` lists the directories that are mounted for the job.
 fn standard_environment(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     paths: &ShortPaths,
     tools: &[PathBuf],
 ) -> io::Result<BTreeMap<String, String>> {
@@ -280,7 +280,7 @@ fn standard_environment(
 }
 
 /// Returns the variables of a job's container image, if it has one, overridden by those in the agent's settings.
-pub(crate) fn configured_environment(worker_paths: &Roots, image: Option<&Image>) -> BTreeMap<String, String> {
+pub(crate) fn configured_environment(worker_paths: &WorkerPaths, image: Option<&Image>) -> BTreeMap<String, String> {
     let defaults = worker_paths.host().job_defaults();
     match image {
         Some(image) => image.env.clone().into_iter().chain(defaults.env_in_image(worker_paths.worker())).collect(),
@@ -427,7 +427,7 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRootFs) -> io:
 
 /// Makes a job's user the owner of the extra directories that its pool configures, and returns those that exist.
 pub(crate) fn chown_extra_directories(
-    worker_paths: &Roots,
+    worker_paths: &WorkerPaths,
     directories: &[PathBuf],
     uid: Option<u32>,
 ) -> io::Result<Vec<PathBuf>> {

@@ -37,7 +37,7 @@ use crate::worker::Workers;
 use crate::worker::link::{self, duration, stood_at};
 use crate::worker::state::{Assignment, Input};
 use crate::worker::state_folder::{FolderError, Identity};
-pub use final_heartbeat::Farewell;
+pub use final_heartbeat::RetirementAcks;
 pub use joining::Joining;
 use lag::WatchLag;
 pub use status::SessionStatus;
@@ -101,7 +101,7 @@ pub struct SessionManager {
     /// Whether a session is open, or why not. `/readyz` and the gRPC health service report this.
     pub status: tokio::sync::watch::Sender<SessionStatus>,
     /// The tracker of which retired workers the agent has acknowledged to the cluster in heartbeats.
-    pub farewell: Farewell,
+    pub farewell: RetirementAcks,
 }
 
 /// Returns `true` if the refusal means that the agent has no account, or no longer has one, and must join the cluster.
@@ -516,3 +516,8 @@ impl SessionManager {
         });
     }
 }
+
+/// The former name of [`RetirementAcks`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `RetirementAcks`")]
+pub type Farewell = RetirementAcks;

@@ -130,7 +130,7 @@ impl AgentConnector {
         } else {
             relayed.message()
         };
-        let reason = if remuda_transport::misfit(direct).is_some() { reason::TLS_FAILED } else { reason::UNREACHABLE };
+        let reason = if remuda_transport::tls_mismatch(direct).is_some() { reason::TLS_FAILED } else { reason::UNREACHABLE };
         let message = format!(
             "cannot connect to the agent of {} at {}, either directly ({direct}) or through a replica ({relay_failure})",
             self.proof.worker, self.address

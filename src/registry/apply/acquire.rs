@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use crate::command::AcquireWorker;
-use crate::event::{Fact, WaiterEnd};
+use crate::event::{EventKind, WaiterEnd};
 use crate::frame::RequestMark;
 use crate::id::{RequestId, Token, WaiterId, WorkerId};
 use crate::limits;
@@ -132,7 +132,7 @@ impl Entry<'_> {
         self.state.add_waiter(row, count);
         let pool = acquire.pool.clone();
         let job = acquire.job.clone();
-        self.emit_event(Fact::WaiterQueued { pool, waiter, job, request });
+        self.emit_event(EventKind::WaiterQueued { pool, waiter, job, request });
         Outcome::Queued { waiter, expires_at }
     }
 
@@ -150,7 +150,7 @@ impl Entry<'_> {
             self.update_outcome(request, record, self.now() + limits::REQUEST_LINGER);
         }
         let waited = self.now().since(waiter.queued_at);
-        self.emit_event(Fact::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
+        self.emit_event(EventKind::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
     }
 
     /// Ends a queued acquire request like `end_waiter`, and offers the workers reserved for it to other waiting

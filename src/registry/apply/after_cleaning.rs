@@ -17,7 +17,7 @@ use crate::limits;
 use crate::model::failure_policy::NoRetryReason;
 use crate::model::plan::Evidence;
 use crate::model::worker::{
-    AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, Then, Verdict, Worker,
+    AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, TargetState, Verdict, Worker,
     WorkerState,
 };
 
@@ -35,13 +35,13 @@ impl Entry<'_> {
             worker.pending_move.take()
         });
         let exit = match next.map(|next| (next.then, next.by, next.audit)) {
-            None | Some((Then::Ready, ..)) => self.state_after_cleaning(id, &mut run_result),
-            Some((then @ Then::Retired, by, audit)) => {
+            None | Some((TargetState::Ready, ..)) => self.state_after_cleaning(id, &mut run_result),
+            Some((then @ TargetState::Retired, by, audit)) => {
                 let to = self.retired_state(id, self.requested_retirement_reason(id, by));
                 CleaningExit { step: Step::Retire, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
             }
-            Some((then @ (Then::Maintenance | Then::Held), _, audit)) => {
-                let held = then == Then::Held;
+            Some((then @ (TargetState::Maintenance | TargetState::Held), _, audit)) => {
+                let held = then == TargetState::Held;
                 let reason = if held { MaintenanceReason::Held } else { MaintenanceReason::Operator };
                 let (_, to) = self.maintenance_state_for(id, reason, Some(audit.clone()));
                 CleaningExit { step: Step::Maintain, to, result: ReturnResult::Diverted(then), audit: Some(audit) }
@@ -93,32 +93,32 @@ impl Entry<'_> {
             None => reason,
         };
         let result = if run_result.verdict == Verdict::Stopped && reason == MaintenanceReason::Held {
-            ReturnResult::Diverted(Then::Held)
+            ReturnResult::Diverted(TargetState::Held)
         } else {
             ReturnResult::Failed(reason.clone())
         };
         let excused = self.record_failed_check(id, &reason);
         let next = self.state.change_worker(id, |worker| worker.pending_move.take());
         let (step, to, audit) = match next.map(|next| (next.then, next.by, next.audit)) {
-            Some((Then::Retired, by, audit)) => {
+            Some((TargetState::Retired, by, audit)) => {
                 (Step::Retire, self.retired_state(id, self.requested_retirement_reason(id, by)), Some(audit))
             }
-            Some((Then::Maintenance, _, audit)) => {
+            Some((TargetState::Maintenance, _, audit)) => {
                 let asked = Some(audit.clone());
                 let state = Maintenance { reason, retry_at: None, audit: asked, lost_at: None, given_up: None };
                 (Step::Fail, WorkerState::Maintenance(Box::new(state)), Some(audit))
             }
-            Some((Then::Held, _, audit)) => {
+            Some((TargetState::Held, _, audit)) => {
                 let (_, to) = self.maintenance_state_for(id, MaintenanceReason::Held, Some(audit.clone()));
                 (Step::Fail, to, Some(audit))
             }
-            None | Some((Then::Ready, ..)) if excused => {
+            None | Some((TargetState::Ready, ..)) if excused => {
                 let wait = self.spec(id).maintenance.retry_after.min(limits::OUTAGE_RETRY_INTERVAL);
                 let retry_at = Some(self.now() + wait);
                 let state = Maintenance { reason, retry_at, audit: None, lost_at: None, given_up: None };
                 (Step::Fail, WorkerState::Maintenance(Box::new(state)), None)
             }
-            None | Some((Then::Ready, ..)) => {
+            None | Some((TargetState::Ready, ..)) => {
                 let now = self.now();
                 let spec = self.spec(id).clone();
                 self.state.change_worker(id, |worker| worker.record_maintenance_entry(&reason, &spec.maintenance, now));

@@ -15,7 +15,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::event::{Fact, ReturnEnded, ReturnResult};
+use crate::event::{EventKind, ReturnEnded, ReturnResult};
 use crate::id::{JobId, ReceiptDigest, Token, WorkerId};
 use crate::model::failure_policy::backoff;
 use crate::model::job::EndedJob;
@@ -206,7 +206,7 @@ impl Entry<'_> {
         }
         let end = ReturnEnd { result: result.clone(), attempts: cleaning.attempt, ended: self.moment };
         self.state.cold.end_return(&mut self.state.pending, &ReturnRow::from_cleaning(id, cleaning, Some(end)), last);
-        self.emit_event(Fact::ReturnEnded(Box::new(ReturnEnded {
+        self.emit_event(EventKind::ReturnEnded(Box::new(ReturnEnded {
             worker: id.clone(),
             return_id: cleaning.return_id,
             cause: cleaning.cause,

@@ -12,7 +12,7 @@ use crate::event::Note;
 use crate::id::WorkerId;
 use crate::limits;
 use crate::model::worker::{
-    AuditInfo, Cause, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, Then, Worker, WorkerState,
+    AuditInfo, Cause, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, TargetState, Worker, WorkerState,
 };
 use crate::refusal::Refusal;
 use crate::store::state::State;
@@ -61,7 +61,7 @@ impl Entry<'_> {
         let kind = worker.state.kind();
         let (retirement, hold) = match (&worker.state, worker.pending_move.as_deref()) {
             (WorkerState::Maintenance(maintenance), _) => (None, maintenance.audit.clone()),
-            (_, Some(next)) if next.then == Then::Retired => (Some(next.clone()), None),
+            (_, Some(next)) if next.then == TargetState::Retired => (Some(next.clone()), None),
             (_, next) => (None, next.map(|next| next.audit.clone())),
         };
         if let Some(hold) = hold.filter(|_| worker.cordon.is_none()) {
@@ -69,7 +69,7 @@ impl Entry<'_> {
         }
         let is_new = retirement.is_none();
         let next = retirement.unwrap_or_else(|| PendingMove {
-            then: Then::Retired,
+            then: TargetState::Retired,
             by: MoveOrigin::Agent,
             audit: audit.clone(),
         });
@@ -78,7 +78,7 @@ impl Entry<'_> {
         }
         if is_new {
             let note =
-                Note::NextOrdered { then: Then::Retired, actor: audit.actor.clone(), because: audit.reason.clone() };
+                Note::NextOrdered { then: TargetState::Retired, actor: audit.actor.clone(), because: audit.reason.clone() };
             self.emit_worker_note(id, note);
             self.state.change_worker(id, |worker| worker.pending_move = Some(Box::new(next)));
             self.restart_run_if_scope_changed(id);

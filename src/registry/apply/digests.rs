@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::event::Fact;
+use crate::event::EventKind;
 use crate::id::{ReplicaId, Revision};
 use crate::limits;
 use crate::model::group::Mark;
@@ -94,7 +94,7 @@ impl Entry<'_> {
         mark.reports.insert(replica, digest);
         if let Some(agreed) = settled {
             if digest != agreed {
-                self.emit_event(Fact::DigestAgreed { mark: revision, digest: agreed, differing: vec![replica] });
+                self.emit_event(EventKind::DigestAgreed { mark: revision, digest: agreed, differing: vec![replica] });
             }
             return Ok(Outcome::DigestNoted);
         }
@@ -107,7 +107,7 @@ impl Entry<'_> {
             self.record_agreed_digest(revision, *agreed, &reports);
         } else if counts.len() > 1 && self.state.group().diverged.is_none() {
             self.state.edit_cluster_state().diverged = Some(revision);
-            self.emit_event(Fact::DigestDiverged { mark: revision });
+            self.emit_event(EventKind::DigestDiverged { mark: revision });
         }
         Ok(Outcome::DigestNoted)
     }
@@ -124,6 +124,6 @@ impl Entry<'_> {
             update_digest_disagreement(self.state);
         }
         let differing = reports.iter().filter(|(_, value)| **value != agreed).map(|(replica, _)| *replica).collect();
-        self.emit_event(Fact::DigestAgreed { mark, digest: agreed, differing });
+        self.emit_event(EventKind::DigestAgreed { mark, digest: agreed, differing });
     }
 }

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use crate::event::{Event, Fact, Note, WorkerMoved};
+use crate::event::{Event, EventKind, Note, WorkerMoved};
 use crate::id::{JobId, PoolId, Revision, SessionId, Token, WorkerId};
 use crate::limits;
 use crate::model::plan::Evidence;
@@ -130,7 +130,7 @@ impl<'a> Entry<'a> {
         worker.session.or_else(agents).filter(|live| *live != session)
     }
 
-    pub(super) fn emit_event(&mut self, fact: Fact) {
+    pub(super) fn emit_event(&mut self, fact: EventKind) {
         let Moment { at, wall_ms, term, .. } = self.moment;
         let about = fact.worker().and_then(|worker| self.state.workers.get(worker));
         let labels = about.map(|worker| self.state.labels(worker).clone());
@@ -139,7 +139,7 @@ impl<'a> Entry<'a> {
 
     pub(super) fn emit_worker_note(&mut self, id: &WorkerId, note: Note) {
         let state = self.state.workers.get(id).expect("notes are about workers that exist").state.kind();
-        self.emit_event(Fact::WorkerNoted { worker: id.clone(), state, note });
+        self.emit_event(EventKind::WorkerNoted { worker: id.clone(), state, note });
     }
 
     /// Moves a worker to a new state and emits an event. Returns the previous state.
@@ -184,7 +184,7 @@ impl<'a> Entry<'a> {
             self.release_unsatisfiable(id);
         }
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();
-        self.emit_event(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_event(EventKind::Worker(Box::new(WorkerMoved {
             worker: id.clone(),
             step: Some(step),
             from: Some(from),
@@ -216,7 +216,7 @@ impl<'a> Entry<'a> {
         detail: TransitionDetail,
     ) {
         let made = to.is_some();
-        self.emit_event(Fact::Worker(Box::new(WorkerMoved {
+        self.emit_event(EventKind::Worker(Box::new(WorkerMoved {
             worker: worker.id.clone(),
             step: None,
             from: if made { None } else { Some(worker.state.kind()) },

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::event::{Fact, Note, ReturnResult};
+use crate::event::{EventKind, Note, ReturnResult};
 use crate::id::{JobId, PoolId, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::{
@@ -116,7 +116,7 @@ impl Entry<'_> {
         let workers = row.workers.causes();
         self.state.put_job_key(&id, row);
         if blocks {
-            self.emit_event(Fact::JobKeyFenced { pool: id.0, key: id.1, workers });
+            self.emit_event(EventKind::JobKeyFenced { pool: id.0, key: id.1, workers });
         }
     }
 
@@ -160,7 +160,7 @@ impl Entry<'_> {
         }
         for id in blocked {
             self.state.remove_job_key(&id);
-            self.emit_event(Fact::JobKeyUnfenced {
+            self.emit_event(EventKind::JobKeyUnfenced {
                 pool: id.0,
                 key: id.1,
                 actor: actor.clone(),
@@ -211,8 +211,8 @@ impl Entry<'_> {
         self.state.set_breaker(&id.pool, culprit.clone(), Breaker { open_since: Some(now), counts_from });
         let pool = id.pool.clone();
         self.emit_event(match culprit {
-            Culprit::Probe(probe) => Fact::ProbeSuspended { pool, probe, workers, of },
-            Culprit::Step(step) => Fact::StepSuspect { pool, step, workers, of },
+            Culprit::Probe(probe) => EventKind::ProbeSuspended { pool, probe, workers, of },
+            Culprit::Step(step) => EventKind::StepSuspect { pool, step, workers, of },
         });
     }
 
@@ -260,7 +260,7 @@ impl Entry<'_> {
             let pool = pool.clone();
             let actor = actor.clone();
             let because = because.clone();
-            self.emit_event(Fact::ProbeResumed { pool, probe, actor, because });
+            self.emit_event(EventKind::ProbeResumed { pool, probe, actor, because });
         }
     }
 }

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::command::AcquireWorker;
-use crate::event::{Fact, WaiterEnd};
+use crate::event::{EventKind, WaiterEnd};
 use crate::id::{JobId, PoolId, RequestId, SecretHash, Token, WaiterId, WorkerId};
 use crate::limits;
 use crate::model::lease::Lease;
@@ -208,7 +208,7 @@ impl Entry<'_> {
             },
             None => WaiterEnd::Granted { worker, epoch },
         };
-        self.emit_event(Fact::WaiterEnded {
+        self.emit_event(EventKind::WaiterEnded {
             pool: waiter.pool,
             waiter: waiter.id,
             request: waiter.request,

@@ -18,7 +18,7 @@ use crate::event::Note;
 use crate::id::WorkerId;
 use crate::limits;
 use crate::model::worker::{
-    AuditInfo, Cause, Drain, MaintenanceReason, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, Then, Worker,
+    AuditInfo, Cause, Drain, MaintenanceReason, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, TargetState, Worker,
     WorkerState,
 };
 use crate::outcome::Outcome;
@@ -64,9 +64,9 @@ impl Entry<'_> {
             Operation::Cordon => self.cordon_worker(id, audit),
             Operation::Uncordon => self.uncordon_worker(id, audit),
             Operation::Drain { within, then } => self.drain_worker(id, *within, *then, audit),
-            Operation::Maintain { now } => self.request_state_change(id, Then::Maintenance, *now, audit),
-            Operation::Retire { now } => self.request_state_change(id, Then::Retired, *now, audit),
-            Operation::Hold { now } => self.request_state_change(id, Then::Held, *now, audit),
+            Operation::Maintain { now } => self.request_state_change(id, TargetState::Maintenance, *now, audit),
+            Operation::Retire { now } => self.request_state_change(id, TargetState::Retired, *now, audit),
+            Operation::Hold { now } => self.request_state_change(id, TargetState::Held, *now, audit),
             Operation::Depart { now, .. } => self.depart_worker(id, *now, audit),
             Operation::Resume => self.resume_worker(id, audit),
             Operation::Release => {
@@ -102,7 +102,7 @@ impl Entry<'_> {
 
     /// Cordons a worker and sets a deadline for its lease. Unless `within` is zero, the deadline is no earlier than the
     /// one already granted to the holder.
-    fn drain_worker(&mut self, id: &WorkerId, within: Millis, then: Then, audit: AuditInfo) {
+    fn drain_worker(&mut self, id: &WorkerId, within: Millis, then: TargetState, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
         let deadline = granted.max(self.now() + within);
@@ -117,11 +117,11 @@ impl Entry<'_> {
             }
         });
         match then {
-            Then::Ready => {
+            TargetState::Ready => {
                 self.state.change_worker(id, |worker| worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain));
                 self.restart_run_if_scope_changed(id);
             }
-            Then::Maintenance | Then::Retired | Then::Held => {
+            TargetState::Maintenance | TargetState::Retired | TargetState::Held => {
                 self.change_state_after_cleaning(id, then, MoveOrigin::Drain, audit)
             }
         }
@@ -129,7 +129,7 @@ impl Entry<'_> {
 
     /// Moves a worker to Maintenance, retires it or holds it for inspection. If it is leased or being cleaned, the move
     /// is deferred until cleaning ends. `now` ends the lease immediately.
-    fn request_state_change(&mut self, id: &WorkerId, then: Then, now: bool, audit: AuditInfo) {
+    fn request_state_change(&mut self, id: &WorkerId, then: TargetState, now: bool, audit: AuditInfo) {
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
         let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
@@ -143,7 +143,7 @@ impl Entry<'_> {
         }
     }
 
-    fn change_state_after_cleaning(&mut self, id: &WorkerId, then: Then, by: MoveOrigin, audit: AuditInfo) {
+    fn change_state_after_cleaning(&mut self, id: &WorkerId, then: TargetState, by: MoveOrigin, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
             StateKind::Cleaning | StateKind::Busy => {
@@ -158,12 +158,12 @@ impl Entry<'_> {
         }
     }
 
-    fn change_state_immediately(&mut self, id: &WorkerId, then: Then, audit: AuditInfo) {
+    fn change_state_immediately(&mut self, id: &WorkerId, then: TargetState, audit: AuditInfo) {
         let reason = match then {
-            Then::Ready => return,
-            Then::Maintenance => MaintenanceReason::Operator,
-            Then::Held => MaintenanceReason::Held,
-            Then::Retired => return self.retire_immediately(id, MoveOrigin::Operator, audit),
+            TargetState::Ready => return,
+            TargetState::Maintenance => MaintenanceReason::Operator,
+            TargetState::Held => MaintenanceReason::Held,
+            TargetState::Retired => return self.retire_immediately(id, MoveOrigin::Operator, audit),
         };
         self.state.change_worker(id, |worker| {
             worker.pending_move = None;
@@ -198,7 +198,7 @@ impl Entry<'_> {
             return;
         }
         self.state.change_worker(id, |worker| worker.pending_move = None);
-        self.emit_worker_note(id, Note::NextOrdered { then: Then::Ready, actor: audit.actor, because: audit.reason });
+        self.emit_worker_note(id, Note::NextOrdered { then: TargetState::Ready, actor: audit.actor, because: audit.reason });
         self.restart_run_if_scope_changed(id);
     }
 }

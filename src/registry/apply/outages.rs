@@ -2,7 +2,7 @@
 //!
 //! The rules are in [`crate::model::failure_policy`].
 
-use crate::event::Fact;
+use crate::event::EventKind;
 use crate::id::{PoolId, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::{FailedCheck, PoolChecks, PoolOutage, outage_cause};
@@ -58,7 +58,7 @@ impl Entry<'_> {
         }
         if let Some(ended) = checks.outage.clone() {
             self.set_pool_outage(pool, None);
-            self.emit_event(Fact::PoolOutageEnded { pool: pool.clone(), cause: ended.cause });
+            self.emit_event(EventKind::PoolOutageEnded { pool: pool.clone(), cause: ended.cause });
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
         if index.failing.is_empty() {
@@ -70,7 +70,7 @@ impl Entry<'_> {
         if let Some(cause) = cause.filter(|cause| self.state.fails_on_most_workers(pool, cause)) {
             let workers = self.state.failing_worker_count(pool, &cause);
             self.set_pool_outage(pool, Some(PoolOutage { cause: cause.clone(), since: self.now() }));
-            self.emit_event(Fact::PoolOutageBegan { pool: pool.clone(), cause, workers, of });
+            self.emit_event(EventKind::PoolOutageBegan { pool: pool.clone(), cause, workers, of });
         }
     }
 

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use crate::command::Bootstrap;
-use crate::event::Fact;
+use crate::event::EventKind;
 use crate::id::{PoolId, WorkerId};
 use crate::limits;
 use crate::model::pool::{Pool, PoolSpec};
@@ -41,7 +41,7 @@ impl Entry<'_> {
         group.voters = bootstrap.voters.clone();
         group.next_token = (bootstrap.unix_ms << limits::TOKENS_PER_MILLISECOND_BITS).max(1);
         group.feature_level = limits::FEATURE_LEVEL_FIRST;
-        self.emit_event(Fact::Bootstrapped { cluster: bootstrap.cluster.clone() });
+        self.emit_event(EventKind::Bootstrapped { cluster: bootstrap.cluster.clone() });
         Ok(Outcome::Bootstrapped)
     }
 
@@ -52,7 +52,7 @@ impl Entry<'_> {
             return Err(Refusal::FeatureLevel { current });
         }
         self.state.edit_cluster_state().feature_level = level;
-        self.emit_event(Fact::FeatureLevelRaised { level });
+        self.emit_event(EventKind::FeatureLevelRaised { level });
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
@@ -84,7 +84,7 @@ impl Entry<'_> {
             classes_made: 0,
             policy_changes: 0,
         });
-        self.emit_event(Fact::PoolCreated { pool: id.clone(), generation, actor: actor.clone() });
+        self.emit_event(EventKind::PoolCreated { pool: id.clone(), generation, actor: actor.clone() });
         Ok(Outcome::PoolSaved { pool: id.clone(), generation })
     }
 
@@ -113,7 +113,7 @@ impl Entry<'_> {
         pool.policy_changes += u32::from(before.placement.policy != spec.placement.policy);
         pool.spec = Arc::new(spec.clone());
         let generation = pool.generation;
-        self.emit_event(Fact::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
+        self.emit_event(EventKind::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
         self.reset_changed_breakers(id, &before, actor);
         let old_sharing = &before.placement.sharing;
         let new_sharing = &spec.placement.sharing;
@@ -180,7 +180,7 @@ impl Entry<'_> {
         if index.waiting == 0 && index.job_keys == 0 && index.counts.iter().sum::<u64>() == 0 {
             let pool = self.state.remove_pool(id);
             let actor = pool.closed.expect("only a closed pool is emptied");
-            self.emit_event(Fact::PoolDeleted { pool: id.clone(), actor });
+            self.emit_event(EventKind::PoolDeleted { pool: id.clone(), actor });
         }
     }
 

@@ -12,7 +12,7 @@
 use crate::event::Note;
 use crate::id::{PoolId, Token, WaiterId, WorkerId};
 use crate::limits;
-use crate::model::worker::{AuditInfo, Drain, StateKind, Then};
+use crate::model::worker::{AuditInfo, Drain, StateKind, TargetState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::scheduling::sharing::MAKE_WAY_ACTOR;
@@ -49,7 +49,7 @@ impl Entry<'_> {
         let deadline = lease.deadline;
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
-        self.emit_worker_note(id, Note::Draining { deadline, then: Then::Ready, actor, because });
+        self.emit_worker_note(id, Note::Draining { deadline, then: TargetState::Ready, actor, because });
         self.state.change_worker(id, |worker| worker.drain = Some(Box::new(Drain { deadline, audit })));
     }
 }

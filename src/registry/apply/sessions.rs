@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::OpenSession;
-use crate::event::{Fact, Note};
+use crate::event::{EventKind, Note};
 use crate::id::{AccountId, SessionId, WorkerId};
 use crate::limits;
 use crate::model::agent::Agent;
@@ -52,7 +52,7 @@ impl Entry<'_> {
         self.state.index.sessions.insert(session, request.agent.clone());
         self.state.agents.put(request.agent.clone(), build_agent_record(request, opening, session, self.moment));
         self.state.set_agent_account_expiry(&request.agent, None);
-        self.emit_event(Fact::SessionOpened { agent: request.agent.clone(), session, replaced });
+        self.emit_event(EventKind::SessionOpened { agent: request.agent.clone(), session, replaced });
         let named: BTreeSet<_> = request.workers.iter().map(|presence| &presence.worker).collect();
         if let Some(replaced) = replaced {
             for worker in self.workers_in_session(&request.agent, replaced) {
@@ -96,7 +96,7 @@ impl Entry<'_> {
     pub(super) fn end_session(&mut self, session: SessionId) -> Result<Outcome, Refusal> {
         let agent = self.state.agent_of_session(session).cloned();
         let agent = agent.ok_or(Refusal::SessionEnded { session, current: None })?;
-        self.emit_event(Fact::SessionEnded { agent: agent.clone(), session });
+        self.emit_event(EventKind::SessionEnded { agent: agent.clone(), session });
         for worker in self.workers_in_session(&agent, session) {
             self.detach_worker(&worker);
         }

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use super::{Event, Fact, Note, ReturnResult, WaiterEnd, WorkerMoved};
+use super::{Event, EventKind, Note, ReturnResult, WaiterEnd, WorkerMoved};
 use crate::id::WorkerId;
 use crate::model::worker::{RunStage, StateKind, Step};
 
-impl Fact {
+impl EventKind {
     /// Returns the name of this kind of event, for logs and filters.
     pub fn name(&self) -> &'static str {
         match self {
@@ -92,7 +92,7 @@ impl fmt::Display for Event {
     }
 }
 
-impl fmt::Display for Fact {
+impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())?;
         match self {

@@ -16,7 +16,7 @@ use crate::time::LogTime;
 
 /// The single row of cluster-wide state.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Group {
+pub struct ClusterState {
     /// The cluster's ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
     /// The voting replicas, whose state digests are compared.
@@ -58,14 +58,14 @@ impl Mark {
     }
 }
 
-impl Group {
+impl ClusterState {
     /// Returns the time at which `deadline` is enforced, allowing for the grace period that follows an election.
     pub fn due_at(&self, deadline: LogTime) -> LogTime {
         deadline.max(self.held_until.min(deadline + limits::GRACE_PAST_DEADLINE_MAX))
     }
 
     /// Returns the latest deadline that may be enforced now, allowing for the grace period, or `None` if none may. This
-    /// is the inverse of [`Group::due_at`].
+    /// is the inverse of [`ClusterState::due_at`].
     pub fn due_until(&self) -> Option<LogTime> {
         if self.log_time >= self.held_until {
             return Some(self.log_time);
@@ -74,6 +74,11 @@ impl Group {
     }
 }
 
+/// The former name of [`ClusterState`].
+#[doc(hidden)]
+#[deprecated(since = "0.3.0", note = "renamed to `ClusterState`")]
+pub type Group = ClusterState;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -81,7 +86,7 @@ mod tests {
     #[test]
     fn due_until_is_the_inverse_of_due_at() {
         for log_time in (0..60_000).step_by(500).map(LogTime) {
-            let group = Group { log_time, held_until: LogTime(30_000), ..Group::default() };
+            let group = ClusterState { log_time, held_until: LogTime(30_000), ..ClusterState::default() };
             for deadline in (0..60_000).step_by(500).map(LogTime) {
                 let due = group.due_until().is_some_and(|until| deadline <= until);
                 assert_eq!(due, group.due_at(deadline) <= log_time, "{deadline} at {log_time}");

@@ -22,7 +22,7 @@ mod run;
 
 use serde::{Deserialize, Serialize};
 
-pub use operation::{AuditInfo, Drain, MoveOrigin, PendingMove, Then};
+pub use operation::{AuditInfo, Drain, MoveOrigin, PendingMove, TargetState};
 pub use rare::RareFields;
 pub use reason::{Cause, MaintenanceReason, ReasonClass, RetiredReason};
 pub use row::{EndedLease, Maintenance, Offer, Worker, WorkerState};
@@ -175,6 +175,10 @@ pub const fn next(from: StateKind, step: Step) -> Option<StateKind> {
         (Cleaning | Ready | Available | Busy | Retired, Step::GiveUp) => None,
     }
 }
+
+/// The former name of [`TargetState`].
+#[doc(hidden)]
+pub use operation::TargetState as Then;
 
 #[cfg(test)]
 mod tests {

@@ -453,7 +453,7 @@ impl<'a> RowKeyWriter<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::Fact;
+    use crate::event::EventKind;
     use crate::model::plan::Measures;
     use crate::time::Millis;
 
@@ -463,7 +463,7 @@ mod tests {
         let arm = labels("arm");
         let gpu = labels("gpu");
         let event = |labels: &Option<Arc<Labels>>| {
-            let fact = Fact::DigestDiverged { mark: Revision(300) };
+            let fact = EventKind::DigestDiverged { mark: Revision(300) };
             Event { at: LogTime(1 << 20), wall_ms: 1 << 40, term: 200, labels: labels.clone(), fact }
         };
         let events = [&None, &arm, &arm, &None, &arm, &gpu, &gpu].map(event);

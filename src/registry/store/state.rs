@@ -21,7 +21,7 @@ use crate::limits;
 use crate::model::account::Account;
 use crate::model::agent::Agent;
 use crate::model::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
-use crate::model::group::{Group, Mark};
+use crate::model::group::{ClusterState, Mark};
 use crate::model::job::Visit;
 use crate::model::lease::FormerHolder;
 use crate::model::lineage::Lineage;
@@ -59,7 +59,7 @@ pub(crate) use each_table;
 /// The in-memory state of the registry, which every replica derives from the log.
 #[derive(Debug, Clone)]
 pub struct State {
-    pub(crate) group: Table<(), Group>,
+    pub(crate) group: Table<(), ClusterState>,
     pub(crate) pools: Table<PoolId, Pool>,
     /// Earlier versions of pool settings that cleaning runs in progress still use, by pool and version number.
     pub(crate) frozen: Table<(PoolId, u64), Arc<PoolSpec>>,
@@ -143,7 +143,7 @@ pub enum LoadError {
 impl Default for State {
     fn default() -> Self {
         let mut group = Table::new(Tag::Group);
-        group.put((), Group::default());
+        group.put((), ClusterState::default());
         let mut state = Self {
             group,
             pools: Table::new(Tag::Pool),
@@ -234,11 +234,11 @@ impl State {
     }
 
     /// Returns the row of cluster-wide state.
-    pub fn group(&self) -> &Group {
+    pub fn group(&self) -> &ClusterState {
         self.group.get(&()).expect("the group's row always exists")
     }
 
-    pub(crate) fn edit_cluster_state(&mut self) -> &mut Group {
+    pub(crate) fn edit_cluster_state(&mut self) -> &mut ClusterState {
         self.group.edit(&()).expect("the group's row always exists")
     }
 

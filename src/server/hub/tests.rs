@@ -6,12 +6,12 @@ use remuda_registry::{AgentId, LogTime};
 
 use super::*;
 
-fn event(fact: Fact) -> Event {
+fn event(fact: EventKind) -> Event {
     Event { at: LogTime(1), wall_ms: 1, term: 1, labels: None, fact }
 }
 
 fn session_ended(session: u64) -> Event {
-    event(Fact::SessionEnded { agent: AgentId::from("agent-01"), session: SessionId(session) })
+    event(EventKind::SessionEnded { agent: AgentId::from("agent-01"), session: SessionId(session) })
 }
 
 fn publish(hub: &Hub, revision: u64, events: Vec<Event>) {

@@ -21,7 +21,7 @@ use prometheus_client::registry::{Registry, Unit};
 use remuda_registry::event::{ReturnEnded, ReturnResult, WaiterEnd, WorkerMoved};
 use remuda_registry::plan::ReceiptView;
 use remuda_registry::worker::{Cause, StateKind, Step, Verdict};
-use remuda_registry::{Event, Fact, Millis, PoolId, State};
+use remuda_registry::{Event, EventKind, Millis, PoolId, State};
 use remuda_wire::convert::event::verdict_out;
 use remuda_wire::convert::word;
 use remuda_wire::convert::worker::reason_out;
@@ -285,9 +285,9 @@ impl PoolMetrics {
 
     pub(super) fn count_event(&self, event: &Event) {
         match &event.fact {
-            Fact::Worker(moved) => self.count_transition(moved),
-            Fact::ReturnEnded(ended) => self.count_return(ended),
-            Fact::WaiterEnded { pool, end, .. } => {
+            EventKind::Worker(moved) => self.count_transition(moved),
+            EventKind::ReturnEnded(ended) => self.count_return(ended),
+            EventKind::WaiterEnded { pool, end, .. } => {
                 let result = match end {
                     WaiterEnd::Granted { .. } | WaiterEnd::Served { .. } => "GRANTED",
                     WaiterEnd::Cancelled => "CANCELLED",

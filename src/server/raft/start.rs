@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use openraft::Config;
-use remuda_transport::{CANCELLED_CALLS, Door};
+use remuda_transport::{CANCELLED_CALLS, Acceptor};
 use remuda_wire::raft::v1::peer_service_server::PeerServiceServer;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -332,7 +332,7 @@ async fn build_node(
     Ok(node)
 }
 
-pub(super) async fn serve(listener: TcpListener, door: Door, service: Service, mut stopping: mpsc::Receiver<()>) {
+pub(super) async fn serve(listener: TcpListener, acceptor: Acceptor, service: Service, mut stopping: mpsc::Receiver<()>) {
     let service = PeerServiceServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -342,7 +342,7 @@ pub(super) async fn serve(listener: TcpListener, door: Door, service: Service, m
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .add_service(service)
-        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, door), async move {
+        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, acceptor), async move {
             stopping.recv().await;
         });
     // Raft and its append streams have stopped before the shutdown signal, so the connections close quickly.

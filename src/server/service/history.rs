@@ -8,7 +8,7 @@ use std::time::Instant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, ReturnRow};
 use remuda_registry::worker::StateKind;
-use remuda_registry::{Fact, Millis};
+use remuda_registry::{EventKind, Millis};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::history::{PastReturn, PresentState, history_out};
 use remuda_wire::name::{self, Parent};
@@ -68,7 +68,7 @@ async fn state_before_return(rows: &Rows, row: &ReturnRow) -> Result<Option<(Sta
     let value = rows.get(row::events_key(row.began.revision)).await.map_err(Failure::unreadable)?;
     let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;
     let found = events.unwrap_or_default().into_iter().find_map(|event| match event.fact {
-        Fact::Worker(moved) if moved.worker == row.worker && moved.run == Some(row.return_id) => Some(moved),
+        EventKind::Worker(moved) if moved.worker == row.worker && moved.run == Some(row.return_id) => Some(moved),
         _ => None,
     });
     Ok(found.and_then(|moved| Some((moved.from?, moved.elapsed))))

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, ReturnRow, RunRow, Table};
 use remuda_registry::worker::{Cleaning, StateKind, Step};
-use remuda_registry::{Fact, Revision, Token, WorkerId};
+use remuda_registry::{EventKind, Revision, Token, WorkerId};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::returns::{ReturnParts, return_out};
 use remuda_wire::name::{self, Parent};
@@ -256,7 +256,7 @@ async fn find_available_transition(
 ) -> Result<Option<(Revision, u64)>, Failure> {
     let Some(value) = rows.get(row::events_key(ended)).await.map_err(Failure::unreadable)? else { return Ok(None) };
     for event in row::decode_events(&value).map_err(Failure::unreadable)? {
-        if let Fact::Worker(moved) = &event.fact
+        if let EventKind::Worker(moved) = &event.fact
             && moved.worker == *worker
             && moved.step == Some(Step::Admit)
             && moved.to == Some(StateKind::Available)

@@ -113,7 +113,7 @@ impl PastEvents {
 
 #[cfg(test)]
 mod tests {
-    use remuda_registry::{Fact, LogTime, PoolId};
+    use remuda_registry::{EventKind, LogTime, PoolId};
 
     use super::*;
     use crate::util::message_budget::MAX_RESPONSE_BYTES;
@@ -125,7 +125,7 @@ mod tests {
             wall_ms: 1,
             term: 1,
             labels: None,
-            fact: Fact::PoolDeleted { pool: PoolId::from(format!("p-{pool}")), actor: "a".repeat(1_000).into() },
+            fact: EventKind::PoolDeleted { pool: PoolId::from(format!("p-{pool}")), actor: "a".repeat(1_000).into() },
         };
         (0..pools).map(deleted).collect()
     }

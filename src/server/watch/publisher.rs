@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use remuda_registry::event::WorkerMoved;
-use remuda_registry::{Command, Digest, Event, Fact, Outcome, Revision};
+use remuda_registry::{Command, Digest, Event, EventKind, Outcome, Revision};
 use remuda_wire::convert::event::verdict_out;
 use remuda_wire::convert::word;
 
@@ -149,8 +149,8 @@ fn log_events(led: bool, published: &AppliedEntry) {
     let wanted = |(_, event): &(u32, &Event)| routine || !is_routine(&event.fact);
     for (ordinal, event) in (0_u32..).zip(published.events.iter()).filter(wanted) {
         match &event.fact {
-            Fact::Worker(moved) if led => log_transition_at_info(revision, ordinal, event, moved),
-            Fact::Worker(moved) => log_transition_at_debug(revision, ordinal, event, moved),
+            EventKind::Worker(moved) if led => log_transition_at_info(revision, ordinal, event, moved),
+            EventKind::Worker(moved) => log_transition_at_debug(revision, ordinal, event, moved),
             fact if led => log_fact!(info, revision, ordinal, event, fact),
             fact => log_fact!(debug, revision, ordinal, event, fact),
         }

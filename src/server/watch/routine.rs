@@ -5,19 +5,19 @@
 //! records each step as an event. Only the other events are logged: operator actions, problems that may need attention,
 //! and things that happen once in the life of a worker, session or cluster.
 
-use remuda_registry::Fact;
+use remuda_registry::EventKind;
 use remuda_registry::event::{Note, ReturnResult, WorkerMoved};
 use remuda_registry::worker::{Cause, Step};
 
 /// Returns `true` if the event `fact` is part of normal operation, which means that it is not logged by default.
-pub fn is_routine(fact: &Fact) -> bool {
+pub fn is_routine(fact: &EventKind) -> bool {
     match fact {
-        Fact::Worker(moved) => is_normal_cycle_step(moved),
-        Fact::WorkerNoted { note, .. } => matches!(note, Note::RunProgressed { .. } | Note::LeaseClaimed { .. }),
+        EventKind::Worker(moved) => is_normal_cycle_step(moved),
+        EventKind::WorkerNoted { note, .. } => matches!(note, Note::RunProgressed { .. } | Note::LeaseClaimed { .. }),
         // Returns with any other result are logged, along with their number of attempts.
-        Fact::ReturnEnded(ended) => ended.result == ReturnResult::Clean,
-        Fact::WaiterQueued { .. } | Fact::WaiterEnded { .. } => true,
-        Fact::DigestAgreed { differing, .. } => differing.is_empty(),
+        EventKind::ReturnEnded(ended) => ended.result == ReturnResult::Clean,
+        EventKind::WaiterQueued { .. } | EventKind::WaiterEnded { .. } => true,
+        EventKind::DigestAgreed { differing, .. } => differing.is_empty(),
         _ => false,
     }
 }
@@ -40,8 +40,8 @@ mod tests {
 
     use super::*;
 
-    fn moved(step: Step, cause: Option<Cause>) -> Fact {
-        Fact::Worker(Box::new(WorkerMoved {
+    fn moved(step: Step, cause: Option<Cause>) -> EventKind {
+        EventKind::Worker(Box::new(WorkerMoved {
             worker: WorkerId::new("ci", "w-1"),
             step: Some(step),
             from: None,

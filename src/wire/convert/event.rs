@@ -2,29 +2,29 @@
 
 use remuda_registry::event::Note;
 use remuda_registry::worker::{StateKind, Verdict};
-use remuda_registry::{Event, Fact, PoolId, Revision, Token, WorkerId};
+use remuda_registry::{Event, EventKind, PoolId, Revision, Token, WorkerId};
 
 use super::worker::{reason_out, retired_out, state_out};
 use super::{duration, timestamp, word};
 use crate::{name, state_reasons, v1};
 
 /// Returns the pool that an event (`fact`) concerns, or `None` if the event is not specific to a pool.
-pub fn pool_of(fact: &Fact) -> Option<&PoolId> {
+pub fn pool_of(fact: &EventKind) -> Option<&PoolId> {
     match fact {
-        Fact::PoolCreated { pool, .. } | Fact::PoolUpdated { pool, .. } | Fact::PoolDeleted { pool, .. } => Some(pool),
-        Fact::JobKeyFenced { pool, .. } | Fact::JobKeyUnfenced { pool, .. } => Some(pool),
-        Fact::ProbeSuspended { pool, .. } | Fact::ProbeResumed { pool, .. } | Fact::StepSuspect { pool, .. } => {
+        EventKind::PoolCreated { pool, .. } | EventKind::PoolUpdated { pool, .. } | EventKind::PoolDeleted { pool, .. } => Some(pool),
+        EventKind::JobKeyFenced { pool, .. } | EventKind::JobKeyUnfenced { pool, .. } => Some(pool),
+        EventKind::ProbeSuspended { pool, .. } | EventKind::ProbeResumed { pool, .. } | EventKind::StepSuspect { pool, .. } => {
             Some(pool)
         }
-        Fact::PoolOutageBegan { pool, .. } | Fact::PoolOutageEnded { pool, .. } => Some(pool),
-        Fact::WaiterQueued { pool, .. } | Fact::WaiterEnded { pool, .. } => Some(pool),
-        Fact::Worker(_) | Fact::WorkerNoted { .. } | Fact::ReturnEnded(_) => fact.worker().map(|worker| &worker.pool),
-        Fact::SessionOpened { .. }
-        | Fact::SessionEnded { .. }
-        | Fact::Bootstrapped { .. }
-        | Fact::FeatureLevelRaised { .. }
-        | Fact::DigestAgreed { .. }
-        | Fact::DigestDiverged { .. } => None,
+        EventKind::PoolOutageBegan { pool, .. } | EventKind::PoolOutageEnded { pool, .. } => Some(pool),
+        EventKind::WaiterQueued { pool, .. } | EventKind::WaiterEnded { pool, .. } => Some(pool),
+        EventKind::Worker(_) | EventKind::WorkerNoted { .. } | EventKind::ReturnEnded(_) => fact.worker().map(|worker| &worker.pool),
+        EventKind::SessionOpened { .. }
+        | EventKind::SessionEnded { .. }
+        | EventKind::Bootstrapped { .. }
+        | EventKind::FeatureLevelRaised { .. }
+        | EventKind::DigestAgreed { .. }
+        | EventKind::DigestDiverged { .. } => None,
     }
 }
 
@@ -44,13 +44,13 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         ..Default::default()
     };
     match fact {
-        Fact::Worker(moved) => fill_worker_transition(&mut made, moved),
-        Fact::WorkerNoted { worker, state, note } => {
+        EventKind::Worker(moved) => fill_worker_transition(&mut made, moved),
+        EventKind::WorkerNoted { worker, state, note } => {
             made.from = state_out(*state).into();
             made.to = made.from;
             fill_worker_event_details(&mut made, worker, note);
         }
-        Fact::ReturnEnded(ended) => {
+        EventKind::ReturnEnded(ended) => {
             made.cause = state_reasons::cause(&ended.cause).to_owned();
             made.epoch = ended.epoch.map_or(0, |epoch| epoch.0);
             made.attempt = ended.attempts;
@@ -58,43 +58,43 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
             made.elapsed = Some(duration(ended.took));
             made.return_name = name::return_name(&ended.worker, ended.return_id);
         }
-        Fact::PoolCreated { actor, generation, .. } | Fact::PoolUpdated { actor, generation, .. } => {
+        EventKind::PoolCreated { actor, generation, .. } | EventKind::PoolUpdated { actor, generation, .. } => {
             made.actor = actor.to_string();
             made.detail = format!("generation {generation}");
         }
-        Fact::PoolDeleted { actor, .. } => made.actor = actor.to_string(),
-        Fact::JobKeyFenced { key, workers, .. } => made.detail = format!("key {key}, workers {}", workers.join(" ")),
-        Fact::JobKeyUnfenced { key, actor, because, .. } => {
+        EventKind::PoolDeleted { actor, .. } => made.actor = actor.to_string(),
+        EventKind::JobKeyFenced { key, workers, .. } => made.detail = format!("key {key}, workers {}", workers.join(" ")),
+        EventKind::JobKeyUnfenced { key, actor, because, .. } => {
             made.actor = actor.to_string();
             made.detail = format!("key {key}; {because}").trim_end_matches("; ").to_owned();
         }
-        Fact::ProbeSuspended { probe, workers, of, .. } => {
+        EventKind::ProbeSuspended { probe, workers, of, .. } => {
             made.detail = format!("probe {probe}, {workers} of {of} workers went to Maintenance for it");
         }
-        Fact::ProbeResumed { probe, actor, because, .. } => {
+        EventKind::ProbeResumed { probe, actor, because, .. } => {
             made.actor = actor.to_string();
             made.detail = format!("probe {probe}; {because}").trim_end_matches("; ").to_owned();
         }
-        Fact::StepSuspect { step, workers, of, .. } => {
+        EventKind::StepSuspect { step, workers, of, .. } => {
             made.detail = format!("step {step}, {workers} of {of} workers went to Maintenance for it");
         }
-        Fact::PoolOutageBegan { cause, workers, of, .. } => {
+        EventKind::PoolOutageBegan { cause, workers, of, .. } => {
             let (reason, subject) = reason_out(cause);
             made.cause = reason;
             let failing = format!("{workers} of {of} workers are failing");
             made.detail = if subject.is_empty() { failing } else { format!("{subject}: {failing}") };
         }
-        Fact::PoolOutageEnded { cause, .. } => (made.cause, made.detail) = reason_out(cause),
-        Fact::SessionOpened { agent, session, replaced } => {
+        EventKind::PoolOutageEnded { cause, .. } => (made.cause, made.detail) = reason_out(cause),
+        EventKind::SessionOpened { agent, session, replaced } => {
             let replaced = replaced.map(|old| format!(", replaces {old}")).unwrap_or_default();
             made.detail = format!("agent {agent}, session {session}{replaced}");
         }
-        Fact::SessionEnded { agent, session } => made.detail = format!("agent {agent}, session {session}"),
-        Fact::WaiterQueued { waiter, job, .. } => {
+        EventKind::SessionEnded { agent, session } => made.detail = format!("agent {agent}, session {session}"),
+        EventKind::WaiterQueued { waiter, job, .. } => {
             made.job_id = job.to_string();
             made.detail = format!("waiter {waiter}");
         }
-        Fact::WaiterEnded { waiter, end, waited, .. } => {
+        EventKind::WaiterEnded { waiter, end, waited, .. } => {
             made.cause = state_reasons::waiter_end(end).to_owned();
             made.detail = format!("waiter {waiter}");
             made.elapsed = Some(duration(*waited));
@@ -103,10 +103,10 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
                 made.epoch = epoch.0;
             }
         }
-        Fact::Bootstrapped { cluster } => made.detail = format!("cluster {cluster}"),
-        Fact::FeatureLevelRaised { level } => made.detail = format!("level {level}"),
-        Fact::DigestAgreed { mark, digest, .. } => made.detail = format!("mark {mark}, digest {digest}"),
-        Fact::DigestDiverged { mark } => made.detail = format!("mark {mark}"),
+        EventKind::Bootstrapped { cluster } => made.detail = format!("cluster {cluster}"),
+        EventKind::FeatureLevelRaised { level } => made.detail = format!("level {level}"),
+        EventKind::DigestAgreed { mark, digest, .. } => made.detail = format!("mark {mark}, digest {digest}"),
+        EventKind::DigestDiverged { mark } => made.detail = format!("mark {mark}"),
     }
     made
 }

@@ -6,7 +6,7 @@
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::ReturnRow;
-use remuda_registry::worker::{StateKind, Then};
+use remuda_registry::worker::{StateKind, TargetState};
 use remuda_registry::{JobId, Millis};
 
 use super::timestamp;
@@ -92,9 +92,9 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
 fn worker_state_after_return(result: &ReturnResult) -> StateKind {
     match result {
         ReturnResult::Clean => StateKind::Available,
-        ReturnResult::Diverted(Then::Ready) => StateKind::Ready,
-        ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(Then::Retired) => StateKind::Retired,
-        ReturnResult::Failed(_) | ReturnResult::Diverted(Then::Maintenance | Then::Held) => StateKind::Maintenance,
+        ReturnResult::Diverted(TargetState::Ready) => StateKind::Ready,
+        ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(TargetState::Retired) => StateKind::Retired,
+        ReturnResult::Failed(_) | ReturnResult::Diverted(TargetState::Maintenance | TargetState::Held) => StateKind::Maintenance,
         ReturnResult::Lost => StateKind::Lost,
     }
 }

@@ -4,7 +4,7 @@
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::{ReturnRow, RunRow};
 use remuda_registry::time::Moment;
-use remuda_registry::worker::{Cleaning, Then, Verdict};
+use remuda_registry::worker::{Cleaning, TargetState, Verdict};
 use remuda_registry::{LogTime, Revision};
 
 use super::lease::outcome_out;
@@ -63,12 +63,12 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
 fn return_result_to_proto(result: &ReturnResult) -> (v1::r#return::Result, String) {
     use v1::r#return::Result;
     match result {
-        ReturnResult::Clean | ReturnResult::Diverted(Then::Ready) => (Result::Accepted, String::new()),
+        ReturnResult::Clean | ReturnResult::Diverted(TargetState::Ready) => (Result::Accepted, String::new()),
         ReturnResult::Spent => (Result::Retired, "SPENT".to_owned()),
         ReturnResult::NotReused => (Result::Retired, "DO_NOT_REUSE".to_owned()),
-        ReturnResult::Diverted(Then::Retired) => (Result::Retired, "OPERATOR".to_owned()),
-        ReturnResult::Diverted(Then::Maintenance) => (Result::Maintenance, "OPERATOR".to_owned()),
-        ReturnResult::Diverted(Then::Held) => (Result::Maintenance, "HELD".to_owned()),
+        ReturnResult::Diverted(TargetState::Retired) => (Result::Retired, "OPERATOR".to_owned()),
+        ReturnResult::Diverted(TargetState::Maintenance) => (Result::Maintenance, "OPERATOR".to_owned()),
+        ReturnResult::Diverted(TargetState::Held) => (Result::Maintenance, "HELD".to_owned()),
         ReturnResult::Failed(reason) => (Result::Maintenance, reason_out(reason).0),
         ReturnResult::Lost => (Result::Lost, "LOST".to_owned()),
     }

@@ -11,7 +11,7 @@ use remuda_registry::queue::{Rival, Standing};
 use remuda_registry::selector::Selector;
 use remuda_registry::sharing::{Grounds, Limit, Sharing, Team};
 use remuda_registry::warm::WARM;
-use remuda_registry::{Event, Fact, LogTime, Millis, Token, event::WaiterEnd};
+use remuda_registry::{Event, EventKind, LogTime, Millis, Token, event::WaiterEnd};
 
 use super::{Violations, duration};
 use crate::{selector, v1};
@@ -148,13 +148,13 @@ const FIRST_IN_LINE: &str = "it was first in line";
 /// entry that granted the lease. Returns `None` if they do not include that grant.
 pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
     let grant = |event: &Event| match &event.fact {
-        Fact::Worker(moved) if moved.step == Some(remuda_registry::worker::Step::Acquire) => Some(moved.clone()),
+        EventKind::Worker(moved) if moved.step == Some(remuda_registry::worker::Step::Acquire) => Some(moved.clone()),
         _ => None,
     };
     let at = events.iter().position(|event| grant(event).is_some_and(|moved| moved.epoch == Some(epoch)))?;
     // A `WaiterEnded` event comes after the waiter's grants and refers to the first of them.
     let waiter = events[at..].iter().find(|event| grant(event).is_none()).and_then(|event| match &event.fact {
-        Fact::WaiterEnded { end, waited, .. } => {
+        EventKind::WaiterEnded { end, waited, .. } => {
             end.granted().filter(|(_, first)| *first <= epoch).map(|_| (end, *waited))
         }
         _ => None,

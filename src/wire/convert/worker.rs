@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use remuda_registry::command::Operation;
 use remuda_registry::selector::Labels;
-use remuda_registry::worker::{Maintenance, MaintenanceReason, RetiredReason, StateKind, Then, Worker, WorkerState};
+use remuda_registry::worker::{Maintenance, MaintenanceReason, RetiredReason, StateKind, TargetState, Worker, WorkerState};
 use remuda_registry::{Command, LogTime, Millis, Token};
 
 use super::{Violations, failure_policy, limits, map_of, timestamp, word};
@@ -222,12 +222,12 @@ pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations>
     let mut found = Violations::default();
     let within = found.duration("deadline", request.deadline.as_ref()).unwrap_or(Millis(0));
     let then = match v1::Then::try_from(request.then) {
-        Ok(v1::Then::Unspecified | v1::Then::Ready) => Then::Ready,
-        Ok(v1::Then::Maintenance) => Then::Maintenance,
-        Ok(v1::Then::Retired) => Then::Retired,
+        Ok(v1::Then::Unspecified | v1::Then::Ready) => TargetState::Ready,
+        Ok(v1::Then::Maintenance) => TargetState::Maintenance,
+        Ok(v1::Then::Retired) => TargetState::Retired,
         Err(_) => {
             found.add("then", "must be READY, MAINTENANCE or RETIRED");
-            Then::Ready
+            TargetState::Ready
         }
     };
     let v1::DrainWorkerRequest { name, actor, reason, etag, .. } = request;

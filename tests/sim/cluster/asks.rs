@@ -7,7 +7,7 @@
 
 use remuda_registry::command::RunProgress;
 use remuda_registry::event::WaiterEnd;
-use remuda_registry::{Applied, Command, Fact, Outcome, Refusal, Request, SessionId, WorkerId};
+use remuda_registry::{Applied, Command, EventKind, Outcome, Refusal, Request, SessionId, WorkerId};
 use remuda_tests::guarantees::history::{Answer, Effect};
 
 use super::{REPLICAS, Requester, limits};
@@ -154,7 +154,7 @@ impl World {
     /// Responds to the open calls whose waiters ended in this entry.
     pub(super) fn waiters_ended(&mut self, applied: &Applied, revision: u64) {
         for event in &applied.events {
-            let Fact::WaiterEnded { waiter, end, .. } = &event.fact else { continue };
+            let EventKind::WaiterEnded { waiter, end, .. } = &event.fact else { continue };
             let leader = self.cluster.leader.as_mut().expect("only leaders commit");
             leader.waiters_confirmed_at.remove(waiter);
             let calls = leader.calls.remove(waiter).unwrap_or_default();

@@ -19,7 +19,7 @@ use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{BaselineRules, CleaningPlan, CleaningReceipt, Step, StepResult};
 
 use super::*;
-use crate::host::Roots;
+use crate::host::WorkerPaths;
 use crate::host::fixtures::TestHost;
 
 const BASIC_STEPS: [(&str, Kind); 5] = [
@@ -97,13 +97,13 @@ fn step<'a>(receipt: &'a CleaningReceipt, name: &str) -> &'a StepResult {
 }
 
 /// Runs a plan with the process, mount and file steps.
-pub(crate) async fn clean_for_test(roots: &Roots, token: u64) -> CleaningReceipt {
+pub(crate) async fn clean_for_test(roots: &WorkerPaths, token: u64) -> CleaningReceipt {
     clean_with_directories_for_test(roots, token, Vec::new()).await
 }
 
 /// Runs a plan with the process, mount and file steps, and these extra directories.
 pub(crate) async fn clean_with_directories_for_test(
-    roots: &Roots,
+    roots: &WorkerPaths,
     token: u64,
     directories: Vec<String>,
 ) -> CleaningReceipt {
@@ -117,7 +117,7 @@ pub(crate) async fn clean_with_directories_for_test(
 }
 
 /// Kills all processes and removes all mounts of a worker, whichever lease they belong to.
-pub(crate) fn kill_and_unmount_for_test(roots: &Roots) {
+pub(crate) fn kill_and_unmount_for_test(roots: &WorkerPaths) {
     let scope = crate::processes::ProcessSearchScope { roots: roots.clone(), tokens: 0..=u64::MAX };
     // Allow plenty of time. While other tests keep forking, many scans may be needed to get a conclusive one.
     let control = StepControl::new(crate::host::fixtures::TEST_TIMEOUT, &CancellationToken::new());

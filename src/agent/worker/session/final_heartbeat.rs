@@ -7,14 +7,14 @@ use tokio::sync::{Notify, watch};
 
 /// Tracks which retired workers the agent has acknowledged to the cluster, and can trigger an early heartbeat.
 #[derive(Debug, Default)]
-pub struct Farewell {
+pub struct RetirementAcks {
     /// The retired workers listed in the last heartbeat that received a response.
     acknowledged: watch::Sender<Vec<String>>,
     /// Wakes the heartbeat loop so that it sends the next heartbeat immediately.
     send_now: Notify,
 }
 
-impl Farewell {
+impl RetirementAcks {
     /// Triggers a heartbeat and waits until one that lists these retired workers has received a response.
     pub(crate) async fn wait_until_acknowledged(&self, retired: &[String]) {
         let mut acknowledged = self.acknowledged.subscribe();

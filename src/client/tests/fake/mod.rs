@@ -13,7 +13,7 @@ use remuda_client::wire::v1::{self, cluster_service_server as cluster, event_ser
 use remuda_client::wire::v1::{
     access_service_server as access, lease_service_server as lease, pool_service_server as pool,
 };
-use remuda_transport::{Door, incoming};
+use remuda_transport::{Acceptor, incoming};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -153,11 +153,11 @@ pub(crate) fn error_with(code: Code, reason: &str, outcome: &str, facts: &[(&str
 impl Replica {
     /// Starts a fake replica on a free port. Only `GetTime` and `WhoAmI` are scripted initially.
     pub(crate) async fn start() -> Self {
-        Self::start_behind(Door::default()).await
+        Self::start_behind(Acceptor::default()).await
     }
 
-    /// Starts a fake replica behind `door`, which determines whether it uses TLS.
-    pub(crate) async fn start_behind(door: Door) -> Self {
+    /// Starts a fake replica behind `acceptor`, which determines whether it uses TLS.
+    pub(crate) async fn start_behind(acceptor: Acceptor) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let scripts = Arc::new(Scripts::default());
@@ -172,7 +172,7 @@ impl Replica {
             .add_service(pool::PoolServiceServer::new(fake.clone()))
             .add_service(cluster::ClusterServiceServer::new(fake.clone()))
             .add_service(event::EventServiceServer::new(fake))
-            .serve_with_incoming(incoming(listener, door));
+            .serve_with_incoming(incoming(listener, acceptor));
         let server = tokio::spawn(async move { server.await.unwrap() });
         Self { address, scripts, server }
     }

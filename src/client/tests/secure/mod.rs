@@ -9,7 +9,7 @@ use remuda_client::wire::v1;
 use remuda_client::wire::v1::cluster_service_client::ClusterServiceClient;
 use remuda_client::{Client, Outcome, endpoints, reason};
 use remuda_transport::make::{self, Validity};
-use remuda_transport::{Door, Protocol, REPLICA_NAME};
+use remuda_transport::{Acceptor, Protocol, REPLICA_NAME};
 use tempfile::TempDir;
 
 use crate::fake::{Replica, header};
@@ -17,7 +17,7 @@ use crate::return_request;
 
 /// Creates a CA in a temporary directory. Returns the directory, the path of `ca.pem` and a TLS listener configuration
 /// signed by the CA.
-fn create_ca() -> (TempDir, PathBuf, Door) {
+fn create_ca() -> (TempDir, PathBuf, Acceptor) {
     let directory = tempfile::tempdir().unwrap();
     let ca = make::ca(Validity::days(1)).unwrap();
     let replica = make::replica(&ca, &[], REPLICA_NAME, Validity::days(1)).unwrap();
@@ -25,9 +25,9 @@ fn create_ca() -> (TempDir, PathBuf, Door) {
     std::fs::write(path("ca.pem"), &ca.cert).unwrap();
     std::fs::write(path("replica.pem"), &replica.cert).unwrap();
     std::fs::write(path("replica.key"), &replica.key).unwrap();
-    let door = Door::with_files(&path("replica.pem"), &path("replica.key"), Protocol::Grpc).unwrap();
+    let acceptor = Acceptor::with_files(&path("replica.pem"), &path("replica.key"), Protocol::Grpc).unwrap();
     let ca = path("ca.pem");
-    (directory, ca, door)
+    (directory, ca, acceptor)
 }
 
 async fn assert_tls_fails(client: Client, expected_message: &str) {
@@ -40,9 +40,9 @@ async fn assert_tls_fails(client: Client, expected_message: &str) {
 
 #[tokio::test]
 async fn client_with_a_ca_uses_tls_for_a_discovered_leader() {
-    let (_directory, ca, door) = create_ca();
-    let a = Replica::start_behind(door.clone()).await;
-    let leader = Replica::start_behind(door).await;
+    let (_directory, ca, acceptor) = create_ca();
+    let a = Replica::start_behind(acceptor.clone()).await;
+    let leader = Replica::start_behind(acceptor).await;
     let hint = leader.url();
     a.scripts.time.set(move |_, _| {
         let header = header(1).map(|header| v1::ResponseHeader { leader_endpoint: hint.clone(), ..header });
@@ -60,9 +60,9 @@ async fn client_with_a_ca_uses_tls_for_a_discovered_leader() {
 
 #[tokio::test]
 async fn tls_mismatch_fails_immediately() {
-    let (_directory, ca, door) = create_ca();
+    let (_directory, ca, acceptor) = create_ca();
     let (_other, other_ca, _) = create_ca();
-    let secure = Replica::start_behind(door).await;
+    let secure = Replica::start_behind(acceptor).await;
     let plain = Replica::start().await;
     let client = |replica: &Replica, ca: &PathBuf| Client::builder([replica.url()]).ca_file(ca).build().unwrap();
     assert_tls_fails(client(&plain, &ca), "it speaks plain text, not TLS").await;
@@ -92,7 +92,7 @@ async fn agent_is_verified_by_the_fingerprint_in_its_endpoint() {
     let own = agent();
     let other = agent();
     let name = std::path::Path::new("execution.pem");
-    let replica = Replica::start_behind(Door::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
+    let replica = Replica::start_behind(Acceptor::with_certificate(name, &own, Protocol::Grpc).unwrap()).await;
     let ask = async |certificate: &str| {
         let certificate = Some(make::fingerprint(name, certificate).unwrap());
         let endpoint = ExecutionEndpoint { address: replica.address.to_string(), certificate };

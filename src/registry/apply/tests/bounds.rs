@@ -2,7 +2,7 @@
 
 use super::{Group, acquire, named, numbered, worker};
 use crate::command::{Bootstrap, Command, Operation, TrimTable};
-use crate::event::{Fact, Note};
+use crate::event::{EventKind, Note};
 use crate::frame::Request;
 use crate::id::{ClusterId, PoolId, ReplicaId, SecretHash, WorkerId};
 use crate::limits;
@@ -98,7 +98,7 @@ fn class_limit_refuses_new_workers_and_keeps_old_labels() {
     all[1].1 = labels(0);
     group.open(&all);
     let kept =
-        group.events.iter().filter(|event| matches!(&event.fact, Fact::WorkerNoted { note: Note::LabelsKept, .. }));
+        group.events.iter().filter(|event| matches!(&event.fact, EventKind::WorkerNoted { note: Note::LabelsKept, .. }));
     assert_eq!(kept.count(), 0, "moving between classes that exist needs no room");
     assert_eq!(group.state.worker(&worker(&names[limits::CLASSES_PER_POOL_MAX])), None, "one too many was refused");
     all.truncate(limits::CLASSES_PER_POOL_MAX);

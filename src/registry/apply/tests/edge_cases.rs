@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::{Group, acquire, named, worker};
 use crate::command::{Command, Operation};
-use crate::event::{Fact, ReturnResult};
+use crate::event::{EventKind, ReturnResult};
 use crate::id::{ReplicaId, Revision, SecretHash};
 use crate::limits;
 use crate::model::lease::{Declaration, JobOutcome, Renewal};
 use crate::model::plan::Receipt;
 use crate::model::pool::PoolSpec;
-use crate::model::worker::{Cause, MaintenanceReason, StateKind, StopOnly, Then, WorkerState};
+use crate::model::worker::{Cause, MaintenanceReason, StateKind, StopOnly, TargetState, WorkerState};
 use crate::outcome::{Outcome, PriorState};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
@@ -140,7 +140,7 @@ fn writes_stay_refused_while_a_later_mark_is_disputed() {
     report(&mut group, 1, 3, 2);
     assert!(
         group.events.iter().any(|event| {
-            matches!(&event.fact, Fact::DigestAgreed { differing, .. } if *differing == [ReplicaId(1)])
+            matches!(&event.fact, EventKind::DigestAgreed { differing, .. } if *differing == [ReplicaId(1)])
         })
     );
     group.acquire("j");
@@ -236,7 +236,7 @@ fn a_run_keeps_the_settings_with_which_it_began() {
     group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Cleaning, "the clock was not measured");
-    let failed = |event: &crate::event::Event| matches!(&event.fact, Fact::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_)));
+    let failed = |event: &crate::event::Event| matches!(&event.fact, EventKind::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_)));
     assert!(!group.events.iter().any(failed), "attempts are left");
 }
 
@@ -533,11 +533,11 @@ fn drain_cancels_only_moves_from_earlier_drains() {
     let mut group = with_worker();
     group.acquire("j1");
     let drain = |then| Operation::Drain { within: Millis::hours(1), then };
-    group.operate("w1", drain(Then::Maintenance));
-    group.operate("w1", drain(Then::Ready));
+    group.operate("w1", drain(TargetState::Maintenance));
+    group.operate("w1", drain(TargetState::Ready));
     assert_eq!(group.row("w1").pending_move, None);
     group.operate("w1", Operation::Maintain { now: false });
-    group.operate("w1", drain(Then::Ready));
+    group.operate("w1", drain(TargetState::Ready));
     assert!(group.row("w1").pending_move.is_some());
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::command::TrimTable;
-use crate::event::Fact;
+use crate::event::EventKind;
 use crate::limits;
 use crate::model::failure_policy::{FaultRules, bounds};
 use crate::refusal::RefusalCode;
@@ -108,7 +108,7 @@ fn deleted_pools_share_one_removal_budget_per_entry() {
     let delete = |pool: &str| Command::DeletePool { pool: pool.into(), etag: None, actor: "test".into() };
     let results = group.apply(["ci", "other"].map(|pool| Request::unmarked(delete(pool))).into());
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    let ended = group.events.iter().filter(|event| matches!(event.fact, Fact::WaiterEnded { .. })).count();
+    let ended = group.events.iter().filter(|event| matches!(event.fact, EventKind::WaiterEnded { .. })).count();
     assert_eq!(ended, limits::POOL_ENDINGS_PER_ENTRY_MAX - 2, "one row and one job key went before");
 }
 

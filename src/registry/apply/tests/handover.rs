@@ -8,7 +8,7 @@ use crate::model::agent::COMMANDS_CAPABILITY;
 use crate::model::job::LiveJob;
 use crate::model::lease::{JobOutcome, Renewal};
 use crate::model::pool::PoolSpec;
-use crate::model::worker::{StateKind, StopOnly, Then};
+use crate::model::worker::{StateKind, StopOnly, TargetState};
 use crate::outcome::Outcome;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
@@ -79,7 +79,7 @@ fn cleaning_waits_for_the_granted_time_or_the_holders_return() {
         ("maintenance", |group| drop(group.operate("w1", Operation::Maintain { now: true }))),
         ("hold", |group| drop(group.operate("w1", Operation::Hold { now: true }))),
         ("retire", |group| drop(group.operate("w1", Operation::Retire { now: true }))),
-        ("drain", |group| drop(group.operate("w1", Operation::Drain { within: Millis(0), then: Then::Ready }))),
+        ("drain", |group| drop(group.operate("w1", Operation::Drain { within: Millis(0), then: TargetState::Ready }))),
         ("departure", |group| {
             let session = group.row("w1").session.expect("the agent is connected");
             group.operate("w1", Operation::Depart { session, now: true });
@@ -107,7 +107,7 @@ fn holder_gets_time_to_stop_when_its_granted_time_is_over() {
     let (at_limit, _) = leased(short);
 
     let (mut drained, _) = leased(PoolSpec::default());
-    drained.operate("w1", Operation::Drain { within: Millis::secs(1), then: Then::Ready });
+    drained.operate("w1", Operation::Drain { within: Millis::secs(1), then: TargetState::Ready });
 
     let mut shared = PoolSpec::default();
     shared.lease.ttl = Millis(limits::MAKE_WAY_AFTER.0 + TTL.0);

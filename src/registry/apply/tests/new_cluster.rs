@@ -6,7 +6,7 @@ use crate::apply::{ClockBehind, NewCluster, renew};
 use crate::command::NewAccount;
 use crate::limits;
 use crate::model::account::Role;
-use crate::model::worker::{Cause, Then, WorkerState};
+use crate::model::worker::{Cause, TargetState, WorkerState};
 use crate::refusal::RefusalCode;
 
 /// The time between the backup and its restore.
@@ -285,7 +285,7 @@ fn left(group: &Group) -> Vec<Millis> {
 fn restore_preserves_remaining_time_of_deadlines() {
     let mut group = group(&["w1", "w2", "w3", "w4"]);
     assert_eq!(group.acquire("j").0, worker("w1"));
-    group.operate("w1", Operation::Drain { within: Millis::hours(1), then: Then::Ready });
+    group.operate("w1", Operation::Drain { within: Millis::hours(1), then: TargetState::Ready });
     group.operate("w2", Operation::Maintain { now: false });
     group.operate("w2", Operation::Resume);
     let mut receipt = group.receipt("w2");

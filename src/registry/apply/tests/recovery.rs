@@ -1,7 +1,7 @@
 //! Tests retries out of Maintenance, including that a worker which keeps recovering and failing is not retried forever.
 
 use super::*;
-use crate::event::Fact;
+use crate::event::EventKind;
 use crate::limits;
 use crate::model::failure_policy::NoRetryReason;
 use crate::model::plan::{CheckOutcome, CheckReceipt, Probe, ProbeAction};
@@ -128,7 +128,7 @@ fn workers_of_a_suspended_probe_are_retried_in_bounded_entries() {
         failed += 1;
     }
     assert_eq!(failed, names.len() / 2 + 1, "half of the pool is not more than half");
-    assert!(matches!(group.events.last().map(|event| &event.fact), Some(Fact::ProbeSuspended { .. })));
+    assert!(matches!(group.events.last().map(|event| &event.fact), Some(EventKind::ProbeSuspended { .. })));
     group.checked = true;
     let pending = crate::due(&group.state);
     assert_eq!(pending.len(), limits::DUE_MAX);

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{
-    Cause, MaintenanceReason, MoveOrigin, RetiredReason, RunStage, StateKind, Step, StopOnly, Then, Verdict,
+    Cause, MaintenanceReason, MoveOrigin, RetiredReason, RunStage, StateKind, Step, StopOnly, TargetState, Verdict,
     WorkerState,
 };
 use crate::model::failure_policy::NoRetryReason;
@@ -17,7 +17,7 @@ macro_rules! display_as_debug {
         }
     )+};
 }
-display_as_debug!(StateKind, Step, Cause, RetiredReason, Then, MoveOrigin, RunStage, StopOnly, NoRetryReason);
+display_as_debug!(StateKind, Step, Cause, RetiredReason, TargetState, MoveOrigin, RunStage, StopOnly, NoRetryReason);
 
 impl fmt::Display for MaintenanceReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

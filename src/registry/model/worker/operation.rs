@@ -13,7 +13,7 @@ use crate::time::LogTime;
 
 /// The state that an operator wants a worker to enter after its lease and cleaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Then {
+pub enum TargetState {
     /// The worker stays in Ready, which is the default for a drain.
     Ready,
     /// The worker goes to Maintenance with the reason `Operator`.
@@ -60,7 +60,7 @@ pub enum MoveOrigin {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingMove {
     /// The requested state.
-    pub then: Then,
+    pub then: TargetState,
     /// The kind of action that requested the move.
     pub by: MoveOrigin,
     /// The operator who requested the move, and the reason.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AuditInfo, Cause, Cleaning, ClosedRun, Drain, MaintenanceReason, PendingMove, RareFields, RetiredReason, StateKind,
-    StopOnly, Then,
+    StopOnly, TargetState,
 };
 use crate::id::{AgentId, JobId, SecretHash, SessionId, Token, WorkerId};
 use crate::model::failure_policy::{MissedThresholds, NoRetryReason};
@@ -185,7 +185,7 @@ impl Worker {
     /// Returns the reason why this worker's cleaning runs only stop the job, or `None` if they clean fully. A broken or
     /// held worker is preserved for inspection.
     pub fn stop_only(&self) -> Option<StopOnly> {
-        let held = self.pending_move.as_ref().is_some_and(|next| next.then == Then::Held);
+        let held = self.pending_move.as_ref().is_some_and(|next| next.then == TargetState::Held);
         if self.broken { Some(StopOnly::Broken) } else { held.then_some(StopOnly::Held) }
     }
 

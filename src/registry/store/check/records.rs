@@ -6,7 +6,7 @@ use super::{CheckResult, ensure};
 use crate::id::{ClientId, RequestId};
 use crate::limits;
 use crate::model::failure_policy::bounds::STRIKES_MAX;
-use crate::model::group::Group;
+use crate::model::group::ClusterState;
 use crate::model::request::{OutcomeRow, Record};
 use crate::model::worker::StateKind;
 use crate::store::state::State;
@@ -130,7 +130,7 @@ impl State {
         let diverged = self.group().diverged;
         let agrees = diverged.map_or(disputed.is_empty(), |mark| disputed.contains(&mark));
         ensure(agrees, || format!("marks {disputed:?} are disputed, the group has {diverged:?}"))?;
-        let Group { voters, feature_level, .. } = self.group();
+        let ClusterState { voters, feature_level, .. } = self.group();
         for (at, mark) in self.marks.iter() {
             ensure(mark.reports.keys().all(|replica| voters.contains(replica)), || {
                 format!("mark {at}: a replica that is not a voter has reported")

@@ -6,7 +6,7 @@ use crate::limits;
 use crate::model::failure_policy::bounds::STRIKES_MAX;
 use crate::model::lease::Lease;
 use crate::model::worker::{
-    Cleaning, Drain, Maintenance, MaintenanceReason, MoveOrigin, RareFields, RetiredReason, StateKind, StopOnly, Then,
+    Cleaning, Drain, Maintenance, MaintenanceReason, MoveOrigin, RareFields, RetiredReason, StateKind, StopOnly, TargetState,
     Verdict as RunVerdict, Worker, WorkerState,
 };
 use crate::store::state::State;
@@ -186,11 +186,11 @@ fn check_operator_actions(worker: &Worker, kind: StateKind) -> CheckResult {
     ensure(drained, || "is drained though it is not Busy under a cordon".into())?;
     if let Some(next) = &worker.pending_move {
         let waits = matches!(kind, StateKind::Cleaning | StateKind::Busy | StateKind::Lost);
-        ensure(waits && next.then != Then::Ready, || format!("{kind} with {} to come", next.then))?;
+        ensure(waits && next.then != TargetState::Ready, || format!("{kind} with {} to come", next.then))?;
         let whole = match next.by {
             MoveOrigin::Operator => true,
             MoveOrigin::Drain => worker.cordon.is_some(),
-            MoveOrigin::Agent => next.then == Then::Retired && kind != StateKind::Lost,
+            MoveOrigin::Agent => next.then == TargetState::Retired && kind != StateKind::Lost,
         };
         ensure(whole, || format!("its pending move comes from a {:?} that no longer exists", next.by))?;
     }

@@ -15,7 +15,7 @@ use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
 use remuda_registry::sharing::{MAKE_WAY_ACTOR, Sharing};
 use remuda_registry::worker::{StateKind, Step};
 use remuda_registry::{
-    ClusterId, Command, Event, Fact, Frame, LogTime, Millis, Outcome, PoolId, Refusal, ReplicaId, Request, Revision,
+    ClusterId, Command, Event, EventKind, Frame, LogTime, Millis, Outcome, PoolId, Refusal, ReplicaId, Request, Revision,
     SecretHash, State, Token, WaiterId, WorkerId, apply, due,
 };
 
@@ -298,8 +298,8 @@ impl Farm {
     fn handle_event(&mut self, event: &Event) {
         let number = |job: &remuda_registry::JobId| job.as_str().parse::<usize>().expect("jobs are numbered");
         let moved = match &event.fact {
-            Fact::WaiterQueued { waiter, job, .. } => return self.jobs[number(job)].waiter = Some(*waiter),
-            Fact::Worker(moved) => moved,
+            EventKind::WaiterQueued { waiter, job, .. } => return self.jobs[number(job)].waiter = Some(*waiter),
+            EventKind::Worker(moved) => moved,
             _ => return,
         };
         let worker = moved.worker.clone();

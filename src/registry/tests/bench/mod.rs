@@ -23,11 +23,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_registry::event::WorkerMoved;
 use remuda_registry::frame::{FrameError, RequestMark};
-use remuda_registry::group::Group;
+use remuda_registry::group::ClusterState;
 use remuda_registry::row::{self, Table};
 use remuda_registry::worker::{StateKind, Step, Worker, WorkerState};
 use remuda_registry::{
-    AgentId, Applied, ClusterId, Command, Event, Fact, Frame, LogTime, Millis, NewCluster, Outcome, Refusal, ReplicaId,
+    AgentId, Applied, ClusterId, Command, Event, EventKind, Frame, LogTime, Millis, NewCluster, Outcome, Refusal, ReplicaId,
     Request, Revision, SessionId, State, WorkerId, apply, apply_membership, renew,
 };
 
@@ -161,7 +161,7 @@ impl Bench {
 
     /// Asserts that an entry changed nothing but time. The digest is the sum of all row hashes, which `check()`
     /// verifies, so it is enough that no other row changed.
-    fn assert_only_time_moved(&self, before: &Group, changed: &[u8], applied: &Applied, frame: &Frame) {
+    fn assert_only_time_moved(&self, before: &ClusterState, changed: &[u8], applied: &Applied, frame: &Frame) {
         let refusals = &applied.results;
         let expected = |table: &u8| {
             let marked = applied.mark && *table == Table::Mark as u8;
@@ -174,7 +174,7 @@ impl Bench {
         let wall_ms = now.wall_ms;
         let term = now.term;
         let held_until = now.held_until;
-        let ticked = Group { log_time, wall_ms, term, held_until, ..before.clone() };
+        let ticked = ClusterState { log_time, wall_ms, term, held_until, ..before.clone() };
         assert_eq!(*now, ticked, "{refusals:?}, but the group's row changed: {frame:?}");
         assert_eq!(applied.events, [], "{refusals:?}, but something happened: {frame:?}");
     }
@@ -272,7 +272,7 @@ fn write(state: &mut State, copy: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
 
 /// Returns the worker transition in an event, if it has one.
 pub(crate) fn moved(event: &Event) -> Option<&WorkerMoved> {
-    if let Fact::Worker(moved) = &event.fact { Some(moved) } else { None }
+    if let EventKind::Worker(moved) = &event.fact { Some(moved) } else { None }
 }
 
 /// Returns `true` if refusing this request writes no row.

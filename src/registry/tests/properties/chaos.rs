@@ -18,7 +18,7 @@ use remuda_registry::plan::{CheckOutcome, CleaningPlan, Probe, ProbeAction, Step
 use remuda_registry::pool::{Policy, PoolSpec};
 use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
 use remuda_registry::sharing::{Limit, Sharing};
-use remuda_registry::worker::{Cause, RunStage, StateKind, Then, Worker};
+use remuda_registry::worker::{Cause, RunStage, StateKind, TargetState, Worker};
 use remuda_registry::{
     AccountId, Applied, ClientId, ClusterId, Command, Digest, Identity, LogTime, Millis, Outcome, PoolId, ReplicaId,
     Request, RequestId, Revision, SecretHash, SessionId, Token, WaiterId, WorkerId, due,

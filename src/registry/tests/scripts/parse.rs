@@ -18,7 +18,7 @@ use remuda_registry::frame::RequestMark;
 use remuda_registry::lease::{Declaration, JobOutcome, Renewal};
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
-use remuda_registry::worker::{RunStage, Then, Worker};
+use remuda_registry::worker::{RunStage, TargetState, Worker};
 use remuda_registry::{
     AgentId, ClientId, ClusterId, Command, Digest, Identity, LogTime, Millis, PoolId, ReplicaId, Request, RequestId,
     Revision, SecretHash, SessionId, Token, WaiterId, WorkerId,
@@ -356,9 +356,9 @@ fn operate(name: &str, args: &mut Args<'_>) -> Parsed<Command> {
         "drain" => Operation::Drain {
             within: args.millis("within")?.unwrap_or(Millis(0)),
             then: match args.key("then") {
-                None | Some("ready") => Then::Ready,
-                Some("maintenance") => Then::Maintenance,
-                Some("retired") => Then::Retired,
+                None | Some("ready") => TargetState::Ready,
+                Some("maintenance") => TargetState::Maintenance,
+                Some("retired") => TargetState::Retired,
                 Some(then) => return Err(format!("unknown end {then}").into()),
             },
         },

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use remuda_transport::misfit;
+use remuda_transport::tls_mismatch;
 use remuda_wire::raft::v1 as peer;
 use tonic::Response;
 
@@ -34,6 +34,6 @@ async fn ensure_not_running(channels: &Channels, endpoint: &str) -> Result<(), N
     match response.map(Response::into_inner) {
         Ok(response) if response.empty => Ok(()),
         Ok(response) => Err(NewClusterError::Alive { endpoint, cluster: response.cluster_id }),
-        Err(status) => misfit(&status).map_or(Ok(()), |why| Err(NewClusterError::Unknown { endpoint, why })),
+        Err(status) => tls_mismatch(&status).map_or(Ok(()), |why| Err(NewClusterError::Unknown { endpoint, why })),
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use remuda_transport::Door;
+use remuda_transport::Acceptor;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
@@ -27,6 +27,6 @@ async fn cancelled_calls_do_not_close_the_connection() {
         Introduction { identity, cluster, empty: true, removed: false, peer, client, process: 1, founds_alone: false };
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
-    tokio::spawn(serve(listener, Door::default(), service, stopping));
+    tokio::spawn(serve(listener, Acceptor::default(), service, stopping));
     assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
 }

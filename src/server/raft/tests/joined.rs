@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use remuda_registry::{Command, ReplicaId};
-use remuda_transport::Door;
+use remuda_transport::Acceptor;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
@@ -60,7 +60,7 @@ async fn starting_replica_is_not_reported_as_having_data() {
     let me = Introduction { identity, cluster: cluster_id, empty, removed, peer, client, process, founds_alone };
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
-    tokio::spawn(serve(listener, Door::default(), service, stopping));
+    tokio::spawn(serve(listener, Acceptor::default(), service, stopping));
     let refused = add(&cluster, &endpoint).await.expect_err("it is still starting");
     // The error must be `Unreachable`, because commands retry on that one.
     assert!(matches!(refused, MembershipError::Unreachable { .. }), "{refused}");

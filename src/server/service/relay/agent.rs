@@ -102,7 +102,7 @@ fn failure_from_check(address: &str, status: &Status) -> Failure {
     if let Some(reason) = agent_reason(status) {
         return Failure::new(reason, status.message()).with("from_agent", true);
     }
-    if remuda_transport::misfit(status).is_some() {
+    if remuda_transport::tls_mismatch(status).is_some() {
         return not_relayed(address, "the service there does not have the agent's certificate");
     }
     match status.code() {

@@ -212,7 +212,7 @@ impl Chaos {
     pub(super) fn operate(&mut self) -> Option<Command> {
         use StateKind::{Available, Busy, Cleaning, Lost, Maintenance, Ready};
         let now = self.rng.chance(500);
-        let then = [Then::Ready, Then::Maintenance, Then::Retired, Then::Held];
+        let then = [TargetState::Ready, TargetState::Maintenance, TargetState::Retired, TargetState::Held];
         let then = *self.rng.pick(&then).expect("there are four");
         let (operation, states) = match self.rng.below(38) {
             0..=2 => (Operation::Cordon, vec![Available]),

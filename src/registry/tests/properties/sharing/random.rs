@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use remuda_registry::event::{Note, WaiterEnd};
-use remuda_registry::worker::{Step, Then};
-use remuda_registry::{Event, Fact, State};
+use remuda_registry::worker::{Step, TargetState};
+use remuda_registry::{Event, EventKind, State};
 
 use super::*;
 use crate::bench::rng::Rng;
@@ -58,7 +58,7 @@ fn check_events(state: &State, events: &[Event], seen: &Seen) {
     let labels = |id: &WorkerId| Some(&state.worker(id)?.lease()?.job_labels);
     for event in events {
         match &event.fact {
-            Fact::Worker(moved) if moved.step == Some(Step::Acquire) => {
+            EventKind::Worker(moved) if moved.step == Some(Step::Acquire) => {
                 let Some(own) = labels(&moved.worker) else { continue };
                 for limit in sharing.limits.iter().filter(|limit| limit.jobs.matches(own)) {
                     let all = state.workers().filter_map(|worker| labels(&worker.id));
@@ -67,11 +67,11 @@ fn check_events(state: &State, events: &[Event], seen: &Seen) {
                     assert!(used.count() <= limit.workers as usize, "{event} exceeds {limit:?}");
                 }
             }
-            Fact::WorkerNoted { worker, note: Note::Draining { actor, .. }, .. } if &**actor == "make_way" => {
+            EventKind::WorkerNoted { worker, note: Note::Draining { actor, .. }, .. } if &**actor == "make_way" => {
                 assert!(labels(worker).is_none_or(|labels| sharing.makes_way(labels)), "{event}");
                 note("asked");
             }
-            Fact::WaiterEnded { end: WaiterEnd::Served { grounds, .. }, .. } => {
+            EventKind::WaiterEnded { end: WaiterEnd::Served { grounds, .. }, .. } => {
                 let rare = [("late", grounds.late), ("filled", grounds.filled.is_some()), ("had", grounds.has > 0)];
                 rare.into_iter().filter(|(_, is)| *is).for_each(|(what, _)| note(what));
             }
@@ -88,7 +88,7 @@ fn inject_fault(farm: &mut Farm, rng: &mut Rng) {
         1 if farm.state.agent(&kind.into()).is_some_and(|agent| agent.session.is_some()) => lose_host(farm, kind),
         2..=9 => farm.connect(kind, if rng.chance(100) { "std" } else { kind }),
         10 => operate(farm, &worker, Operation::Cordon),
-        11 => operate(farm, &worker, Operation::Drain { within: Millis::secs(rng.below(60)), then: Then::Ready }),
+        11 => operate(farm, &worker, Operation::Drain { within: Millis::secs(rng.below(60)), then: TargetState::Ready }),
         12..=25 => operate(farm, &worker, Operation::Uncordon),
         26..=30 => {
             let waiters: Vec<_> = farm.state.waiters().map(|waiter| waiter.id).collect();
