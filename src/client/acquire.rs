@@ -28,7 +28,7 @@ use crate::error::{Error, Outcome, reason};
 use crate::lease::{Lease, LeaseKey, Secret, duration_to_proto};
 use crate::name::{JobId, WorkerId};
 use crate::requests::{self, RequestTicket};
-use crate::retry::{CallOptions, is_transient};
+use crate::retry::CallOptions;
 
 /// Timeouts and retry limits for acquires.
 mod limits {
@@ -370,7 +370,7 @@ fn check_granted_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
 /// this, because the replica may have died just before the deadline, so this also checks `prior_state`, the state in
 /// which the cancellation found the request.
 fn timed_out_in_queue(error: &Error, prior_state: &str) -> bool {
-    prior_state == "WAITER" && is_transient(error)
+    prior_state == "WAITER" && error.is_transient()
 }
 
 fn no_worker_error(acquire: &Acquire) -> Error {

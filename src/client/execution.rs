@@ -28,7 +28,7 @@ use crate::client::Client;
 use crate::confidentiality::is_loopback;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseKey;
-use crate::retry::{CallOptions, is_transient};
+use crate::retry::CallOptions;
 
 mod attachment;
 mod root;
@@ -495,7 +495,7 @@ impl Execution {
                     Err(_) => agent_timeout_error(),
                 },
             };
-            if !is_transient(&error) {
+            if !error.is_transient() {
                 return Err(Box::pin(self.explain_wrong_agent(error)).await);
             }
             Box::pin(self.prepare_retry(&mut outage, &mut backoff, error)).await?;

@@ -21,7 +21,7 @@ use tonic::Code;
 
 use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
-use crate::retry::{is_transient, timeout_error};
+use crate::retry::timeout_error;
 use crate::rpc::Call as _;
 use crate::token::with_task_token;
 
@@ -61,7 +61,7 @@ impl<'a> SenderInfo<'a> {
             cluster: error.fact("cluster_id").unwrap_or_default(),
             leader: error.fact("leader_endpoint").unwrap_or_default(),
             leader_term: number("leader_term").or_else(|| number("term")).unwrap_or(0),
-            is_serving: !is_transient(error) && number("log_time_ms").is_some_and(|time| time > 0),
+            is_serving: !error.is_transient() && number("log_time_ms").is_some_and(|time| time > 0),
         })
     }
 }
@@ -234,7 +234,7 @@ async fn query_cluster_id(endpoints: &Endpoints, chosen: &Chosen, timeout: Durat
     let result = result.map_err(|status| Error::from_status(&status).with_endpoint(&chosen.url));
     let sender = match &result {
         Ok(response) => response.get_ref().header.as_ref().map(SenderInfo::from_header),
-        Err(error) if is_transient(error) && !error.is_from_cluster() => return Err(error.clone()),
+        Err(error) if error.is_transient() && !error.is_from_cluster() => return Err(error.clone()),
         // The first release does not support `WhoAmI`, but its error also contains the cluster id.
         Err(error) => SenderInfo::from_error(error),
     };

@@ -178,7 +178,7 @@ impl Logs {
             }
             Err(status) => {
                 let error = Error::from_status(&status);
-                Err(if crate::retry::is_transient(&error) { self.as_unreachable(error) } else { error })
+                Err(if error.is_transient() { self.as_unreachable(error) } else { error })
             }
         }
     }

@@ -17,7 +17,6 @@ use crate::connections::Purpose;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::identity::{SenderInfo, verify_cluster};
-use crate::retry::is_transient;
 use crate::rpc::Call as _;
 use crate::token::with_task_token;
 
@@ -139,6 +138,6 @@ async fn is_healthy(endpoints: &Endpoints, url: &str, purpose: Purpose) -> bool 
             endpoints.record_sender(url, sender) && sender.is_serving
         }),
         // A refusal, such as that of an expired token, does not mean that the replica is faulty.
-        Err(status) => !is_transient(&Error::from_status(&status)),
+        Err(status) => !Error::from_status(&status).is_transient(),
     }
 }

@@ -262,8 +262,10 @@ enum AgentReachability {
     Unreachable,
 }
 
+/// Returns `true` if the error does not show that the agent is reachable. In addition to transient errors, this covers
+/// every error that the agent did not send itself, such as a failed TLS handshake or a response from a proxy.
 fn is_unreachable(error: &Error) -> bool {
-    matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) || !error.is_from_cluster()
+    error.is_transient() || !error.is_from_cluster()
 }
 
 /// A guard for a lease under which nothing has been started. Dropping it returns the worker, unless

@@ -352,7 +352,7 @@ impl<'a> RetryState<'a> {
         self.round.tried.push(url.to_owned());
         if error.is(DISK_LOW) || error.is(UNKNOWN_METHOD) {
             self.round.unable = Some(error.clone());
-        } else if !is_transient(&error) {
+        } else if !error.is_transient() {
             return Err(self.with_final_outcome(error));
         } else if error.is_from_cluster() {
             self.round.busy = Some(error.clone());
@@ -427,25 +427,4 @@ impl<'a> RetryState<'a> {
 pub(crate) fn timeout_error(url: &str, timeout: Duration) -> Error {
     let message = format!("{url} did not answer within {timeout:?}");
     Error::local(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
-}
-
-/// Returns `true` if a retry could produce a different result.
-pub(crate) fn is_transient(error: &Error) -> bool {
-    match error.code() {
-        Code::Unavailable | Code::DeadlineExceeded => true,
-        // Unless the cluster sent them, these codes come from the transport: a broken connection, a reset stream or
-        // load shedding.
-        Code::Cancelled | Code::Unknown | Code::Internal | Code::ResourceExhausted => !error.is_from_cluster(),
-        Code::Ok
-        | Code::InvalidArgument
-        | Code::NotFound
-        | Code::AlreadyExists
-        | Code::PermissionDenied
-        | Code::FailedPrecondition
-        | Code::Aborted
-        | Code::OutOfRange
-        | Code::Unimplemented
-        | Code::DataLoss
-        | Code::Unauthenticated => false,
-    }
 }

@@ -23,7 +23,6 @@ use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, SenderInfo, wrong_cluster_error};
 use crate::pipe;
 use crate::probe::{ProbeTiming, faulty_replica_error, wait_until_faulty};
-use crate::retry::is_transient;
 use crate::token::{TokenHeader, with_access_token, with_task_token};
 
 /// Timeouts for watches.
@@ -358,7 +357,7 @@ impl WatchStream {
             self.tried.clear();
             return Ok(());
         }
-        if !is_transient(error) {
+        if !error.is_transient() {
             self.finished = true;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }

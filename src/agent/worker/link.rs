@@ -148,19 +148,15 @@ impl Link {
 }
 
 /// Returns `true` if the error is a final decision by the registry, so that retrying the call would not help.
+///
+/// An agent has no caller to report a failure to, so it retries more than transient errors: every error that the cluster
+/// did not send, and those that describe a replica's condition, such as overload, instead of the request.
 pub fn is_refusal(error: &Error) -> bool {
-    let is_final = matches!(
+    let is_replica_problem = matches!(
         error.code(),
-        Code::InvalidArgument
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::PermissionDenied
-            | Code::Unauthenticated
-            | Code::FailedPrecondition
-            | Code::OutOfRange
-            | Code::Unimplemented
+        Code::Aborted | Code::Cancelled | Code::DataLoss | Code::Internal | Code::ResourceExhausted | Code::Unknown
     );
-    is_final && error.is_from_cluster()
+    error.is_from_cluster() && !error.is_transient() && !is_replica_problem
 }
 
 /// Returns the error for a stream that ended without a status from the registry.

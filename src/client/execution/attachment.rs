@@ -8,7 +8,6 @@ use super::{Execution, Output, RECONNECT_BACKOFF, agent_timeout_error, limits};
 use crate::agent::AgentOutage;
 use crate::backoff::Backoff;
 use crate::error::Error;
-use crate::retry::is_transient;
 
 /// A stream of a command's output that reconnects automatically. Created by [`Execution::attach`].
 #[derive(Debug)]
@@ -73,7 +72,7 @@ impl<'a> Attachment<'a> {
                     self.stream = None;
                     let timeout = self.execution.unreachable_timeout;
                     let outage = self.outage.get_or_insert_with(|| AgentOutage::begin(timeout));
-                    let retry = if is_transient(&error) {
+                    let retry = if error.is_transient() {
                         Box::pin(self.execution.prepare_retry(outage, &mut self.backoff, error)).await
                     } else {
                         Err(error)

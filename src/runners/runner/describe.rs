@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use remuda_client::{JobId, Lease};
 use remuda_daemon::escape::line;
 
-use super::lifecycle::is_transient;
+use super::lifecycle::should_retry;
 use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
 use crate::source::{CiJob, CiSystem, RunnerRegistration, ci_origin};
@@ -35,7 +35,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let result = runner.job.as_ref().and_then(|job| job.result);
         labels.extend(result.map(|result| ("job-result".to_owned(), result.as_str().to_owned())));
         // An older cluster rejects this call and keeps the name from the acquire, so only retry transient errors.
-        !self.client.describe_job(lease.key(), &name, labels).await.is_err_and(|error| is_transient(&error))
+        !self.client.describe_job(lease.key(), &name, labels).await.is_err_and(|error| should_retry(&error))
     }
 }
 

@@ -9,7 +9,7 @@ use remuda_wire::v1::{JobOutcome, StopJobRequest};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::describe::job_title;
-use super::lifecycle::{RETRY_DELAY, RunnerEnd, is_transient};
+use super::lifecycle::{RETRY_DELAY, RunnerEnd, should_retry};
 use super::{FAILED_START_WINDOW, Runner, RunnerStage};
 use crate::engine::{AutoscalingEngine, backoff_delay};
 use crate::frontend::Frontend;
@@ -122,7 +122,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             };
             match self.client.request_with(CallOptions::default().with_effect(), request).await {
                 Ok(_) => return,
-                Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
+                Err(error) if should_retry(&error) => sleep(RETRY_DELAY).await,
                 // If the job cannot be stopped, listing it as failed is less misleading than listing it as succeeded.
                 Err(_) => job.result = Some(JobResult::Failed),
             }

@@ -71,7 +71,10 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     }
 }
 
-/// Returns `true` if a call to the cluster or an agent may succeed when it is retried.
-pub(super) fn is_transient(error: &remuda_client::Error) -> bool {
-    !error.is_from_cluster() || matches!(error.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
+/// Returns `true` if a failed call to the cluster or an agent should be retried.
+///
+/// In addition to transient errors, a runner retries every error that the cluster did not send, such as a rejection by
+/// a proxy, because giving up could abandon a running CI job. That includes the library's own permanent errors.
+pub(super) fn should_retry(error: &remuda_client::Error) -> bool {
+    error.is_transient() || !error.is_from_cluster()
 }

@@ -10,7 +10,7 @@ use remuda_wire::v1::RenewalResult;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::describe::job_title;
-use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, is_transient};
+use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, should_retry};
 use super::{ConditionTimer, Runner};
 use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
@@ -188,7 +188,7 @@ async fn read_output<F: Frontend>(source: &impl CiSystem, runner: &Runner, execu
             }
             Ok(Output::Dropped(_)) => {}
             // The job keeps running while its agent is unreachable, so retry.
-            Err(error) if is_transient(&error) => sleep(RETRY_DELAY).await,
+            Err(error) if should_retry(&error) => sleep(RETRY_DELAY).await,
             Err(error) => return RunnerEnd::Lost(error.message().to_owned()),
         }
     }
