@@ -228,7 +228,7 @@ impl Entry<'_> {
     /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because this worker left
     /// service. The workers are granted in the next entry, since this entry may take more workers out of service.
     pub(super) fn release_unsatisfiable(&mut self, id: &WorkerId) {
-        if self.state.counts.len() == 0 || !self.state.has_reserved_workers(&id.pool) {
+        if !self.state.has_multi_worker_waiters() || !self.state.has_reserved_workers(&id.pool) {
             return;
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
@@ -242,7 +242,7 @@ impl Entry<'_> {
     /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because a worker's labels
     /// changed.
     pub(super) fn release_reservations_after_relabel(&mut self, pool: &PoolId) {
-        if self.state.counts.len() == 0 || !self.state.has_reserved_workers(pool) {
+        if !self.state.has_multi_worker_waiters() || !self.state.has_reserved_workers(pool) {
             return;
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
@@ -295,6 +295,11 @@ impl Entry<'_> {
 }
 
 impl State {
+    /// Returns `true` if a request for several workers is waiting in any pool.
+    pub(super) fn has_multi_worker_waiters(&self) -> bool {
+        self.counts.len() > 0
+    }
+
     /// Returns the number of workers that a queued request wants.
     pub(crate) fn requested_worker_count(&self, waiter: WaiterId) -> u32 {
         self.counts.get(&waiter).copied().unwrap_or(1)
@@ -315,7 +320,7 @@ impl State {
         class: u32,
         (makes_way, place): RequesterPriority,
     ) -> bool {
-        if self.counts.len() == 0 {
+        if !self.has_multi_worker_waiters() {
             return true;
         }
         // Stop at the first earlier waiter, since a new acquire is usually behind most waiters.

@@ -7,8 +7,9 @@
 
 use crate::command::RunProgress;
 use crate::event::Note;
-use crate::id::{SessionId, Token, WorkerId};
+use crate::id::{AgentId, SessionId, Token, WorkerId};
 use crate::limits;
+use crate::model::failure_policy::Culprit;
 use crate::model::plan::{EncodedReceipt, ReceiptView};
 use crate::model::worker::{
     Cause, Cleaning, ClosedRun, MaintenanceReason, RunStage, StateKind, Step, Verdict, Worker, WorkerState,
@@ -20,6 +21,19 @@ use crate::violation::Violations;
 use super::cleaning::{CleaningRunReport, CleaningRunResult, CleaningStartDetails};
 use super::entry::Entry;
 use super::evaluate_receipt::{ReceiptCriteria, ReceiptEvaluation, evaluate_receipt, truncate_evidence};
+
+/// The information that decides what happens after a run is closed. It is collected while the run is still open.
+struct CleaningFollowUp {
+    agent: AgentId,
+    /// The version of the pool settings that the run used.
+    generation: u64,
+    /// The health probe or cleaning step that failed, if any.
+    culprit: Option<Culprit>,
+    /// Whether the worker must be cleaned again with the pool's current plan.
+    plan_is_outdated: bool,
+    /// Whether the receipt reports leftovers that the agent's other workers may have caused.
+    siblings_may_be_dirty: bool,
+}
 
 impl Entry<'_> {
     pub(super) fn report_progress(&mut self, runs: &[RunProgress]) -> Outcome {
@@ -64,6 +78,7 @@ impl Entry<'_> {
         Ok(RunStatus { worker: id.clone(), run: *run, stage: *stage, deadline })
     }
 
+    /// Applies an agent's receipt for a cleaning run: evaluates it, closes the run and decides what happens next.
     pub(super) fn complete_cleaning(
         &mut self,
         id: &WorkerId,
@@ -74,71 +89,95 @@ impl Entry<'_> {
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         self.check_session(worker, session)?;
-        let digest = receipt.digest();
-        if let Some(closed) = worker.closed.as_ref().filter(|closed| closed.run == run) {
-            if closed.receipt != digest.first_half() {
-                return Err(Refusal::ReceiptConflict { worker: id.clone(), run });
-            }
-            let verdict = closed.verdict.clone();
-            let to = closed.to;
-            let first = closed.revision;
-            self.first = Some(first);
-            return Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to });
+        if let Some(closed) = worker.closed.as_deref().filter(|closed| closed.run == run).cloned() {
+            return self.repeat_completion(id, closed, receipt);
         }
         let cleaning = require_open_run(worker, run)?;
-        let encoded = receipt;
-        let receipt = receipt.view();
-        validate_receipt_size(receipt)?;
-        let agent = worker.agent.clone();
-        let cause = cleaning.cause;
-        let declared = receipt.declared;
-        let open = cleaning.clone();
-        let ReceiptEvaluation { verdict, evidence, culprit, missed } =
-            evaluate_receipt(receipt, self.receipt_criteria(worker, cleaning));
-        let used_plan = &self.receipt_criteria(worker, cleaning).spec.plan;
-        let current_plan = &self.spec(id).plan;
-        let outdated =
-            used_plan.root() != current_plan.root() || (self.needs_handover(worker) && used_plan != current_plan);
+        validate_receipt_size(receipt.view())?;
+
+        let criteria = self.receipt_criteria(worker, cleaning);
+        let evaluation = evaluate_receipt(receipt.view(), criteria);
+        let follow_up = CleaningFollowUp {
+            agent: worker.agent.clone(),
+            generation: cleaning.generation,
+            culprit: evaluation.culprit.clone(),
+            plan_is_outdated: self.is_plan_outdated(worker, criteria),
+            siblings_may_be_dirty: receipt.view().shared_residue && cleaning.cause != Cause::SharedResidue,
+        };
+        let verdict = evaluation.verdict.clone();
+        let cleaning = cleaning.clone();
+        let to = self.record_receipt(id, &cleaning, receipt, evaluation);
+        self.follow_up_on_cleaning(id, to, follow_up);
+        Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
+    }
+
+    /// Responds to a repeated report as to the first one. Refuses a different receipt for the same run.
+    fn repeat_completion(&mut self, id: &WorkerId, closed: ClosedRun, receipt: &EncodedReceipt) -> Result<Outcome, Refusal> {
+        let ClosedRun { run, verdict, to, revision, .. } = closed;
+        if closed.receipt != receipt.digest().first_half() {
+            return Err(Refusal::ReceiptConflict { worker: id.clone(), run });
+        }
+        self.first = Some(revision);
+        Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
+    }
+
+    /// Returns `true` if the pool's cleaning plan has changed during the run in a way that requires another cleaning.
+    fn is_plan_outdated(&self, worker: &Worker, criteria: ReceiptCriteria<'_>) -> bool {
+        let used_plan = &criteria.spec.plan;
+        let current_plan = &self.spec(&worker.id).plan;
+        used_plan.root() != current_plan.root() || (self.needs_handover(worker) && used_plan != current_plan)
+    }
+
+    /// Closes a run with its evaluated receipt, and remembers the result for repeated reports. Returns the worker's new
+    /// state.
+    fn record_receipt(&mut self, id: &WorkerId, cleaning: &Cleaning, encoded: &EncodedReceipt, evaluation: ReceiptEvaluation) -> StateKind {
+        let ReceiptEvaluation { verdict, evidence, missed, .. } = evaluation;
+        let receipt = encoded.view();
+        let digest = encoded.digest();
         self.state.statistics.edit(&id.pool).expect("every pool has statistics").record_receipt(&verdict);
-        let shared_residue = receipt.shared_residue && cause != Cause::SharedResidue;
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {
             self.state.change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.suspected = false));
         }
+        if let Some(declared) = receipt.declared {
+            self.record_declaration(id, cleaning, declared);
+        }
         let evidence = evidence.map(|evidence| crate::model::plan::Evidence::new(evidence.0));
         let report = Some(CleaningRunReport { receipt, kept: truncate_evidence(encoded), digest });
-        if let Some(declared) = declared {
-            self.record_declaration(id, &open, declared);
-        }
         self.close_run_with_receipt(id, CleaningRunResult { verdict: verdict.clone(), report, evidence });
+
         let revision = self.moment.revision;
         let worker = self.state.edit_worker(id);
         let to = worker.state.kind();
-        let receipt = digest.first_half();
-        let answer = verdict.clone();
-        let closed = ClosedRun { run, receipt, verdict: answer, revision, to, missed };
+        let closed = ClosedRun { run: cleaning.run, receipt: digest.first_half(), verdict, revision, to, missed };
         // Reuse the allocation, which most workers already have.
         match &mut worker.closed {
             Some(before) => **before = closed,
             None => worker.closed = Some(Box::new(closed)),
         }
-        // Recheck the agent's other workers first, so that a multi-worker acquire cannot be granted them together with
-        // this one.
-        let rechecked = shared_residue && self.state.counts.len() > 0;
-        if rechecked {
+        to
+    }
+
+    /// Offers the worker or cleans it again, counts a failure, and rechecks the agent's other workers if necessary.
+    fn follow_up_on_cleaning(&mut self, id: &WorkerId, to: StateKind, follow_up: CleaningFollowUp) {
+        let CleaningFollowUp { agent, generation, culprit, plan_is_outdated, siblings_may_be_dirty } = follow_up;
+        // Offering this worker can complete a multi-worker acquire, which must not get a dirty sibling with it, so the
+        // siblings go first while one is waiting. Otherwise they must go last: the order decides which tokens and
+        // events the entry produces, and the logs of earlier releases must replay to the same state.
+        let siblings_first = self.state.has_multi_worker_waiters();
+        if siblings_may_be_dirty && siblings_first {
             self.recheck_siblings(id, &agent);
         }
-        if outdated {
+        if plan_is_outdated {
             self.recheck_if_free(id);
         } else if to == StateKind::Ready {
             self.offer_unless_cordoned(id);
         }
         if let (StateKind::Maintenance, Some(culprit)) = (to, culprit) {
-            self.count_breaker_failure(id, open.generation, culprit);
+            self.count_breaker_failure(id, generation, culprit);
         }
-        if shared_residue && !rechecked {
+        if siblings_may_be_dirty && !siblings_first {
             self.recheck_siblings(id, &agent);
         }
-        Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
 
     /// Returns the criteria for evaluating the receipt of a worker's current cleaning run.
@@ -170,7 +209,7 @@ impl Entry<'_> {
     /// Cleans the agent's other workers again after leftovers were found that their jobs may have created. This affects
     /// workers whose lease overlapped this worker's last lease and that have not been cleaned since it ended. A Busy
     /// worker is only marked as suspected, since it will be cleaned anyway.
-    fn recheck_siblings(&mut self, id: &WorkerId, agent: &crate::id::AgentId) {
+    fn recheck_siblings(&mut self, id: &WorkerId, agent: &AgentId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         // Tokens come from one counter, so they give the order of events. If this worker never had a lease, any sibling
         // may be responsible.
