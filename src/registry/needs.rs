@@ -178,7 +178,7 @@ impl State {
             let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
             let count = queue.waiters.len() as u64;
             let wanted = u64::from(*several);
-            if count_in_service(&self.matching_worker_counts(pool, index, (key, queue))) >= wanted {
+            if count_in_service(&self.matching_worker_counts(pool, index, key, queue)) >= wanted {
                 // More workers would not help jobs that wait for a named worker, are preemptible or are held back by a
                 // limit.
                 let share = self.index.shares.get(pool);

@@ -224,12 +224,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         for (index, (runner, seen)) in runners.iter().zip(&seen).enumerate() {
             let is_surplus = surplus.contains(&index);
             let has_work = !is_surplus && (is_known || needed.contains(&*seen.wanted.group));
-            self.dismiss_if_unneeded(runner, seen.state, (is_surplus, has_work));
+            self.dismiss_if_unneeded(runner, seen.state, is_surplus, has_work);
         }
         plan.missing.into_iter().cloned().collect()
     }
 
-    fn dismiss_if_unneeded(&self, runner: &Runner, state: RunnerState, (is_surplus, has_work): (bool, bool)) {
+    fn dismiss_if_unneeded(&self, runner: &Runner, state: RunnerState, is_surplus: bool, has_work: bool) {
         let is_idle = state == RunnerState::Idle;
         let surplus_for = runner.surplus.update_and_get_duration(is_surplus);
         let is_over =

@@ -261,7 +261,7 @@ impl Minutes {
         let empty = ActivityByMinute::new();
         let hour = history.counted.0.get(pool).unwrap_or(&empty);
         let first = current_counts.created.max(history.first);
-        history.backfilled.then(|| minute_series(hour, (first, now), current_counts.free, current_counts.waiting))
+        history.backfilled.then(|| minute_series(hour, first, now, current_counts.free, current_counts.waiting))
     }
 
     /// Starts counting new events as they are applied, and computes the earlier minutes from the stored events.
@@ -320,7 +320,7 @@ where
 
 /// Computes the statistics of each minute from `first` to `now`, for at most an hour. Works backward from the current
 /// `free` and `waiting` counts.
-fn minute_series(hour: &ActivityByMinute, (first, now): (u64, u64), free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
+fn minute_series(hour: &ActivityByMinute, first: u64, now: u64, free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     // The counted events may be a few entries ahead of the state, so a count can come out negative.
     let clamp_to_u32 = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
@@ -421,9 +421,9 @@ mod tests {
         counted.add(&[moved(102, Cleaning, Available), moved(102, Available, Busy), event(102, wait(1_500))]);
         counted.add(&[returned(102, 40), returned(102, 70), returned(102, 70)]);
         let hour = &counted.0[&pool];
-        let lengths = [0, 60, 101, 103, 104].map(|first| minute_series(hour, (first, 103), 1, 0).len());
+        let lengths = [0, 60, 101, 103, 104].map(|first| minute_series(hour, first, 103, 1, 0).len());
         assert_eq!(lengths, [60, 44, 3, 1, 1], "minutes before the pool was created are omitted");
-        let series = minute_series(hour, (0, 103), 1, 0);
+        let series = minute_series(hour, 0, 103, 1, 0);
         let of = |minute: u64| &series[usize::try_from(minute).expect("few") + 59 - 103];
         assert_eq!(series.len(), 60);
         assert_eq!([99, 100, 101, 102, 103].map(|minute| of(minute).free), [3, 1, 1, 1, 1]);

@@ -147,7 +147,7 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
         };
         for (path, entries) in groups {
             let mut piece = CacheEvictionUnit { path, bytes: 0, used: 0 };
-            entries.iter().try_for_each(|name| add_tree_disk_usage(&mut piece, (part.as_fd(), name), 0, control))?;
+            entries.iter().try_for_each(|name| add_tree_disk_usage(&mut piece, part.as_fd(), name, 0, control))?;
             pieces.push(piece);
         }
     }
@@ -157,12 +157,7 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
 
 /// Adds the size and last use of a file or directory tree to the totals of the cache directory that contains it.
 /// Entries that disappear during the scan are ignored.
-fn add_tree_disk_usage(
-    piece: &mut CacheEvictionUnit,
-    (parent, name): (BorrowedFd<'_>, &std::ffi::CStr),
-    depth: usize,
-    control: &StepControl,
-) -> Result<(), StepError> {
+fn add_tree_disk_usage(piece: &mut CacheEvictionUnit, parent: BorrowedFd<'_>, name: &std::ffi::CStr, depth: usize, control: &StepControl) -> Result<(), StepError> {
     let Ok(stat) = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
     let bytes = u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
     if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {
@@ -180,7 +175,7 @@ fn add_tree_disk_usage(
         Ok((entries, directory)) if depth < limits::MAX_CACHE_DEPTH => {
             entries
                 .iter()
-                .try_for_each(|name| add_tree_disk_usage(piece, (directory.as_fd(), name), depth + 1, control))?;
+                .try_for_each(|name| add_tree_disk_usage(piece, directory.as_fd(), name, depth + 1, control))?;
         }
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
         // A directory that cannot be measured could be any size, so treat it as too large.

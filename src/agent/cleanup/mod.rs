@@ -113,7 +113,7 @@ pub(crate) async fn run_plan_with_templates(
     // Most steps take less than a millisecond, about as long as a handoff to another thread and back. So the whole run
     // uses one blocking thread.
     let running = tokio::task::spawn_blocking(move || {
-        runtime.block_on(run_plan_blocking((&plan, templates.as_deref()), &target, &cancel))
+        runtime.block_on(run_plan_blocking(&plan, templates.as_deref(), &target, &cancel))
     });
     running.await.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
@@ -138,11 +138,7 @@ fn list_leases(worker: &WorkerPaths) -> std::io::Result<Vec<u64>> {
 }
 
 /// Runs a cleaning plan on the current thread, which must be allowed to block.
-async fn run_plan_blocking(
-    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
-    target: &Target,
-    cancel: &CancellationToken,
-) -> Result<CleaningReceipt, CleaningError> {
+async fn run_plan_blocking(plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, cancel: &CancellationToken) -> Result<CleaningReceipt, CleaningError> {
     let started = Instant::now();
     match list_leases(&target.roots) {
         Ok(epochs) => {
@@ -162,7 +158,7 @@ async fn run_plan_blocking(
         }
     }
     let deadline = started + duration_or(plan.timeout.as_ref(), limits::DEFAULT_RUN_TIMEOUT);
-    let (mut steps, mut shared) = run_steps((plan, templates), target, deadline, cancel).await?;
+    let (mut steps, mut shared) = run_steps(plan, templates, target, deadline, cancel).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
         free_disk_space(plan, target, deadline, cancel).await;
@@ -214,12 +210,7 @@ async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant
 
 /// Runs the cleaning plan's steps, concurrently where they are independent. Returns their results, and `true` if
 /// another worker of this agent may be responsible for a leftover.
-async fn run_steps(
-    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
-    target: &Target,
-    deadline: Instant,
-    cancel: &CancellationToken,
-) -> Result<(Vec<StepResult>, bool), CleaningError> {
+async fn run_steps(plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, deadline: Instant, cancel: &CancellationToken) -> Result<(Vec<StepResult>, bool), CleaningError> {
     let mut results: Vec<Option<StepResult>> = vec![None; plan.steps.len()];
     let mut failed: Option<&str> = None;
     let mut shared: bool = false;
@@ -235,7 +226,7 @@ async fn run_steps(
             for index in lane {
                 let planned = &plan.steps[index];
                 let step = match failed {
-                    None => step::run_step((planned, concurrent), (plan, templates), target, deadline, cancel).await,
+                    None => step::run_step(planned, concurrent, plan, templates, target, deadline, cancel).await,
                     Some(failed) => step::FinishedStep { result: skipped_step(&planned.name, failed), shared: false },
                 };
                 if step.result.outcome() != Outcome::Done {
@@ -292,7 +283,7 @@ fn compare_with_baseline(
         let directories = directories::resolve_real_paths(&configured, roots).unwrap_or_else(|_| configured.clone());
         let should_retry = sockets::socket_close_waiter(&control);
         let residue =
-            baseline::compare_and_update_baseline(roots, target.run, &directories, (coverage, &scope), should_retry)?;
+            baseline::compare_and_update_baseline(roots, target.run, &directories, coverage, &scope, should_retry)?;
         if residue.count == 0 {
             job_access::clear_access_record(roots, plan)?;
             links::clear_real_paths(roots, plan)?;

@@ -52,13 +52,7 @@ pub(super) struct FinishedStep {
 }
 
 /// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
-pub(super) async fn run_step(
-    (step, concurrent): (&Step, bool),
-    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
-    target: &Target,
-    deadline: Instant,
-    cancel: &CancellationToken,
-) -> FinishedStep {
+pub(super) async fn run_step(step: &Step, concurrent: bool, plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, deadline: Instant, cancel: &CancellationToken) -> FinishedStep {
     let started = Instant::now();
     let step_timeout = crate::processes::duration_or(step.timeout.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
     let new_control = || StepControl::new(step_timeout.min(deadline.saturating_duration_since(Instant::now())), cancel);
@@ -73,7 +67,7 @@ pub(super) async fn run_step(
     let mut tries = 0;
     let outcome = loop {
         tries += 1;
-        let (ended, tally) = attempt_step((step, concurrent), (plan, templates), target, &control).await;
+        let (ended, tally) = attempt_step(step, concurrent, plan, templates, target, &control).await;
         total.evidence.merge(tally.evidence);
         total.removed += tally.removed;
         total.left = tally.left;
@@ -140,12 +134,7 @@ async fn collect_results(
     results::end_job_and_collect_results(&lease, grace, deadline, cancel).await
 }
 
-async fn attempt_step(
-    (step, concurrent): (&Step, bool),
-    (plan, templates): (&CleaningPlan, Option<&TemplateManager>),
-    target: &Target,
-    control: &StepControl,
-) -> (Result<(), StepError>, StepTally) {
+async fn attempt_step(step: &Step, concurrent: bool, plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, control: &StepControl) -> (Result<(), StepError>, StepTally) {
     match Kind::try_from(step.kind) {
         Ok(Kind::Hook) => {
             failpoint::hit("agent.clean.before_hook");
@@ -255,7 +244,7 @@ impl BlockingStep {
                 let claim = marker::save_declaration_before_removal(roots, run);
                 caches::store_and_trim_caches(roots, run, self.cache_bytes, tally);
                 commands::archive_jobs(roots, run);
-                files::remove_lease_directories(roots, run, (&self.control, self.wait), tally)?;
+                files::remove_lease_directories(roots, run, &self.control, self.wait, tally)?;
                 if let Some(claim) = claim {
                     // Saving the claim failed earlier. If the disk was full, there may be space now.
                     claim.save(roots);
@@ -265,14 +254,7 @@ impl BlockingStep {
             Kind::Temp => {
                 failpoint::hit("agent.clean.before_temp");
                 let baseline_mounts = baseline::operator_mounts(roots, &directories)?;
-                files::remove_temporary_files(
-                    roots,
-                    run,
-                    &directories,
-                    &baseline_mounts,
-                    (&self.control, self.wait),
-                    tally,
-                )?;
+                files::remove_temporary_files(roots, run, &directories, &baseline_mounts, &self.control, self.wait, tally)?;
                 owned_files::remove_owned_files(roots, &directories, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }
@@ -314,8 +296,8 @@ impl BlockingStep {
                 // Remove only the agent's own directories. The reset is responsible for everything else, and the final
                 // comparison verifies it.
                 commands::archive_jobs(roots, run);
-                files::remove_lease_directories(roots, run, (&self.control, self.wait), tally)?;
-                files::remove_temporary_files(roots, run, &[], &Stacks::new(), (&self.control, self.wait), tally)?;
+                files::remove_lease_directories(roots, run, &self.control, self.wait, tally)?;
+                files::remove_temporary_files(roots, run, &[], &Stacks::new(), &self.control, self.wait, tally)?;
             }
             Kind::Hook | Kind::Root | Kind::RootV2 | Kind::Unspecified => unreachable!("not blocking steps"),
         }

@@ -86,20 +86,14 @@ impl UserIds {
         }
         let id_space = HostUidSpace::read_from_host()?;
         let (claims, lock) = lock_uid_claims(Path::new(SHARED_UID_CLAIMS_DIR), state)?;
-        Self::claim_range_in(&claims, &lock, state, (instance, switches.uids_from()), &id_space).map(Some)
+        Self::claim_range_in(&claims, &lock, state, instance, switches.uids_from(), &id_space).map(Some)
     }
 
     /// Claims a range of user IDs for the agent with this state directory.
     ///
     /// The range starts at `configured` if that is set. Otherwise the agent keeps its current range, unless a better
     /// one is free. The lock must be held until the agent's record matches the claim.
-    fn claim_range_in(
-        claims: &Path,
-        _lock: &File,
-        state: &Path,
-        (instance, configured): (&str, Option<u32>),
-        id_space: &HostUidSpace,
-    ) -> io::Result<Self> {
+    fn claim_range_in(claims: &Path, _lock: &File, state: &Path, instance: &str, configured: Option<u32>, id_space: &HostUidSpace) -> io::Result<Self> {
         let file = state.join("users.json");
         let before = record::read::<UserIdRecord>(&file)?.filter(|record| record.instance == instance);
         let others = other_claimed_ranges(claims, instance)?;
@@ -325,7 +319,7 @@ mod tests {
         fn claim_on(&self, id_space: &HostUidSpace, agent: &str, configured: Option<u32>) -> io::Result<UserIds> {
             let claims = self.directory.path().join("claims");
             let lock = lock_claims_directory(&claims)?;
-            UserIds::claim_range_in(&claims, &lock, &self.state(agent), (agent, configured), id_space)
+            UserIds::claim_range_in(&claims, &lock, &self.state(agent), agent, configured, id_space)
         }
     }
 

@@ -306,7 +306,7 @@ impl Pull<'_> {
         self.progress.send_modify(|progress| (progress.downloaded_bytes, progress.total_bytes) = (0, total_bytes));
         for (index, blob) in resolved.layers.iter().enumerate() {
             let before = self.progress.borrow().downloaded_bytes;
-            room = room.saturating_sub(self.fetch_layer(&layers[index], &layers[..index], blob, (owner, room)).await?);
+            room = room.saturating_sub(self.fetch_layer(&layers[index], &layers[..index], blob, owner, room).await?);
             let downloaded = if missing[index] { before.saturating_add(blob.size) } else { before };
             self.progress.send_modify(|progress| progress.downloaded_bytes = downloaded);
         }
@@ -314,13 +314,7 @@ impl Pull<'_> {
     }
 
     /// Pins one layer, and returns its size. If the store lacks it, fetches it or waits for the job that is doing so.
-    async fn fetch_layer(
-        &mut self,
-        layer: &Layer,
-        parents: &[Layer],
-        blob: &Blob,
-        (owner, max_bytes): (u32, u64),
-    ) -> Result<u64, PullError> {
+    async fn fetch_layer(&mut self, layer: &Layer, parents: &[Layer], blob: &Blob, owner: u32, max_bytes: u64) -> Result<u64, PullError> {
         let marker = layer.repository_marker(&self.setup.repository);
         let mut lock = None;
         loop {

@@ -436,12 +436,7 @@ fn as_one_line(error: &impl ToString) -> String {
 
 /// Pulls the image that the pool's `root.image` now refers to. Returns `None` if the pool has no image. While the
 /// registry is down, this returns the image of the `newest` template, unless the tag is known to have moved.
-async fn current_image(
-    builder: &TemplateBuilder,
-    settings: &RootSettings,
-    (puller, status): (&ImagePuller, &watch::Sender<TemplateStatus>),
-    newest: Option<&Template>,
-) -> Result<Option<Image>, StepError> {
+async fn current_image(builder: &TemplateBuilder, settings: &RootSettings, puller: &ImagePuller, status: &watch::Sender<TemplateStatus>, newest: Option<&Template>) -> Result<Option<Image>, StepError> {
     if settings.image.is_empty() {
         return Ok(None);
     }
@@ -507,7 +502,7 @@ async fn rebuild_if_outdated(
         tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
     let newest = store::newest_template(&directory, &key);
-    let image = current_image(builder, settings, (puller, status), newest.as_ref()).await?;
+    let image = current_image(builder, settings, puller, status, newest.as_ref()).await?;
     // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, TemplateSource::resolve(&settings.from, &host)) {
         (Some(newest), _) if image.is_some() => newest.image == image,

@@ -120,7 +120,7 @@ impl TemplateManager {
             Some(name) => {
                 let timeout = processes::duration_or(settings.timeout.as_ref(), DEFAULT_PULL_TIMEOUT);
                 let spec_of = |image| lease::build_image_root_spec(worker, settings, image).map(as_requested);
-                self.start_image_root(lease, (&name, login), timeout, spec_of, progress).await?
+                self.start_image_root(lease, &name, login, timeout, spec_of, progress).await?
             }
             None => start_root(lease, as_requested(self.root_for_job(worker, settings)?)).await?,
         };
@@ -129,14 +129,7 @@ impl TemplateManager {
     }
 
     /// Pulls an image and starts to create the lease's root from it. Returns the root's specification.
-    async fn start_image_root(
-        &self,
-        lease: &LeasePaths,
-        (name, login): (&ImageName, Option<RegistryLogin>),
-        timeout: Duration,
-        spec_of: impl Fn(Image) -> io::Result<RootSpec>,
-        progress: &watch::Sender<PullProgress>,
-    ) -> Result<RootSpec, RootRequestError> {
+    async fn start_image_root(&self, lease: &LeasePaths, name: &ImageName, login: Option<RegistryLogin>, timeout: Duration, spec_of: impl Fn(Image) -> io::Result<RootSpec>, progress: &watch::Sender<PullProgress>) -> Result<RootSpec, RootRequestError> {
         let deadline = tokio::time::Instant::now() + timeout;
         let pull = || async {
             let pulled =

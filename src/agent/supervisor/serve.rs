@@ -53,7 +53,7 @@ pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
         Some(ClaimedJob { spec, record, control, slots }) => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
                 catch_ignored_signals()?;
-                Supervisor::start((directory, lease), &spec, record, slots)?.run(control).await.map(|()| true)
+                Supervisor::start(directory, lease, &spec, record, slots)?.run(control).await.map(|()| true)
             })
         }
         None => Ok(false),
@@ -97,12 +97,7 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    fn start(
-        (directory, lease): (&Path, &Path),
-        spec: &ExecutionSpec,
-        mut record: SupervisorRecord,
-        mut slots: ReservedRecords,
-    ) -> io::Result<Self> {
+    fn start(directory: &Path, lease: &Path, spec: &ExecutionSpec, mut record: SupervisorRecord, mut slots: ReservedRecords) -> io::Result<Self> {
         let (out, err) = OutputPump::pair(directory, spec.output_bytes)?;
         let mut this = Self {
             folder: directory.to_path_buf(),

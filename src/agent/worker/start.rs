@@ -54,7 +54,7 @@ fn restore_caches(lease: &LeasePaths, job: &JobSpec, is_first_command: bool) -> 
         // What one image's tools have built may not work with another's. A tag that moves keeps its caches.
         let image = job.root.as_ref().and_then(|root| root.image.as_ref());
         let name = image.map_or_else(|| job.cache.clone(), |image| format!("{}@{}", job.cache, image.name));
-        caches::move_cache_to_lease(lease, &name, uid, (!job.no_cache, is_project))?;
+        caches::move_cache_to_lease(lease, &name, uid, !job.no_cache, is_project)?;
     }
     if is_project { caches::record_project_uploaded(lease) } else { Ok(()) }
 }

@@ -122,7 +122,7 @@ pub(crate) async fn acquire_without_renewal(
             "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
-    waiting::acquire_with_status(client, (request, count), async |asked| {
+    waiting::acquire_with_status(client, request, count, async |asked| {
         client.acquire_preferring_reachable(asked, count, report_unresponsive).await
     })
     .await

@@ -150,7 +150,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
             if !exit.output_closed && job_exit_code(&exit.status).is_some_and(|code| code != 0) {
                 files.print_cache_hint(&lease);
             }
-            files.fetch((&client, &lease), &mut signals).await
+            files.fetch(&client, &lease, &mut signals).await
         }
         Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };
@@ -205,7 +205,7 @@ async fn acquire_worker(
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::acquire_with_status(client, (&request, 1), async |asked| client.acquire_reachable(asked, |_| ()).await)
+    waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await)
         .await
 }
 
@@ -226,7 +226,7 @@ async fn upload_and_run(
         prepared = prepare_root(client, &lease, root) => prepared?,
         signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
     }
-    let sent = match files.send((client, &lease), signals).await {
+    let sent = match files.send(client, &lease, signals).await {
         Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),
     };
@@ -254,7 +254,7 @@ async fn upload_and_run(
             "remuda: the agent of {worker} is too old for --detach, so this command waits for the job"
         ));
     }
-    start_and_forward_command(&execution, (client, lease), job, signals).await.map(Some)
+    start_and_forward_command(&execution, client, lease, job, signals).await.map(Some)
 }
 
 /// Prints the name of a detached job. Returns status 0 unless its command could not be started.

@@ -54,11 +54,7 @@ pub(crate) fn wait_timeout(requested: Option<Duration>, default: Duration) -> Du
 
 /// Waits for a request for `count` workers to complete. Shows the queue status on a terminal meanwhile, and adds an
 /// explanation to any error.
-pub(crate) async fn acquire_with_status<T>(
-    client: &Client,
-    (request, count): (&Acquire, u32),
-    acquire: impl AsyncFn(&Acquire) -> Result<T, Error>,
-) -> Result<T, Failure> {
+pub(crate) async fn acquire_with_status<T>(client: &Client, request: &Acquire, count: u32, acquire: impl AsyncFn(&Acquire) -> Result<T, Error>) -> Result<T, Failure> {
     let is_too_long = |error: &Error| error.violations().iter().any(|violation| violation.field == "wait");
     let acquired = async {
         match acquire(request).await {
@@ -80,7 +76,7 @@ pub(crate) async fn acquire_with_status<T>(
         return Err(Error::local(error.reason(), error.code(), error.outcome(), message).into());
     }
     let Ok(Some(why)) =
-        timeout(limits::EXPLANATION_FETCH_TIMEOUT, explain_failed_acquire(client, (request, count), &error)).await
+        timeout(limits::EXPLANATION_FETCH_TIMEOUT, explain_failed_acquire(client, request, count, &error)).await
     else {
         return Err(error.into());
     };
@@ -159,7 +155,7 @@ async fn first_page_of_workers(
 }
 
 /// Returns an explanation for a failed acquire, if one can be found.
-async fn explain_failed_acquire(client: &Client, (request, count): (&Acquire, u32), error: &Error) -> Option<String> {
+async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, error: &Error) -> Option<String> {
     if error.is(POOL_NOT_FOUND.name) {
         return names::missing_pool_hint(client, requested_pool(request)).await;
     }

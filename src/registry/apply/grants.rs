@@ -314,12 +314,7 @@ impl State {
 
     /// Returns `true` if no earlier queued request has a claim on the free workers of this label class. Only a
     /// multi-worker acquire that is still collecting workers can have such a claim.
-    fn has_first_claim_on_class(
-        &self,
-        (pool, index): (&PoolId, &PoolIndex),
-        class: u32,
-        (makes_way, place): RequesterPriority,
-    ) -> bool {
+    fn has_first_claim_on_class(&self, pool: &PoolId, index: &PoolIndex, class: u32, (makes_way, place): RequesterPriority) -> bool {
         if !self.has_multi_worker_waiters() {
             return true;
         }
@@ -340,7 +335,7 @@ impl State {
     fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: RequesterPriority) -> bool {
         let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
-        free && self.has_first_claim_on_class((&id.pool, index), worker.class, place)
+        free && self.has_first_claim_on_class(&id.pool, index, worker.class, place)
     }
 
     /// Returns the `count` preferred free workers from these label classes (groups of workers with identical labels),
@@ -357,7 +352,7 @@ impl State {
         best_free_workers(
             pool,
             index,
-            classes.filter(|class| has_free(class) && self.has_first_claim_on_class((pool, index), **class, place)),
+            classes.filter(|class| has_free(class) && self.has_first_claim_on_class(pool, index, **class, place)),
             count,
         )
     }

@@ -50,13 +50,7 @@ impl Entry<'_> {
         })
     }
 
-    pub(super) fn describe_job(
-        &mut self,
-        (id, epoch): (&WorkerId, Token),
-        secret: &SecretHash,
-        job: Option<&JobId>,
-        new_labels: &Labels,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn describe_job(&mut self, id: &WorkerId, epoch: Token, secret: &SecretHash, job: Option<&JobId>, new_labels: &Labels) -> Result<Outcome, Refusal> {
         self.require_feature_level(limits::JOBS_LEVEL)?;
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;

@@ -139,7 +139,7 @@ impl Entry<'_> {
             Command::CancelAcquire { request, not_after } => self.cancel_acquire(request, *not_after),
             Command::RenewLeases { renewals } => Ok(self.renew_leases(renewals)),
             Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code } => {
-                self.begin_return((worker, *epoch), job, secret, *outcome, *exit_code)
+                self.begin_return(worker, *epoch, job, secret, *outcome, *exit_code)
             }
             Command::EndLease { worker, epoch } => self.end_due_lease(worker, *epoch),
             Command::ReportProgress { runs } => Ok(self.report_progress(runs)),
@@ -174,7 +174,7 @@ impl Entry<'_> {
             Command::StopJob { job, actor, reason } => self.stop_job(job, actor, reason),
             Command::VisitJob { worker, job, visitor } => self.visit_job(worker, job, visitor),
             Command::DescribeJob { worker, epoch, secret, job, labels } => {
-                self.describe_job((worker, *epoch), secret, job.as_ref(), labels)
+                self.describe_job(worker, *epoch, secret, job.as_ref(), labels)
             }
         }
     }

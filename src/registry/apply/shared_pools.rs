@@ -108,7 +108,7 @@ impl Entry<'_> {
             filled: filled.map(|counter| sharing.applied_limit(counter)),
         };
         if grounds.team.is_some() {
-            self.state.set_waiting_since(&waiter.pool, (&party, &(waiter.key.clone(), count)), self.now());
+            self.state.set_waiting_since(&waiter.pool, &party, &(waiter.key.clone(), count), self.now());
         }
         grounds
     }
@@ -128,7 +128,7 @@ impl Entry<'_> {
         if sharing.share_by.is_some() {
             let party = sharing.party(&lease.job_labels);
             let until = self.now() + self.now().since(lease.granted.at);
-            self.delay_team_in_queues(&party, (id, worker.class), until);
+            self.delay_team_in_queues(&party, id, worker.class, until);
         }
         self.state.record_usage(&id.pool, account, &ended);
     }
@@ -137,7 +137,7 @@ impl Entry<'_> {
     /// last of the workers for which it is waiting. The delay equals the length of the lease, so teams share a scarce
     /// worker by time rather than by number of jobs. Either all of the team's matching queues are delayed or none,
     /// since otherwise one could starve another.
-    fn delay_team_in_queues(&mut self, party: &TeamJobGroup, (id, class): (&WorkerId, u32), until: LogTime) {
+    fn delay_team_in_queues(&mut self, party: &TeamJobGroup, id: &WorkerId, class: u32, until: LogTime) {
         let share = &self.state.index.shares[&id.pool];
         let queues = &self.state.index.pools[&id.pool].wait_queues;
         let fits = |key: &QueueKey| {
@@ -152,7 +152,7 @@ impl Entry<'_> {
             return;
         }
         for (key, since) in lines().map(|(key, since)| (key.clone(), since)).collect::<Vec<_>>() {
-            self.state.set_waiting_since(&id.pool, (party, &key), since.map_or(until, |since| since.max(until)));
+            self.state.set_waiting_since(&id.pool, party, &key, since.map_or(until, |since| since.max(until)));
         }
     }
 }

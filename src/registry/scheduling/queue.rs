@@ -140,7 +140,7 @@ impl State {
                 None => queue.classes.clone(),
                 Some(name) => self.requested_worker(pool, name, queue).map(|worker| worker.class).into_iter().collect(),
             };
-            (key.clone(), Fitting { classes, workers: self.matching_worker_counts(pool, index, (key, queue)) })
+            (key.clone(), Fitting { classes, workers: self.matching_worker_counts(pool, index, key, queue) })
         });
         let measured: Vec<_> = self.usage(pool).filter_map(|(team, usage)| Some((team, usage.usual()?))).collect();
         let leases: u64 = measured.iter().map(|(_, (_, leases))| leases).sum();
@@ -162,12 +162,7 @@ impl State {
     }
 
     /// Returns the number of workers in each state that match a queue.
-    pub(crate) fn matching_worker_counts(
-        &self,
-        pool: &PoolId,
-        index: &PoolIndex,
-        (key, queue): (&WaitKey, &WaitQueue),
-    ) -> [u64; 7] {
+    pub(crate) fn matching_worker_counts(&self, pool: &PoolId, index: &PoolIndex, key: &WaitKey, queue: &WaitQueue) -> [u64; 7] {
         let Some(name) = &key.0 else { return index.matching_workers_by_state(queue) };
         let mut one = [0; 7];
         if let Some(worker) = self.requested_worker(pool, name, queue) {
@@ -201,7 +196,7 @@ impl Outlook {
             let waiter = &queue[position].0;
             let party = self.sharing.party(&waiter.job_labels);
             let competitors = known.entry(&waiter.key).or_insert_with(|| self.competing_teams(&lines, &waiter.key));
-            let mut standing = self.waiter_status(competitors, (position, &queue[position]), &party);
+            let mut standing = self.waiter_status(competitors, position, &queue[position], &party);
             if let Some(counter) = held.remove(&position) {
                 standing.held_back_by = Some(self.sharing.applied_limit(&counter));
                 (standing.expected, standing.gets_way) = (None, false);
@@ -289,12 +284,7 @@ impl Outlook {
         parties.into_iter().map(competitor).collect()
     }
 
-    fn waiter_status(
-        &self,
-        competitors: &[CompetingTeam<'_>],
-        (position, wanting): (usize, &Wanting),
-        party: &TeamJobGroup,
-    ) -> Standing {
+    fn waiter_status(&self, competitors: &[CompetingTeam<'_>], position: usize, wanting: &Wanting, party: &TeamJobGroup) -> Standing {
         let (waiter, count) = wanting;
         let none = Fitting::default();
         let fitting = self.fitting.get(&waiter.key).unwrap_or(&none);
@@ -316,7 +306,7 @@ impl Outlook {
             (waiter.queued_at + limits::MAKE_WAY_AFTER).since(self.now).plus(self.preemption_notice);
         let rivals = others().filter(|other| !other.party.makes_way);
         let in_turn = (is_served && wanted.work > 0)
-            .then(|| estimate_wait((own.has, wanted), rivals, count_in_service(&fitting.workers)));
+            .then(|| estimate_wait(own.has, wanted, rivals, count_in_service(&fitting.workers)));
         let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
         let others = first.into_iter().take(MAX_LISTED_TEAMS_AHEAD).map(|(rival, _)| rival).collect();
@@ -328,11 +318,7 @@ impl Outlook {
 
 /// Estimates how long a team must wait for the workers that it wants, given the number that it already holds. This is
 /// the work to be done until then, divided among the matching workers.
-fn estimate_wait<'a>(
-    (has, wanted): (u64, WorkerDemand),
-    rivals: impl Iterator<Item = &'a CompetingTeam<'a>> + Clone,
-    workers: u64,
-) -> Millis {
+fn estimate_wait<'a>(has: u64, wanted: WorkerDemand, rivals: impl Iterator<Item = &'a CompetingTeam<'a>> + Clone, workers: u64) -> Millis {
     let usual = wanted.work / wanted.workers;
     // Each other team gets as much worker time as this one, minus its current lead, for as long as it has jobs.
     let share = |rival: &CompetingTeam<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;

@@ -140,14 +140,14 @@ impl Buildkite {
     /// Sends a request with the cluster's token. Buildkite's rate limits last for a second, so they are waited out.
     async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CiServerError> {
         for attempt in std::iter::from_fn(|| request.try_clone()).take(MAX_RATE_LIMIT_RETRIES) {
-            let response = self.http.send(attempt, ("Token", &self.token.read()?)).await;
+            let response = self.http.send(attempt, "Token", &self.token.read()?).await;
             let limited = response.as_ref().err().filter(|error| error.has_status(StatusCode::TOO_MANY_REQUESTS));
             match limited.and_then(|error| error.retry_after).filter(|delay| *delay <= MAX_RATE_LIMIT_WAIT) {
                 Some(delay) => tokio::time::sleep(delay).await,
                 None => return response,
             }
         }
-        self.http.send(request, ("Token", &self.token.read()?)).await
+        self.http.send(request, "Token", &self.token.read()?).await
     }
 
     async fn list_scheduled_jobs(&self) -> Result<Vec<Value>, CiServerError> {

@@ -160,7 +160,7 @@ impl Gitea {
     async fn call<T: DeserializeOwned>(&self, method: Method, server: &str, path: &str) -> Result<T, CiServerError> {
         let call_once = async |path: &str| {
             let request = self.http.request(method.clone(), &format!("{server}/api/v1/{path}"));
-            self.http.send(request, ("token", &self.token.read()?)).await
+            self.http.send(request, "token", &self.token.read()?).await
         };
         let mut response = call_once(path).await;
         for _ in 0..MAX_RENAME_REDIRECTS {
@@ -393,7 +393,7 @@ impl CiSystem for Gitea {
         let asked = json!({ "name": runner.name, "token": token, "labels": self.label_names(), "ephemeral": true });
         let request =
             self.http.request(Method::POST, &format!("{server}/api/actions/runner.v1.RunnerService/Register"));
-        let answer: Value = self.http.send(request.json(&asked), ("", token)).await?;
+        let answer: Value = self.http.send(request.json(&asked), "", token).await?;
         let registered = &answer["runner"];
         let id = registered["id"].as_str().and_then(|id| id.parse::<u64>().ok());
         let file = json!({

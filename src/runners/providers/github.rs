@@ -194,7 +194,7 @@ impl Github {
         request: impl AsyncFn(&MessageSession) -> Result<RequestBuilder, CiServerError>,
     ) -> Result<T, CiServerError> {
         let once = async |session: &MessageSession| {
-            self.service.http.send(request(session).await?, ("Bearer", &session.message_queue_access_token)).await
+            self.service.http.send(request(session).await?, "Bearer", &session.message_queue_access_token).await
         };
         let session = self
             .session

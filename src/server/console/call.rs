@@ -57,7 +57,7 @@ pub(super) async fn call(
     };
     let token = session::token(backend, request.headers());
     let token = session::usable_token(backend, token).await;
-    match dispatch_json_call(backend, console.write, (&service, &method), (token, request)).await {
+    match dispatch_json_call(backend, console.write, &service, &method, token, request).await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
         Err(status) => error_response(&status),
     }
@@ -80,12 +80,7 @@ fn check_method_allowed(service: &str, method: &str, write: bool) -> Result<(), 
     }
 }
 
-async fn dispatch_json_call(
-    backend: &Backend,
-    write: bool,
-    (service, method): (&str, &str),
-    (token, request): (Option<HeaderValue>, Request),
-) -> Result<String, Status> {
+async fn dispatch_json_call(backend: &Backend, write: bool, service: &str, method: &str, token: Option<HeaderValue>, request: Request) -> Result<String, Status> {
     let refused = |reason: &'static Reason, message: String| backend.replica.status(Failure::new(reason, message));
     let known = UnaryCall::find(service, method);
     let known = known.ok_or_else(|| refused(reasons::UNKNOWN_METHOD, format!("no call {service}/{method}")))?;

@@ -137,7 +137,7 @@ pub(super) async fn live(
     };
     // A browser that reconnects automatically sends the last message's id in a header.
     let resumed = headers.get("last-event-id").and_then(|id| id.to_str().ok()).unwrap_or(&query.after);
-    let stream = LiveStream::new(open.replica.clone(), caller, &console, (&query, resumed));
+    let stream = LiveStream::new(open.replica.clone(), caller, &console, &query, resumed);
     let messages = stream::unfold(stream, |mut live| async move {
         let message = live.next().await?;
         Some((Ok::<_, Infallible>(message), live))
@@ -186,12 +186,7 @@ struct LiveStream {
 }
 
 impl LiveStream {
-    fn new(
-        replica: Arc<Replica>,
-        caller: Arc<Caller>,
-        console: &Console,
-        (query, resumed): (&LiveQuery, &str),
-    ) -> Self {
+    fn new(replica: Arc<Replica>, caller: Arc<Caller>, console: &Console, query: &LiveQuery, resumed: &str) -> Self {
         let (own, role) = replica.node.read(|state| (caller.scope(state), caller.role(state)));
         let head = replica.hub.head();
         let mut ready = VecDeque::new();

@@ -59,7 +59,7 @@ pub(super) async fn sign_in_or_out(
         None => false,
     };
     if token.is_empty() {
-        return set_cookie_response((&cluster, secure), ("", Duration::ZERO), earlier);
+        return set_cookie_response(&cluster, secure, "", Duration::ZERO, earlier);
     }
     let Some(token) = parse_user_token(&token) else {
         return call::rejection_response(
@@ -68,7 +68,7 @@ pub(super) async fn sign_in_or_out(
         );
     };
     match identify(backend, authorization_header(&token)).await {
-        Ok(_) => set_cookie_response((&cluster, secure), (&token.text(), COOKIE_LIFETIME), earlier),
+        Ok(_) => set_cookie_response(&cluster, secure, &token.text(), COOKIE_LIFETIME, earlier),
         Err(failure) => call::error_response(&backend.replica.status(failure)),
     }
 }
@@ -107,11 +107,7 @@ fn cookie_name(prefix: &str, cluster: &str) -> String {
 
 /// Builds a response that sets the cookie to `text` for the duration `time`, and clears its secure or plain
 /// counterpart. If `earlier` is true, it also clears the cookies of earlier releases.
-fn set_cookie_response(
-    (cluster, secure): (&str, bool),
-    (text, lifetime): (&str, Duration),
-    clear_legacy_cookies: bool,
-) -> Response {
+fn set_cookie_response(cluster: &str, secure: bool, text: &str, lifetime: Duration, clear_legacy_cookies: bool) -> Response {
     let cookie = |prefix: &str, cluster: &str, text: &str, lifetime: Duration| {
         let name = cookie_name(prefix, cluster);
         let lifetime = lifetime.as_secs();
@@ -215,7 +211,7 @@ mod tests {
         for (secure, name, other) in
             [(true, SECURE_COOKIE_PREFIX, PLAIN_COOKIE_PREFIX), (false, PLAIN_COOKIE_PREFIX, SECURE_COOKIE_PREFIX)]
         {
-            let response = set_cookie_response((CLUSTER_ID, secure), ("text", COOKIE_LIFETIME), true);
+            let response = set_cookie_response(CLUSTER_ID, secure, "text", COOKIE_LIFETIME, true);
             let cookies: Vec<_> = response.headers().get_all(header::SET_COOKIE).iter().collect();
             let cookies: Vec<_> = cookies.iter().map(|cookie| cookie.to_str().unwrap()).collect();
             let ours = format!("{name}-a70a=text; Path=/; Max-Age=43200; HttpOnly; SameSite=Strict");
@@ -227,7 +223,7 @@ mod tests {
             }
             assert_eq!(cookies.len(), 4);
             assert_eq!(
-                set_cookie_response((CLUSTER_ID, secure), ("text", COOKIE_LIFETIME), false)
+                set_cookie_response(CLUSTER_ID, secure, "text", COOKIE_LIFETIME, false)
                     .headers()
                     .get_all(header::SET_COOKIE)
                     .iter()

@@ -286,17 +286,13 @@ async fn check_visit(
     deadline: Instant,
 ) -> Result<v1::CheckVisitResponse, Failure> {
     let (_, visit, shown) =
-        find_active_visit(replica, (&request.worker, request.epoch, &request.secret), deadline).await?;
+        find_active_visit(replica, &request.worker, request.epoch, &request.secret, deadline).await?;
     Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
 }
 
 /// Returns the visit (a grant of temporary access to a job) that `secret` identifies. Fails if the visit has ended,
 /// taking into account every write that preceded the call.
-async fn find_active_visit(
-    replica: &Replica,
-    (worker, epoch, secret): (&str, u64, &[u8]),
-    deadline: Instant,
-) -> Result<(WorkerId, remuda_registry::job::Visit, Revision), Failure> {
+async fn find_active_visit(replica: &Replica, worker: &str, epoch: u64, secret: &[u8], deadline: Instant) -> Result<(WorkerId, remuda_registry::job::Visit, Revision), Failure> {
     let mut found = Violations::default();
     let lease = lease_in(&mut found, worker, epoch);
     let secret = found.secret("secret", secret);

@@ -71,7 +71,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
         };
         let new = stage.0.join("new");
         let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
-        match place_result(wanted, &mut tree, (&file, hash), &new, report) {
+        match place_result(wanted, &mut tree, &file, hash, &new, report) {
             Ok(written) => fetched.extend(written),
             Err(error) => report.record_failure(path, error_message(&error)),
         }
@@ -135,13 +135,7 @@ fn stays_inside_project(link: &Path, target: &Path) -> bool {
 }
 
 /// Moves a fetched file to its destination and returns its path, or `None` if an identical file is already there.
-fn place_result(
-    wanted: &Wanted,
-    tree: &mut ProjectTree,
-    (file, hash): (&ProjectFile, ContentHash),
-    new: &Path,
-    report: &mut Report,
-) -> io::Result<Option<PathBuf>> {
+fn place_result(wanted: &Wanted, tree: &mut ProjectTree, file: &ProjectFile, hash: ContentHash, new: &Path, report: &mut Report) -> io::Result<Option<PathBuf>> {
     let mut path = file.path.clone();
     let place = tree.path(&file.path);
     // Compare only the file type and the owner's executable bit.

@@ -123,7 +123,7 @@ impl ResultFile {
     fn send(&self, to: &mut SyncStreamWriter<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
         let file =
             ProjectFile { path: self.path.as_os_str().as_bytes().to_vec(), mode: self.mode, ..ProjectFile::default() };
-        files::send_with_limit(to, file, (&self.source, &self.metadata), limit)
+        files::send_with_limit(to, file, &self.source, &self.metadata, limit)
     }
 
     /// Returns `true` if this file takes at most `max_bytes` bytes when compressed. A read error is ignored here, and

@@ -130,7 +130,7 @@ pub fn send(
             sent.changed += 1;
         }
         let rank = ranks.remove(&number).unwrap_or(0);
-        *known = send_file(&mut tree, (&file.path, rank), &mut to, progress, report)?;
+        *known = send_file(&mut tree, &file.path, rank, &mut to, progress, report)?;
     }
     for (number, rank) in ranks {
         to.add(Part::Touched(ProjectFile { rank, ..listed[number].file.clone() }))?;
@@ -288,13 +288,7 @@ fn compare_file_lists(
 }
 
 /// Sends a file's current contents and returns its hash and `stat` data, or `None` if it disappeared or kept changing.
-fn send_file(
-    tree: &mut ProjectTree,
-    (path, rank): (&[u8], u32),
-    to: &mut SyncStreamWriter<impl Write>,
-    progress: &Progress,
-    report: &mut Report,
-) -> io::Result<Option<FileHashEntry>> {
+fn send_file(tree: &mut ProjectTree, path: &[u8], rank: u32, to: &mut SyncStreamWriter<impl Write>, progress: &Progress, report: &mut Report) -> io::Result<Option<FileHashEntry>> {
     for _ in 0..MAX_SEND_ATTEMPTS {
         let now = SystemTime::now();
         let found = tree.metadata(path)?;
@@ -304,7 +298,7 @@ fn send_file(
         };
         let mut hasher = blake3::Hasher::new();
         let file = ProjectFile { path: path.to_vec(), mode, hash: Vec::new(), rank };
-        let read = files::send(to, file, (&tree.path(path), &found), |data| {
+        let read = files::send(to, file, &tree.path(path), &found, |data| {
             hasher.update(data);
             progress.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
         })?;

@@ -51,11 +51,11 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     let execution = merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir());
     let execution = Arc::new(with_terminal_if(args.terminal.is_wanted, execution));
     let began = Instant::now();
-    if let Some(signal) = sync_project(&mut files, (&client, &lease), &mut signals).await? {
+    if let Some(signal) = sync_project(&mut files, &client, &lease, &mut signals).await? {
         return Ok(exit_status_for_signal(signal));
     }
     let job = JobCommand { command: args.command, env, input: !args.no_input, terminal: args.terminal.is_wanted };
-    let ended = start_and_forward_command(&execution, (&client, lease.clone()), job, &mut signals).await;
+    let ended = start_and_forward_command(&execution, &client, lease.clone(), job, &mut signals).await;
     let should_kill = match &ended {
         Ok(JobEnd::Exited(_)) => false,
         // The grace period is over, so kill the command unless it has exited.
@@ -68,7 +68,7 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
         end_remote_command(&execution, SIGKILL, ended.as_ref().err(), &mut signals).await;
     }
     let ended = match ended? {
-        JobEnd::Exited(exit) => exit.final_status(files.fetch((&client, &lease), &mut signals).await, "command")?,
+        JobEnd::Exited(exit) => exit.final_status(files.fetch(&client, &lease, &mut signals).await, "command")?,
         JobEnd::Signalled(signal, _) => exit_status_for_signal(signal),
     };
     let cleanup = async {
@@ -102,12 +102,8 @@ pub(super) async fn end_remote_command(
 }
 
 /// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.
-pub(super) async fn sync_project(
-    files: &mut JobFiles,
-    (client, lease): (&Client, &Lease),
-    signals: &mut TerminationSignals,
-) -> Result<Option<i32>, Failure> {
-    match files.send((client, lease), signals).await {
+pub(super) async fn sync_project(files: &mut JobFiles, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<Option<i32>, Failure> {
+    match files.send(client, lease, signals).await {
         Err(Failure::Interrupted) => return Ok(Some(signals.first())),
         sent => sent?.into_iter().for_each(|sent| print_progress(lease, &sent)),
     }

@@ -45,29 +45,19 @@ pub(super) fn merge_output_if_shared(execution: Execution) -> Execution {
 }
 
 /// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
-pub(super) async fn start_and_forward(
-    execution: &Arc<Execution>,
-    (client, lease): (&Client, Lease),
-    job: JobCommand,
-    signals: &mut TerminationSignals,
-) -> Result<JobEnd, Failure> {
+pub(super) async fn start_and_forward(execution: &Arc<Execution>, client: &Client, lease: Lease, job: JobCommand, signals: &mut TerminationSignals) -> Result<JobEnd, Failure> {
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
         started = execution.start_os(job.command, job.env, job.input) => started?,
         signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
     };
-    forward_io(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
+    forward_io(execution, client, lease, job.input, Some(signals), &mut relayed).await
 }
 
 /// Forwards the input, output and signals of a command that is already running.
 ///
 /// Standard input is only forwarded if `input` is set. If `signals` is `None`, the caller handles termination signals.
-pub(super) async fn forward_io(
-    execution: &Arc<Execution>,
-    (client, mut lease): (&Client, Lease),
-    input: bool,
-    (mut signals, relayed): (Option<&mut TerminationSignals>, &mut RelayedSignals),
-) -> Result<JobEnd, Failure> {
+pub(super) async fn forward_io(execution: &Arc<Execution>, client: &Client, mut lease: Lease, input: bool, mut signals: Option<&mut TerminationSignals>, relayed: &mut RelayedSignals) -> Result<JobEnd, Failure> {
     let input = input.then(|| StdinForwarder::forward_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
     let (outputs, mut errors) = output_writer::start_output_writer();

@@ -125,7 +125,7 @@ async fn run_remote_shell(
     mut args: ShellOptions,
     signals: &mut TerminationSignals,
 ) -> Result<u8, Failure> {
-    if let Some(signal) = sync_project(&mut args.files, (client, &lease), signals).await? {
+    if let Some(signal) = sync_project(&mut args.files, client, &lease, signals).await? {
         return Ok(exit_status_for_signal(signal));
     }
     let mut relayed = RelayedSignals::listen()?;
@@ -141,7 +141,7 @@ async fn run_remote_shell(
     };
 
     let end = tokio::select! {
-        end = terminal::forward_terminal(&execution, (client, lease), (None, &mut relayed)) => end,
+        end = terminal::forward_terminal(&execution, client, lease, None, &mut relayed) => end,
         signal = signals.next() => Ok(JobEnd::Signalled(signal, None)),
     };
 

@@ -48,14 +48,9 @@ pub(super) fn with_terminal_type(mut env: HashMap<String, String>) -> HashMap<St
 
 /// Starts a command, with or without a terminal, and forwards its input, output and signals until it exits or we stop
 /// waiting.
-pub(super) async fn start_and_forward_command(
-    execution: &Arc<Execution>,
-    (client, lease): (&Client, Lease),
-    job: JobCommand,
-    signals: &mut TerminationSignals,
-) -> Result<JobEnd, Failure> {
+pub(super) async fn start_and_forward_command(execution: &Arc<Execution>, client: &Client, lease: Lease, job: JobCommand, signals: &mut TerminationSignals) -> Result<JobEnd, Failure> {
     if !job.terminal {
-        return start_and_forward(execution, (client, lease), job, signals).await;
+        return start_and_forward(execution, client, lease, job, signals).await;
     }
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
@@ -63,25 +58,21 @@ pub(super) async fn start_and_forward_command(
         signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
     };
     if job.input && isatty(rustix::stdio::stdin()) && isatty(rustix::stdio::stdout()) && is_in_foreground() {
-        return forward_terminal(execution, (client, lease), (Some(signals), &mut relayed)).await;
+        return forward_terminal(execution, client, lease, Some(signals), &mut relayed).await;
     }
     if !job.input {
         // A terminal cannot be closed, so this types Ctrl-D. If it fails, the output stream will report the problem.
         let execution = Arc::clone(execution);
         tokio::spawn(async move { execution.write(0, &[], true).await });
     }
-    forward_io(execution, (client, lease), job.input, (Some(signals), &mut relayed)).await
+    forward_io(execution, client, lease, job.input, Some(signals), &mut relayed).await
 }
 
 /// Connects the local terminal to that of a running command until the command exits, the user disconnects or the lease
 /// ends. The local terminal is restored when the future completes or is dropped.
 ///
 /// If `signals` is `None`, the caller handles termination signals.
-pub(super) async fn forward_terminal(
-    execution: &Arc<Execution>,
-    (client, lease): (&Client, Lease),
-    signals: (Option<&mut TerminationSignals>, &mut RelayedSignals),
-) -> Result<JobEnd, Failure> {
+pub(super) async fn forward_terminal(execution: &Arc<Execution>, client: &Client, lease: Lease, signals: Option<&mut TerminationSignals>, relayed: &mut RelayedSignals) -> Result<JobEnd, Failure> {
     let (_raw, typed_ahead) =
         RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
     let (leave, left) = oneshot::channel();
@@ -92,7 +83,7 @@ pub(super) async fn forward_terminal(
         std::future::pending().await
     };
     let end = tokio::select! {
-        end = forward_io(execution, (client, lease), false, signals) => end?,
+        end = forward_io(execution, client, lease, false, signals, relayed) => end?,
         Ok(()) = left => JobEnd::Signalled(SIGHUP, None),
         never = forward_input => never,
     };

@@ -93,7 +93,7 @@ pub(super) async fn check_runner_setup(
     let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT_TIMEOUT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
-        waiting::acquire_with_status(client, (&acquire, 1), async |asked| client.acquire_reachable(asked, |_| ()).await)
+        waiting::acquire_with_status(client, &acquire, 1, async |asked| client.acquire_reachable(asked, |_| ()).await)
             .await?;
     let on_worker = inspect_worker(client, &lease, settings, &program).await;
     client.return_unused(lease.key()).await?;

@@ -69,12 +69,7 @@ impl FairShareIndex {
     }
 
     /// Adds (`delta` = 1) or removes (`delta` = -1) a lease from the counts. Returns `true` if any limit applies to it.
-    pub(crate) fn adjust_lease_count(
-        &mut self,
-        (class, worker): (u32, &Labels),
-        job_labels: &Labels,
-        delta: i64,
-    ) -> bool {
+    pub(crate) fn adjust_lease_count(&mut self, class: u32, worker: &Labels, job_labels: &Labels, delta: i64) -> bool {
         let party = self.party(job_labels);
         let counters = self.sharing.counters(job_labels);
         for counter in counters.iter() {
@@ -93,21 +88,16 @@ impl FairShareIndex {
     }
 
     /// Adds a queued request to the index, or removes it if `insert` is false.
-    pub(crate) fn update_waiter(
-        &mut self,
-        pool: &PoolIndex,
-        (waiter, count): (&Waiter, u32),
-        insert: bool,
-    ) -> FirstWaiterChange {
+    pub(crate) fn update_waiter(&mut self, pool: &PoolIndex, waiter: &Waiter, count: u32, insert: bool) -> FirstWaiterChange {
         let party = self.party(&waiter.job_labels);
         let counters = self.sharing.counters(&waiter.job_labels);
         let key = (waiter.key.clone(), count);
         self.lanes.entry(key.clone()).or_default();
-        self.update_preempting_waiter((waiter, count), insert);
+        self.update_preempting_waiter(waiter, count, insert);
         let lanes = self.lanes.get_mut(&key).expect("it was there a moment ago");
         let has = |_: &Team, scope: &WorkerScope| workers_held(self.has.get(&party), pool, scope);
         let (before, after) =
-            lanes[usize::from(party.makes_way)].update_waiter((&party.team, &counters), waiter, insert, &has);
+            lanes[usize::from(party.makes_way)].update_waiter(&party.team, &counters, waiter, insert, &has);
         if lanes.iter().all(|lane| lane.lines.is_empty()) {
             self.lanes.remove(&key);
         }
@@ -149,7 +139,7 @@ impl FairShareIndex {
 
     /// Adds or removes a queued request as one for which jobs may be preempted. If jobs are already being preempted for
     /// it, updates the limit capacity set aside for it instead.
-    fn update_preempting_waiter(&mut self, (waiter, count): (&Waiter, u32), insert: bool) {
+    fn update_preempting_waiter(&mut self, waiter: &Waiter, count: u32, insert: bool) {
         if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
             return;
         }
@@ -187,12 +177,7 @@ impl FairShareIndex {
 
     /// Lists a worker's lease as preemptible, with `leaving` saying whether it is already draining. `None` removes the
     /// lease from the list.
-    pub(crate) fn update_preemptible_lease(
-        &mut self,
-        (class, epoch): (u32, Token),
-        name: &Arc<str>,
-        leaving: Option<bool>,
-    ) {
+    pub(crate) fn update_preemptible_lease(&mut self, class: u32, epoch: Token, name: &Arc<str>, leaving: Option<bool>) {
         let leases = self.yielding.entry(class).or_default();
         leases.remove(&(false, epoch));
         leases.remove(&(true, epoch));

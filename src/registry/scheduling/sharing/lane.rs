@@ -105,13 +105,7 @@ impl SortedTeams {
 impl WaitersByTeam {
     /// Adds a queued request, or removes it if `insert` is false. Returns the state of its team's requests before and
     /// after the change.
-    pub(super) fn update_waiter(
-        &mut self,
-        (team, counters): (&Team, &LimitCounterKeys),
-        waiter: &Waiter,
-        insert: bool,
-        workers_held: &dyn Fn(&Team, &WorkerScope) -> u64,
-    ) -> (Option<TeamLine>, Option<TeamLine>) {
+    pub(super) fn update_waiter(&mut self, team: &Team, counters: &LimitCounterKeys, waiter: &Waiter, insert: bool, workers_held: &dyn Fn(&Team, &WorkerScope) -> u64) -> (Option<TeamLine>, Option<TeamLine>) {
         let member = ((waiter.rank, waiter.id), waiter.queued_at);
         if insert {
             self.waiters.insert(team, counters, member);

@@ -61,11 +61,11 @@ impl State {
         let mut may_serve = share.several > 0;
         if before != after {
             if let Some(LeaseSharingFields { class, epoch, job_labels }) = &before {
-                may_serve |= share.adjust_lease_count((*class, &classes[class].labels), job_labels, -1);
-                share.update_preemptible_lease((*class, *epoch), &id.name, None);
+                may_serve |= share.adjust_lease_count(*class, &classes[class].labels, job_labels, -1);
+                share.update_preemptible_lease(*class, *epoch, &id.name, None);
             }
             if let Some(LeaseSharingFields { class, job_labels, .. }) = &after {
-                share.adjust_lease_count((*class, &classes[class].labels), job_labels, 1);
+                share.adjust_lease_count(*class, &classes[class].labels, job_labels, 1);
             }
         }
         if may_serve {
@@ -104,7 +104,7 @@ impl State {
         let count = self.requested_worker_count(id);
         let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
         let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
-        let (before, after) = share.update_waiter(&self.index.pools[pool], (waiter, count), insert);
+        let (before, after) = share.update_waiter(&self.index.pools[pool], waiter, count, insert);
         if share.several > 0 || count > 1 {
             self.pools_to_serve.insert(pool.clone());
         }
@@ -116,12 +116,7 @@ impl State {
     }
 
     /// Sets the effective arrival time of a party's requests in one queue, if it has any there.
-    pub(crate) fn set_waiting_since(
-        &mut self,
-        pool: &PoolId,
-        (party, key): (&TeamJobGroup, &QueueKey),
-        since: LogTime,
-    ) {
+    pub(crate) fn set_waiting_since(&mut self, pool: &PoolId, party: &TeamJobGroup, key: &QueueKey, since: LogTime) {
         if let Some(first) =
             self.index.shares.get_mut(pool).and_then(|share| share.set_waiting_since(party, key, since))
         {
@@ -154,7 +149,7 @@ impl State {
             let asked_for = self.asked.get(id);
             share.asked.extend(asked_for.map(|waiter| (*waiter, id.name.clone())));
             if let Some(lease) = worker.lease() {
-                share.adjust_lease_count((worker.class, &index.classes[&worker.class].labels), &lease.job_labels, 1);
+                share.adjust_lease_count(worker.class, &index.classes[&worker.class].labels, &lease.job_labels, 1);
                 update_preemptible_lease(&mut share, worker, asked_for.is_some());
             }
         }
@@ -164,7 +159,7 @@ impl State {
             places.filter_map(|(key, (_, id))| -> Option<(_, &Waiter)> { Some((key, self.waiters.get(id)?)) })
         };
         for (key, waiter) in waiters() {
-            share.update_waiter(index, (waiter, key.1), true);
+            share.update_waiter(index, waiter, key.1, true);
         }
         for (key, waiter) in waiters() {
             if let Some(since) = self.since.get(&waiter.id) {
@@ -181,5 +176,5 @@ fn update_preemptible_lease(share: &mut FairShareIndex, worker: &Worker, is_take
     let leaving = worker.drain.is_some();
     let is_preemptible =
         worker.will_return_to_service() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
-    share.update_preemptible_lease((worker.class, lease.epoch), &worker.id.name, is_preemptible.then_some(leaving));
+    share.update_preemptible_lease(worker.class, lease.epoch, &worker.id.name, is_preemptible.then_some(leaving));
 }

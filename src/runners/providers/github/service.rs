@@ -81,7 +81,7 @@ impl ActionsService {
         }
         let request = post(&format!("{}/actions/runners/registration-token", self.scope));
         let issued: IssuedToken =
-            self.http.send(request, ("Bearer", &token)).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
+            self.http.send(request, "Bearer", &token).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
         let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
         let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
         let admin =
@@ -109,7 +109,7 @@ impl ActionsService {
     ) -> Result<T, CiServerError> {
         let once = async || {
             let request = fill(self.request(method.clone(), path).await?);
-            self.http.send(request, ("Bearer", &self.admin_credentials().await?.token)).await
+            self.http.send(request, "Bearer", &self.admin_credentials().await?.token).await
         };
         match once().await {
             Err(error) if error.has_status(StatusCode::UNAUTHORIZED) && self.admin.take().is_some() => once().await,

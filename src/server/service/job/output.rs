@@ -34,7 +34,7 @@ pub(super) async fn read_job_from_agent(
     let output_request = request.output.unwrap_or_default();
     let proof = output_request.lease.clone().unwrap_or_default();
     let (worker, visit, shown) =
-        find_active_visit(replica, (&proof.worker, proof.epoch, &proof.secret), deadline).await?;
+        find_active_visit(replica, &proof.worker, proof.epoch, &proof.secret, deadline).await?;
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
         return Err(visit_ended_error());
     }

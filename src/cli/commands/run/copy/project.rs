@@ -105,11 +105,7 @@ impl JobFiles {
     }
 
     /// Uploads the project and returns a short summary of the transfer, or `None` if there is no project.
-    pub(in crate::commands::run) async fn send(
-        &mut self,
-        (client, lease): (&Client, &Lease),
-        signals: &mut TerminationSignals,
-    ) -> Result<Option<String>, Failure> {
+    pub(in crate::commands::run) async fn send(&mut self, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<Option<String>, Failure> {
         let (Some(project), Some((mut listing, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
         if listed.elapsed() > limits::MAX_FILE_LIST_AGE {
             self.began = SystemTime::now();
@@ -123,7 +119,7 @@ impl JobFiles {
         let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
-            sent = copy.run(async |execution, _| upload_project(execution, source, (Arc::clone(&progress), warn_if_upload_is_large)).await) => sent?,
+            sent = copy.run(async |execution, _| upload_project(execution, source, Arc::clone(&progress), warn_if_upload_is_large).await) => sent?,
             never = show_progress(lease, &progress) => match never {},
         };
         let sent = sent.ok_or_else(|| agent_too_old_error(lease))?;
@@ -163,11 +159,7 @@ impl JobFiles {
 
     /// Tells a user at a terminal which project files the command has changed, unless they are fetched. Fails only if it
     /// is interrupted.
-    async fn print_dropped_changes(
-        &self,
-        (client, lease): (&Client, &Lease),
-        signals: &mut TerminationSignals,
-    ) -> Result<(), Failure> {
+    async fn print_dropped_changes(&self, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<(), Failure> {
         let Some(uploaded) = self.uploaded.as_ref().filter(|_| terminal::stderr_is_terminal()) else { return Ok(()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let identity = uploaded.identity.clone();
@@ -188,12 +180,8 @@ impl JobFiles {
 
     /// Downloads the files requested with `--fetch`. A file that must not overwrite its local counterpart is saved with
     /// the job's name as a suffix.
-    pub(in crate::commands::run) async fn fetch(
-        &self,
-        (client, lease): (&Client, &Lease),
-        signals: &mut TerminationSignals,
-    ) -> Result<(), Failure> {
-        self.print_dropped_changes((client, lease), signals).await?;
+    pub(in crate::commands::run) async fn fetch(&self, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<(), Failure> {
+        self.print_dropped_changes(client, lease, signals).await?;
         if self.results.is_empty() {
             return Ok(());
         }
@@ -299,7 +287,7 @@ fn warn_if_upload_is_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
 /// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
 pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
     let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
-    upload_project(&execution, source, (Arc::default(), |_| ()))
+    upload_project(&execution, source, Arc::default(), |_| ())
         .await?
         .map(drop)
         .ok_or_else(|| agent_too_old_error(lease))
@@ -309,11 +297,7 @@ pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source)
 type UploadPlanCallback = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
 
 /// Uploads a project. Returns `None` if the agent is too old to support projects.
-async fn upload_project(
-    execution: &Execution,
-    source: Source,
-    (progress, planned): (Arc<Progress>, UploadPlanCallback),
-) -> Result<Option<Sent>, Failure> {
+async fn upload_project(execution: &Execution, source: Source, progress: Arc<Progress>, planned: UploadPlanCallback) -> Result<Option<Sent>, Failure> {
     exchange_project(execution, move |streams, report| project::send(source, streams, (&progress, planned), report))
         .await
 }
