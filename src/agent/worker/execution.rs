@@ -5,13 +5,7 @@
 //! directory. The service is therefore stateless. It authorizes the caller and moves bytes between the caller and those
 //! files.
 //!
-//! ```text
-//!   epoch of the open lease ─────> does the secret's SHA-256 match? ──> served
-//!   epoch below the latest seen ─> STALE_LEASE, naming the newer token
-//!   epoch above the latest seen ─> wait up to 5 s for the watch to deliver it
-//!                                  └─ then ask with a linearizable GetLease. Same epoch: UNAVAILABLE (the watch is
-//!                                     behind). Different epoch: STALE_LEASE.
-//! ```
+//! `authorize.rs` checks the caller, `start.rs` starts commands, and `input.rs` and `output.rs` move the bytes.
 //!
 //! # Invariants
 //!
@@ -23,32 +17,21 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
-use prost::Message as _;
 use remuda_wire::agent::v1::execution_service_server::ExecutionService;
-use remuda_wire::agent::v1::{
-    AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, GetExecutionRequest,
-    GetExecutionResponse, LeaseProof, OutOfMemory, PrepareRootRequest, PrepareRootResponse, RemoveOutputRequest,
-    RemoveOutputResponse, ResizeTerminalRequest, ResizeTerminalResponse, SignalExecutionRequest,
-    SignalExecutionResponse, WriteInputRequest, WriteInputResponse, attach_execution_response::Part,
-    file_copy::Direction,
-};
-use sha2::{Digest as _, Sha256};
+use remuda_wire::agent::v1::{AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, GetExecutionRequest, GetExecutionResponse, LeaseProof, OutOfMemory, PrepareRootRequest, PrepareRootResponse, RemoveOutputRequest, RemoveOutputResponse, ResizeTerminalRequest, ResizeTerminalResponse, SignalExecutionRequest, SignalExecutionResponse, WriteInputRequest, WriteInputResponse};
+use remuda_wire::agent::v1::attach_execution_response::Part;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use crate::host::{Host, LeasePaths};
-use crate::supervisor::commands::DetachedJob;
-use crate::supervisor::{
-    ExecutionState, Exit, HelperWork, JobSpec, StartError, StartOutcome, Stream, TerminalSize, executions,
-};
-use crate::transfer::{self, Task};
-use crate::worker::state::{AssignedLease, Facts, JobFact, JobVerdict};
-use crate::worker::{WorkerHandle, Workers, start_job};
-use crate::{failpoint, supervisor};
+use crate::supervisor::{ExecutionState, Exit, StartOutcome, Stream, TerminalSize};
+use crate::worker::state::Facts;
+use crate::worker::{WorkerHandle, Workers};
+use crate::supervisor;
 
+mod authorize;
 mod check;
 mod detached;
 mod grant;
@@ -57,16 +40,17 @@ mod logs;
 mod output;
 mod refusal;
 mod root;
+mod start;
 #[cfg(test)]
 mod tests;
 mod visits;
 
-use check::ExecutionRef;
 use input::InputWriteResult;
 use output::send_output;
-use refusal::{internal_error, refusal_error};
+use refusal::{internal_error, refusal_error, not_found_error, job_lost_error};
+use visits::Visits;
+use authorize::AuthorizedExecution;
 pub(super) use root::RootPreparation;
-use visits::{Visit, Visits};
 
 /// Limits on executions.
 mod limits {
@@ -111,13 +95,6 @@ pub struct Executions {
     pub visits: Arc<Visits>,
     /// Whether commands may be started, which includes the helpers that copy files.
     pub commands: bool,
-}
-
-/// An execution that the caller is authorized to access.
-struct AuthorizedExecution {
-    execution: LeasePaths,
-    /// The temporary access (visit) that the cluster granted to the caller, or `None` if the caller holds the lease.
-    visit: Option<Arc<Visit>>,
 }
 
 /// Returns `true` if the lease's job was started and its exit status will never be known, for example because the host
@@ -167,171 +144,6 @@ impl Executions {
         }
     }
 
-    /// Checks that the caller holds this lease or was granted temporary access to its job, and returns the execution
-    /// that the request refers to.
-    async fn authorize(
-        &self,
-        ExecutionRef { proof, id }: ExecutionRef<'_>,
-        assigned: &AssignedLease,
-    ) -> Result<AuthorizedExecution, Status> {
-        let visit = self.verify_visitor_access(proof).await?;
-        let visitor_id = match &visit {
-            Some(visit) => Some(visit.execution_id(id)?),
-            None => check_secret(proof, &assigned.secret_sha256).map(|()| None)?,
-        };
-        Ok(AuthorizedExecution {
-            execution: self.lease(&proof.worker, proof.epoch, visitor_id.as_deref().or(id))?,
-            visit,
-        })
-    }
-
-    /// Checks that the caller may access a command of the worker's currently active lease.
-    async fn authorize_active_lease(
-        &self,
-        execution_ref: ExecutionRef<'_>,
-    ) -> Result<(&WorkerHandle, AssignedLease, AuthorizedExecution), Status> {
-        let handle = self.handle(execution_ref.proof)?;
-        let assigned = grant::wait_for_lease(&self.workers, handle, execution_ref.proof).await?;
-        let reached = self.authorize(execution_ref, &assigned).await?;
-        if assigned.interrupted {
-            return Err(job_interrupted_error(execution_ref.proof));
-        }
-        Ok((handle, assigned, reached))
-    }
-
-    /// Checks that the caller may access a command of the worker's currently active lease, and that the command has
-    /// been started.
-    async fn authorize_started_execution(&self, execution_ref: ExecutionRef<'_>) -> Result<LeasePaths, Status> {
-        let (.., AuthorizedExecution { execution, .. }) = self.authorize_active_lease(execution_ref).await?;
-        if execution_state(&execution).await? == ExecutionState::None {
-            return Err(not_found_error(execution_ref.proof));
-        }
-        Ok(execution)
-    }
-
-    /// Checks that the caller may read a command of the worker's active lease or of its most recent one, whose output
-    /// may still exist.
-    async fn authorize_read(&self, execution_ref: ExecutionRef<'_>) -> Result<AuthorizedExecution, Status> {
-        let handle = self.handle(execution_ref.proof)?;
-        let last = handle.status().borrow().last.clone().filter(|last| last.epoch == execution_ref.proof.epoch);
-        let assigned = match last {
-            Some(assigned) => assigned,
-            None => grant::wait_for_lease(&self.workers, handle, execution_ref.proof).await?,
-        };
-        self.authorize(execution_ref, &assigned).await
-    }
-
-    /// Asks the worker's state machine whether a command may start. The caller must hold the lock from
-    /// [`WorkerHandle::gate`], which keeps cleaning from starting.
-    async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
-        let epoch = lease.epoch();
-        let boot_id = self.boot_id.clone();
-        let facts = handle.status().borrow().facts.clone();
-        if lease.execution_id().is_none() {
-            if job_lost(&facts, lease, &boot_id).map_err(|error| internal_error(&error))? {
-                return Ok(JobVerdict::Interrupted);
-            }
-            // Create the directory before recording the job, so that a missing directory always means a lost job.
-            std::fs::create_dir_all(lease.folder()).map_err(|error| internal_error(&error))?;
-            return Ok(handle.admit_job(JobFact { epoch, boot_id, digest: digest.to_owned() }).await);
-        }
-        // Further commands may inspect a job whose supervisor was killed, but not a job that was lost in a reboot.
-        if facts.job.is_some_and(|job| job.epoch == epoch && job.boot_id != boot_id) {
-            return Ok(JobVerdict::Interrupted);
-        }
-        match executions::request_digest(lease).map_err(|error| internal_error(&error))? {
-            Some(known) if known != digest => return Ok(JobVerdict::Another),
-            None if executions::list_executions(lease).len() > limits::MAX_EXECUTIONS => {
-                let message =
-                    format!("{} commands were started under this lease, which is the limit", limits::MAX_EXECUTIONS);
-                return Err(refusal_error(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &message, &[]));
-            }
-            Some(_) | None => {}
-        }
-        Ok(handle.admit_execution(epoch, boot_id).await)
-    }
-
-    /// Starts a command in a separate task, so that a caller that disconnects cannot leave the job half started.
-    fn start_in_task(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
-        let service = self.clone();
-        let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
-        Box::pin(async move { starting.await.map_err(|error| internal_error(&io::Error::other(error)))? })
-    }
-
-    /// Starts a command if the worker's state machine admits it, unless it has already been started.
-    async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
-        let ExecutionRef { proof, id } = check::validate_execute(&request)?;
-        let proof = proof.clone();
-        let id = id.map(str::to_owned);
-        if !self.commands {
-            return Err(refusal::commands_disabled_error(&proof.worker));
-        }
-        if self.closing.is_cancelled() {
-            return Err(refusal::agent_stopping_error());
-        }
-        let execution_ref = ExecutionRef { proof: &proof, id: id.as_deref() };
-        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) =
-            self.authorize_active_lease(execution_ref).await?;
-        let digest = request_digest(&request);
-        // A root that is being prepared holds the gate, so refuse the command without waiting for it.
-        root::requested_root(&lease)?;
-        let _gate = handle.gate().await;
-        // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
-        // later one.
-        if self.closing.is_cancelled() {
-            return Err(refusal::agent_stopping_error());
-        }
-        if visit.as_ref().is_some_and(|visit| visit.ended.is_cancelled()) {
-            return Err(visits::visit_ended_error());
-        }
-        let requested_root = root::requested_root(&lease)?;
-        match self.admit(handle, &lease, &digest).await? {
-            // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
-            // double start.
-            JobVerdict::Admitted | JobVerdict::Begun => {}
-            JobVerdict::Another => return Err(already_exists_error(&proof, id.as_deref())),
-            JobVerdict::Interrupted => return Err(job_interrupted_error(&proof)),
-            JobVerdict::Stale { seen } => return Err(grant::stale_epoch_error(&proof, seen)),
-            JobVerdict::NotYet => return Err(grant::lease_not_seen_yet_error(&proof)),
-        }
-        failpoint::hit("agent.job.after_admitted");
-        if let Some(detach) = request.detach.clone() {
-            let detached_job =
-                DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
-            self.adopt_detached_job(&lease, detached_job).map_err(|error| internal_error(&error))?;
-        }
-        let (command, helper) = arguments_and_helper_task(&request);
-        let root = assigned.root.filter(|_| !supervisor::has_prepared_execution(&lease).unwrap_or(false));
-        let pool_root = || root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings));
-        let root = requested_root.map(Ok).or_else(pool_root).transpose();
-        let spec = JobSpec {
-            root: root.map_err(|error| internal_error(&error))?,
-            digest,
-            terminal: request.terminal.map(terminal_size_from_proto),
-            job: assigned.job_id,
-            command,
-            helper,
-            folder: request.folder,
-            env: request.env.into_iter().collect(),
-            input: request.input,
-            merge_output: request.merge_output,
-            folders: assigned.folders,
-            cache: assigned.cache,
-            no_cache: request.no_cache && visit.is_none(),
-            secret_sha256: assigned.secret_sha256,
-            visit: visit.map(|visit| visit.mark(&lease)),
-        };
-        match start_job(&lease, &spec).await {
-            Ok(started) => {
-                if request.detach.is_some() {
-                    detached::wait_until_spawned(&lease).await;
-                }
-                Ok(started)
-            }
-            Err(StartError::Stopped) => Err(grant::stale_epoch_error(&proof, assigned.epoch)),
-            Err(StartError::Io(error)) => Err(internal_error(&error)),
-        }
-    }
 }
 
 #[tonic::async_trait]
@@ -506,23 +318,6 @@ impl ExecutionService for Executions {
     }
 }
 
-/// Returns the arguments for a request and the task of the helper program that handles them, such as a file copy, or
-/// `None` if the command is executed directly.
-fn arguments_and_helper_task(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
-    let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::encode_argument(word)).collect();
-    match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
-        Some(Direction::Send(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Send))),
-        Some(Direction::Receive(files)) => {
-            let task = Task::Receive { into_folder: files.into_folder };
-            (texts(std::slice::from_ref(&files.path)), Some(HelperWork::Copy(task)))
-        }
-        Some(Direction::Project(_)) => (Vec::new(), Some(HelperWork::Copy(Task::Project))),
-        Some(Direction::Results(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Results))),
-        None if !request.command_bytes.is_empty() => (texts(&request.command_bytes), Some(HelperWork::Command)),
-        None => (request.command.clone(), None),
-    }
-}
-
 /// Converts a terminal size that has already been validated.
 fn terminal_size_from_proto(size: remuda_wire::agent::v1::TerminalSize) -> TerminalSize {
     let fit = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
@@ -555,68 +350,3 @@ fn exit_to_proto(exit: &Exit) -> ExitStatus {
     ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes, out_of_memory }
 }
 
-fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(), Status> {
-    let hash: [u8; 32] = Sha256::digest(&proof.secret).into();
-    if hash[..] == *secret_sha256 {
-        return Ok(());
-    }
-    let message = "the secret does not belong to this lease";
-    Err(refusal_error(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
-}
-
-/// Returns a digest of a request, excluding its lease credentials, so that a retry of the same request can be
-/// recognized.
-fn request_digest(request: &ExecuteRequest) -> String {
-    let mut hash = blake3::Hasher::new();
-    let mut part = |bytes: &[u8]| {
-        hash.update(&(bytes.len() as u64).to_le_bytes());
-        hash.update(bytes);
-    };
-    part(&[u8::from(request.input)]);
-    part(&(request.command.len() as u64).to_le_bytes());
-    request.command.iter().for_each(|word| part(word.as_bytes()));
-    let sorted: std::collections::BTreeMap<_, _> = request.env.iter().collect();
-    // Ignore `TERM`, because a client may reattach from a different kind of terminal.
-    for (name, value) in sorted.into_iter().filter(|(name, _)| request.terminal.is_none() || name.as_str() != "TERM") {
-        part(name.as_bytes());
-        part(value.as_bytes());
-    }
-    if request.merge_output {
-        part(b"merge_output");
-    }
-    if request.terminal.is_some() {
-        part(b"terminal");
-    }
-    if let Some(copy) = &request.copy {
-        part(b"copy");
-        part(&copy.encode_to_vec());
-    }
-    request.command_bytes.iter().for_each(|word| part(word));
-    if !request.folder.is_empty() {
-        part(b"folder");
-        part(request.folder.as_bytes());
-    }
-    hash.finalize().to_hex().to_string()
-}
-
-fn already_exists_error(proof: &LeaseProof, id: Option<&str>) -> Status {
-    let message = match id {
-        None => "another job was started under this lease; give further commands an id".to_owned(),
-        Some(id) => format!("another command was started as `{id}` under this lease"),
-    };
-    refusal_error(Code::AlreadyExists, "EXECUTION_EXISTS", &message, &[("worker", &proof.worker)])
-}
-
-fn not_found_error(proof: &LeaseProof) -> Status {
-    let message = "no such command was started under this lease, or its files have been removed";
-    refusal_error(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
-}
-
-fn job_interrupted_error(proof: &LeaseProof) -> Status {
-    let message = "the job of this lease was lost: return the worker";
-    refusal_error(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])
-}
-
-fn job_lost_error(why: &str) -> Status {
-    refusal_error(Code::FailedPrecondition, "INTERRUPTED", &format!("the job was lost: {why}"), &[("why", why)])
-}

@@ -15,8 +15,9 @@ use remuda_wire::agent::v1::{
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
+use super::authorize::check_secret;
 use super::refusal::refusal_error;
-use super::{Executions, check, check_secret, exit_to_proto, grant, run_blocking_io, visits};
+use super::{Executions, check, exit_to_proto, grant, run_blocking_io, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, JobRecord};
 use crate::supervisor::usage::Usage;

@@ -6,7 +6,8 @@ use remuda_wire::agent::v1::{AttachExecutionResponse, ExitStatus, OutputChunk, a
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{execution_state, exit_to_proto, job_lost_error, run_blocking_io};
+use super::refusal::job_lost_error;
+use super::{execution_state, exit_to_proto, run_blocking_io};
 use crate::host::LeasePaths;
 use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 
+use remuda_wire::agent::v1::LeaseProof;
 use remuda_wire::reasons::with_trailers;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -56,3 +57,30 @@ pub(super) fn commands_disabled_error(worker: &str) -> Status {
     let message = "this worker can only be leased: its agent has `commands = false`";
     refusal_error(Code::FailedPrecondition, "COMMANDS_DISABLED", message, &[("worker", worker)])
 }
+
+/// Returns the error for a different command that was already started under the same lease and ID.
+pub(super) fn already_exists_error(proof: &LeaseProof, id: Option<&str>) -> Status {
+    let message = match id {
+        None => "another job was started under this lease; give further commands an id".to_owned(),
+        Some(id) => format!("another command was started as `{id}` under this lease"),
+    };
+    refusal_error(Code::AlreadyExists, "EXECUTION_EXISTS", &message, &[("worker", &proof.worker)])
+}
+
+/// Returns the error for a command that was never started, or whose files are gone.
+pub(super) fn not_found_error(proof: &LeaseProof) -> Status {
+    let message = "no such command was started under this lease, or its files have been removed";
+    refusal_error(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
+}
+
+/// Returns the error for a lease whose job the registry or the agent knows to be lost.
+pub(super) fn job_interrupted_error(proof: &LeaseProof) -> Status {
+    let message = "the job of this lease was lost: return the worker";
+    refusal_error(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])
+}
+
+/// Returns the error for a command whose exit status will never be known.
+pub(super) fn job_lost_error(why: &str) -> Status {
+    refusal_error(Code::FailedPrecondition, "INTERRUPTED", &format!("the job was lost: {why}"), &[("why", why)])
+}
+

@@ -19,8 +19,9 @@ use remuda_wire::v1::RootSettings;
 use tokio::sync::watch;
 use tonic::Status;
 
+use super::authorize::check_secret;
 use super::refusal::{agent_stopping_error, internal_error, refusal_error};
-use super::{Executions, check, check_secret, grant};
+use super::{Executions, check, grant};
 use crate::host::LeasePaths;
 use crate::images::{PullErrorKind, PullProgress};
 use crate::rootfs::requested::{self, RootRequest, RootRequestError};

@@ -1,0 +1,189 @@
+//! Starts a command once the worker's state machine has admitted it, and recognizes retries of the same request.
+
+use std::io;
+
+use futures_util::future::BoxFuture;
+use prost::Message as _;
+use remuda_wire::agent::v1::ExecuteRequest;
+use remuda_wire::agent::v1::file_copy::Direction;
+use tonic::{Code, Status};
+
+use crate::host::LeasePaths;
+use crate::supervisor::commands::DetachedJob;
+use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, executions};
+use crate::transfer::Task;
+use crate::worker::state::{JobFact, JobVerdict};
+use crate::worker::{WorkerHandle, start_job};
+use crate::{failpoint, supervisor, transfer};
+use super::check::ExecutionRef;
+use super::refusal::{internal_error, refusal_error, already_exists_error, job_interrupted_error};
+use super::authorize::AuthorizedExecution;
+use super::{Executions, job_lost, check, detached, grant, limits, refusal, root, visits};
+
+impl Executions {
+    /// Asks the worker's state machine whether a command may start. The caller must hold the lock from
+    /// [`WorkerHandle::gate`], which keeps cleaning from starting.
+    async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
+        let epoch = lease.epoch();
+        let boot_id = self.boot_id.clone();
+        let facts = handle.status().borrow().facts.clone();
+        if lease.execution_id().is_none() {
+            if job_lost(&facts, lease, &boot_id).map_err(|error| internal_error(&error))? {
+                return Ok(JobVerdict::Interrupted);
+            }
+            // Create the directory before recording the job, so that a missing directory always means a lost job.
+            std::fs::create_dir_all(lease.folder()).map_err(|error| internal_error(&error))?;
+            return Ok(handle.admit_job(JobFact { epoch, boot_id, digest: digest.to_owned() }).await);
+        }
+        // Further commands may inspect a job whose supervisor was killed, but not a job that was lost in a reboot.
+        if facts.job.is_some_and(|job| job.epoch == epoch && job.boot_id != boot_id) {
+            return Ok(JobVerdict::Interrupted);
+        }
+        match executions::request_digest(lease).map_err(|error| internal_error(&error))? {
+            Some(known) if known != digest => return Ok(JobVerdict::Another),
+            None if executions::list_executions(lease).len() > limits::MAX_EXECUTIONS => {
+                let message =
+                    format!("{} commands were started under this lease, which is the limit", limits::MAX_EXECUTIONS);
+                return Err(refusal_error(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &message, &[]));
+            }
+            Some(_) | None => {}
+        }
+        Ok(handle.admit_execution(epoch, boot_id).await)
+    }
+
+    /// Starts a command in a separate task, so that a caller that disconnects cannot leave the job half started.
+    pub(super) fn start_in_task(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
+        let service = self.clone();
+        let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
+        Box::pin(async move { starting.await.map_err(|error| internal_error(&io::Error::other(error)))? })
+    }
+
+    /// Starts a command if the worker's state machine admits it, unless it has already been started.
+    pub(super) async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
+        let ExecutionRef { proof, id } = check::validate_execute(&request)?;
+        let proof = proof.clone();
+        let id = id.map(str::to_owned);
+        if !self.commands {
+            return Err(refusal::commands_disabled_error(&proof.worker));
+        }
+        if self.closing.is_cancelled() {
+            return Err(refusal::agent_stopping_error());
+        }
+        let execution_ref = ExecutionRef { proof: &proof, id: id.as_deref() };
+        let (handle, assigned, AuthorizedExecution { execution: lease, visit }) =
+            self.authorize_active_lease(execution_ref).await?;
+        let digest = request_digest(&request);
+        // A root that is being prepared holds the gate, so refuse the command without waiting for it.
+        root::requested_root(&lease)?;
+        let _gate = handle.gate().await;
+        // Check again under the gate. At shutdown, the agent waits for starts that hold the gate and would miss any
+        // later one.
+        if self.closing.is_cancelled() {
+            return Err(refusal::agent_stopping_error());
+        }
+        if visit.as_ref().is_some_and(|visit| visit.ended.is_cancelled()) {
+            return Err(visits::visit_ended_error());
+        }
+        let requested_root = root::requested_root(&lease)?;
+        match self.admit(handle, &lease, &digest).await? {
+            // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
+            // double start.
+            JobVerdict::Admitted | JobVerdict::Begun => {}
+            JobVerdict::Another => return Err(already_exists_error(&proof, id.as_deref())),
+            JobVerdict::Interrupted => return Err(job_interrupted_error(&proof)),
+            JobVerdict::Stale { seen } => return Err(grant::stale_epoch_error(&proof, seen)),
+            JobVerdict::NotYet => return Err(grant::lease_not_seen_yet_error(&proof)),
+        }
+        failpoint::hit("agent.job.after_admitted");
+        if let Some(detach) = request.detach.clone() {
+            let detached_job =
+                DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
+            self.adopt_detached_job(&lease, detached_job).map_err(|error| internal_error(&error))?;
+        }
+        let (command, helper) = arguments_and_helper_task(&request);
+        let root = assigned.root.filter(|_| !supervisor::has_prepared_execution(&lease).unwrap_or(false));
+        let pool_root = || root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings));
+        let root = requested_root.map(Ok).or_else(pool_root).transpose();
+        let spec = JobSpec {
+            root: root.map_err(|error| internal_error(&error))?,
+            digest,
+            terminal: request.terminal.map(terminal_size_from_proto),
+            job: assigned.job_id,
+            command,
+            helper,
+            folder: request.folder,
+            env: request.env.into_iter().collect(),
+            input: request.input,
+            merge_output: request.merge_output,
+            folders: assigned.folders,
+            cache: assigned.cache,
+            no_cache: request.no_cache && visit.is_none(),
+            secret_sha256: assigned.secret_sha256,
+            visit: visit.map(|visit| visit.mark(&lease)),
+        };
+        match start_job(&lease, &spec).await {
+            Ok(started) => {
+                if request.detach.is_some() {
+                    detached::wait_until_spawned(&lease).await;
+                }
+                Ok(started)
+            }
+            Err(StartError::Stopped) => Err(grant::stale_epoch_error(&proof, assigned.epoch)),
+            Err(StartError::Io(error)) => Err(internal_error(&error)),
+        }
+    }
+
+}
+
+/// Returns the arguments for a request and the task of the helper program that handles them, such as a file copy, or
+/// `None` if the command is executed directly.
+fn arguments_and_helper_task(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
+    let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::encode_argument(word)).collect();
+    match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
+        Some(Direction::Send(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Send))),
+        Some(Direction::Receive(files)) => {
+            let task = Task::Receive { into_folder: files.into_folder };
+            (texts(std::slice::from_ref(&files.path)), Some(HelperWork::Copy(task)))
+        }
+        Some(Direction::Project(_)) => (Vec::new(), Some(HelperWork::Copy(Task::Project))),
+        Some(Direction::Results(files)) => (texts(&files.paths), Some(HelperWork::Copy(Task::Results))),
+        None if !request.command_bytes.is_empty() => (texts(&request.command_bytes), Some(HelperWork::Command)),
+        None => (request.command.clone(), None),
+    }
+}
+
+/// Returns a digest of a request, excluding its lease credentials, so that a retry of the same request can be
+/// recognized.
+pub(super) fn request_digest(request: &ExecuteRequest) -> String {
+    let mut hash = blake3::Hasher::new();
+    let mut part = |bytes: &[u8]| {
+        hash.update(&(bytes.len() as u64).to_le_bytes());
+        hash.update(bytes);
+    };
+    part(&[u8::from(request.input)]);
+    part(&(request.command.len() as u64).to_le_bytes());
+    request.command.iter().for_each(|word| part(word.as_bytes()));
+    let sorted: std::collections::BTreeMap<_, _> = request.env.iter().collect();
+    // Ignore `TERM`, because a client may reattach from a different kind of terminal.
+    for (name, value) in sorted.into_iter().filter(|(name, _)| request.terminal.is_none() || name.as_str() != "TERM") {
+        part(name.as_bytes());
+        part(value.as_bytes());
+    }
+    if request.merge_output {
+        part(b"merge_output");
+    }
+    if request.terminal.is_some() {
+        part(b"terminal");
+    }
+    if let Some(copy) = &request.copy {
+        part(b"copy");
+        part(&copy.encode_to_vec());
+    }
+    request.command_bytes.iter().for_each(|word| part(word));
+    if !request.folder.is_empty() {
+        part(b"folder");
+        part(request.folder.as_bytes());
+    }
+    hash.finalize().to_hex().to_string()
+}
+
