@@ -1,0 +1,60 @@
+//! Records which endpoints have responded or failed, so that calls avoid faulty replicas.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::probe::ProbeLock;
+use super::{Endpoints, ReplicaEndpoint, limits};
+
+impl Endpoints {
+    /// Returns the lock that concurrent calls share while they probe `url`.
+    pub(crate) fn probe_lock(&self, url: &str) -> Option<Arc<ProbeLock>> {
+        self.with_member(url, |member| Arc::clone(&member.probe))
+    }
+
+    /// Returns `true` if the replica at `url` has shown within the last `period` that it is in contact with a leader.
+    pub(crate) fn has_served_within(&self, url: &str, period: Duration) -> bool {
+        self.with_member(url, |member| member.served_at).flatten().is_some_and(|at| at.elapsed() < period)
+    }
+
+    /// Records that the replica at `url` has just shown that it is in contact with a leader.
+    pub(crate) fn record_served(&self, url: &str) {
+        self.with_member(url, |member| {
+            member.served_at = Some(Instant::now());
+            member.faulty_cooldown = None;
+        });
+    }
+
+    /// Records that the replica at `url` is faulty, so that it is skipped for twice as long as the last time.
+    pub(crate) fn avoid(&self, url: &str) {
+        self.with_member(url, |member| {
+            let cooldown = member.faulty_cooldown.map_or(limits::FAILED_ENDPOINT_COOLDOWN, |last| last * 2);
+            member.faulty_cooldown = Some(cooldown.min(limits::MAX_FAULTY_ENDPOINT_COOLDOWN));
+        });
+        self.failed(url);
+    }
+
+    /// Records that the endpoint at `url` responded, which clears any earlier failure.
+    pub fn succeeded(&self, url: &str) {
+        self.with_member(url, |member| member.failed = None);
+    }
+
+    /// Records that the endpoint at `url` failed to serve a call, so that other endpoints are preferred for a while.
+    pub fn failed(&self, url: &str) {
+        let mut set = self.set.lock();
+        if let Some(index) = set.members.iter().position(|m| m.url == url) {
+            set.members[index].failed = Some(Instant::now());
+            if set.next == index {
+                set.next = (index + 1) % set.members.len();
+            }
+            if set.leader == Some(index) {
+                set.leader = None;
+            }
+        }
+    }
+
+    fn with_member<T>(&self, url: &str, action: impl FnOnce(&mut ReplicaEndpoint) -> T) -> Option<T> {
+        self.set.lock().members.iter_mut().find(|member| member.url == url).map(action)
+    }
+
+}
