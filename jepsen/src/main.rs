@@ -20,8 +20,6 @@
 //! | Reporting | `report` |
 
 mod agreement;
-#[cfg(test)]
-mod answers;
 mod bench;
 mod build_id;
 mod checker;

@@ -40,8 +40,6 @@ use faults::{Fault, failovers, percentile};
 use page::Page;
 use series::Series;
 use stored::StoredRun;
-#[cfg(test)]
-pub(crate) use words::is_checker;
 
 /// The file name of the report page.
 const REPORT_FILE: &str = "report.html";

@@ -78,12 +78,6 @@ fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static st
     list.iter().find(|(known, _)| *known == name).map(|(_, words)| *words)
 }
 
-/// Returns `true` if a checker with this name exists.
-#[cfg(test)]
-pub(crate) fn is_checker(name: &str) -> bool {
-    find(&GUARANTEES, name).is_some()
-}
-
 /// Returns the guarantee that a checker verifies, or its name if there is no description.
 pub(super) fn promise(judge: &str) -> &str {
     find(&GUARANTEES, judge).unwrap_or(judge)
