@@ -3,8 +3,6 @@
 //! The replicas either use plain text, or use TLS on all ports and require accounts. Certificates and accounts are
 //! created with `remuda`, as an operator would create them.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -168,11 +166,8 @@ impl Replicas {
 
     /// Returns the value of one of a replica's metrics.
     pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
-        let mut stream = TcpStream::connect(self.ports.admin(u16::try_from(replica)? + 1))?;
-        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: replica\r\nConnection: close\r\n\r\n")?;
-        let mut text = String::new();
-        stream.read_to_string(&mut text)?;
+        let address = self.ports.admin(u16::try_from(replica)? + 1);
+let (_, text) = remuda_testbed::http::get_within(&address, "/metrics", Duration::from_secs(5))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.with_context(|| format!("replica {} has no metric {name}", replica + 1))
     }

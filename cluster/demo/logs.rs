@@ -13,8 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::io::Read as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -227,10 +226,7 @@ fn pipe(path: &Path) -> Result<File> {
 /// Returns the number of log lines that a replica reports as dropped.
 fn lost_lines(replica: &DevChild) -> Result<u64> {
     let admin = replica.endpoints.get("admin").context("a replica serves operators")?;
-    let mut stream = TcpStream::connect(admin)?;
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {admin}\r\nConnection: close\r\n\r\n")?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
+    let (_, text) = remuda_testbed::http::get(admin, "/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix("remuda_log_lines_lost_total "));
     Ok(value.context("lost lines are not counted")?.trim().parse()?)
 }

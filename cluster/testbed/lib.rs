@@ -5,9 +5,12 @@
 //!
 //! The crate does not depend on the product's code. It writes settings as text, so it can start earlier releases too.
 
+pub mod http;
 mod ports;
 mod process;
+mod random;
 pub mod settings;
 
 pub use ports::Ports;
 pub use process::Process;
+pub use random::split_mix;

@@ -6,6 +6,8 @@
 //! # Invariants
 //! * The same seed and name give the same numbers on every machine and in every version.
 
+use remuda_testbed::split_mix;
+
 /// The seed of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Seed(pub(crate) u64);
@@ -26,14 +28,6 @@ impl Seed {
         let mut at = self.0 ^ named;
         RandomStream { state: std::array::from_fn(|_| split_mix(&mut at)) }
     }
-}
-
-fn split_mix(at: &mut u64) -> u64 {
-    *at = at.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut mixed = *at;
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 impl RandomStream {

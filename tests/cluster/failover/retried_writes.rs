@@ -1,8 +1,6 @@
 //! Tests that retried writes get their original response, even from a new leader, and that the admin port serves the
 //! committed log.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -18,15 +16,7 @@ use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with
 /// Sends an HTTP GET request to a replica's admin port and returns the status code and body.
 pub(crate) fn get(cluster: &Cluster, replica: usize, path: &str) -> Result<(u16, String)> {
     let id = u16::try_from(replica)? + 1;
-    let mut stream = TcpStream::connect(cluster.ports.admin(id))?;
-    stream.set_read_timeout(Some(limits::WAIT))?;
-    // Use HTTP/1.0, so that the body is not chunked and ends when the connection closes.
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: replica\r\n\r\n").as_bytes())?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text)?;
-    let (head, body) = text.split_once("\r\n\r\n").context("an HTTP answer")?;
-    let status = head.split(' ').nth(1).context("a status")?.parse()?;
-    Ok((status, body.to_owned()))
+    remuda_testbed::http::get_within(&cluster.ports.admin(id), path, limits::WAIT)
 }
 
 /// Returns the committed entries from a replica's `/log` endpoint.
