@@ -5,19 +5,16 @@
 
 mod answers;
 mod cluster;
-mod cost;
-mod failover;
-mod figures;
 mod jobs;
-mod load;
-mod logs;
+mod measure;
 mod operate;
 mod outside;
 mod report;
-mod rest;
 mod story;
 
 use std::process::{Command, ExitCode};
+
+use measure::{cost, failover, figures, logs, rest};
 
 /// The environment variable that tells the re-executed process that it runs in its own PID namespace.
 const INSIDE: &str = "REMUDA_DEMO_INSIDE";

@@ -17,7 +17,7 @@ use remuda_client::Client;
 use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, DevChild};
-use crate::{figures, load};
+use super::{figures, load};
 
 /// The duration of each phase. Including cluster startup and shutdown, the benchmark takes less than a minute.
 const PHASE_DURATION: Duration = Duration::from_secs(12);

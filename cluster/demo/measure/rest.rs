@@ -33,7 +33,7 @@ mod limits {
 
 /// Measures idle usage on a new cluster and prints it. Returns `true` if the agent stays within its limits.
 pub(crate) fn measure() -> Result<bool> {
-    let temp = crate::figures::temp_dir()?;
+    let temp = super::figures::temp_dir()?;
     let data = temp.path().join("data");
     std::fs::create_dir_all(&data)?;
     let cluster = Cluster::start(&data, 0, &[])?;

@@ -1,4 +1,4 @@
-//! Measures the performance numbers in the README, using three replicas and four workers on this machine.
+//! Measures return latency, failover and resource usage, using three replicas and four workers on this machine.
 //!
 //! Return latency is measured at the lease holder, from calling `return_worker_to_pool` after an empty job until the
 //! response that the worker is clean and back in the pool. The failover gap is the time from `kill -9` of the leader to
@@ -14,8 +14,8 @@ use tokio::runtime::Runtime;
 
 use crate::answers::{PoolStats, one};
 use crate::cluster::{Cluster, beside_me};
-use crate::failover::{self, Fault};
-use crate::{load, logs, rest};
+use super::failover::{self, Fault};
+use super::{load, logs, rest};
 
 /// The number of returns to measure. The p99 is then based on ten samples.
 const RETURN_COUNT: usize = 1_000;

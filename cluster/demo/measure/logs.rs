@@ -26,7 +26,7 @@ use serde::Deserialize;
 
 use crate::answers::list;
 use crate::cluster::{Cluster, DevChild};
-use crate::figures::percentile;
+use super::figures::percentile;
 
 /// The number of rounds for each kind of reader.
 const ROUNDS: usize = 5;
@@ -186,7 +186,7 @@ struct Latency {
 
 /// Runs the load on a new cluster and adds the results to `row`.
 fn run_round(row: &mut Row) -> Result<()> {
-    let temp = crate::figures::temp_dir()?;
+    let temp = super::figures::temp_dir()?;
     let data = temp.path().join("data");
     let logs = data.join("logs");
     std::fs::create_dir_all(&logs)?;

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::answers::{Replica, Worker, list};
 use crate::cluster::{Cluster, beside_me, wait_for};
-use crate::{figures, load};
+use super::{figures, load};
 
 const USAGE: &str =
     "usage: remuda-demo failover [--kills NUMBER] [--fault crash|hang] [--rate JOBS_PER_SECOND] [--earlier DIRECTORY]";
