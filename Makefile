@@ -38,6 +38,8 @@ check:
 	src/clients/node-example/check
 	src/server/console/check
 	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items
+	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly.
+	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --lib
 
 ## List the targets
 help:

@@ -1,10 +1,5 @@
 //! The Rust client for Remuda, a Raft-replicated registry of reusable workers.
 //!
-//! A [`Client`] finds the leader, retries calls safely when replicas fail, renews its leases in the background, and
-//! resumes broken watches where they left off.
-//!
-//! # Examples
-//!
 //! Lease a worker, use it and return it to its pool:
 //!
 //! ```no_run
@@ -13,21 +8,40 @@
 //! use remuda_client::{Acquire, Client};
 //!
 //! let client = Client::new(["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"])?;
-//! let job = "build-17".parse()?;
-//! let lease = client.acquire(&Acquire::new("pools/default", job).wait(Duration::from_secs(30))).await?;
-//! // .. work on lease.worker(); lease.status() says whether the lease still holds ..
+//! let request = Acquire::new("pools/default", "build-17".parse()?).wait(Duration::from_secs(30));
+//! let lease = client.acquire(&request).await?;
+//! println!("working on {}", lease.worker());
 //! client.return_worker_to_pool(lease.worker(), lease.job()).await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! To run commands on the worker, see [`execution`]. To make thousands of calls per second, send them over a shared
-//! stream with [`Client::streamed`].
+//! The client finds the leader, retries calls safely when replicas fail, renews its leases in the background, and
+//! resumes broken watches where they left off. It needs a Tokio runtime.
+//!
+//! # Main types
+//!
+//! | Type | Purpose |
+//! |---|---|
+//! | [`Client`] | A connection to a cluster. Use [`ClientBuilder`] for TLS and access tokens, or a saved [`Login`]. |
+//! | [`Acquire`] | A request to lease a worker. |
+//! | [`Lease`] | A leased worker, with its current [`LeaseStatus`]. Its [`LeaseKey`] lets another process use it. |
+//! | [`Execution`](execution::Execution) | A command on a leased worker, with its input and output. |
+//! | [`WatchStream`] | The cluster's events from a [`WatchStart`] on, delivered as [`WatchItem`]s. |
+//! | [`Error`] | A failed call. Its [`Outcome`] tells whether the call may have taken effect. |
+//!
+//! # Other calls
+//!
+//! [`Client::request`], [`Client::write`] and [`Client::list`] send any request in [`wire::v1`], and [`CallOptions`]
+//! changes their timeouts. To make thousands of calls per second, send them over a shared stream with
+//! [`Client::streamed`]. Most programs do not need [`endpoints`] and [`pipe`], on which these methods are built.
 //!
 //! # Compatibility
 //!
 //! The messages and enums in [`wire`] grow with the protocol. Build messages with `..Default::default()`, and give
 //! every `match` on an enum a wildcard arm, so that your program keeps compiling with later releases.
+//!
+//! Items that were renamed remain available under their former names, which are hidden here.
 //!
 //! This crate does not depend on the server's storage or Raft code.
 
