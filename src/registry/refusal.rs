@@ -23,10 +23,10 @@ pub enum Refusal {
     #[error("the cluster has not been created yet")]
     NotBootstrapped,
     /// The cluster has already been bootstrapped.
-    #[error("the cluster has been created already")]
+    #[error("the cluster has already been created")]
     AlreadyBootstrapped,
     /// The replicas' states differ, so only `ReportDigest` and `Tick` commands are accepted.
-    #[error("the replicas' states differ at revision {mark}: nothing is written until that is settled")]
+    #[error("the replicas' states differ at revision {mark}: writes are refused until that is resolved")]
     Diverged {
         /// The revision at which no state digest has a majority.
         mark: Revision,
@@ -44,7 +44,7 @@ pub enum Refusal {
         pool: PoolId,
     },
     /// A pool with this name already exists.
-    #[error("pool {pool} exists already")]
+    #[error("pool {pool} already exists")]
     PoolExists {
         /// The existing pool.
         pool: PoolId,
@@ -64,7 +64,7 @@ pub enum Refusal {
         pool: PoolId,
     },
     /// The pool or worker has changed since the caller read it.
-    #[error("it was changed meanwhile: its generation is {current}, not {presented}")]
+    #[error("the resource was modified concurrently: its generation is {current}, not {presented}")]
     EtagMismatch {
         /// The version number (etag) that the caller expected.
         presented: u64,
@@ -78,7 +78,7 @@ pub enum Refusal {
         worker: WorkerId,
     },
     /// The worker's state does not allow the command.
-    #[error("worker {worker} is {state}, which does not allow this")]
+    #[error("worker {worker} is {state}, and that state does not allow this operation")]
     WrongState {
         /// The worker that the command was for.
         worker: WorkerId,
@@ -86,7 +86,7 @@ pub enum Refusal {
         state: StateKind,
     },
     /// The worker has had a newer cleaning run or lease since the command was created.
-    #[error("worker {worker} has moved on: its newest token is {current}, not {presented}, and it is {state}")]
+    #[error("worker {worker} has changed since it was read: its newest token is {current}, not {presented}, and it is {state}")]
     StaleToken {
         /// The worker that the command was for.
         worker: WorkerId,
@@ -98,7 +98,7 @@ pub enum Refusal {
         state: StateKind,
     },
     /// A deadline-triggered command arrived before its deadline, or during the grace period that follows an election.
-    #[error("not due before {due_at}")]
+    #[error("the deadline has not passed yet: it is at {due_at}")]
     NotDue {
         /// The time from which the command would be accepted.
         due_at: LogTime,
@@ -118,20 +118,20 @@ pub enum Refusal {
         worker: WorkerId,
     },
     /// The agent's key differs from the one that it presented in its first session.
-    #[error("agent {agent} presented another key than in its first session")]
+    #[error("agent {agent} presented a different key than in its first session")]
     AgentKeyMismatch {
         /// The agent that presented the key.
         agent: AgentId,
     },
     /// An agent with the same ID has a live session on another machine.
-    #[error("agent {agent} is running on another machine: has its state folder been copied?")]
+    #[error("agent {agent} is already running on another machine: check whether its state directory was copied")]
     AgentDuplicated {
         /// The duplicated agent ID.
         agent: AgentId,
     },
     /// The agent's incarnation number, which it increments for each attempt to open a session, is not higher than the
     /// last accepted one.
-    #[error("agent {agent} presented incarnation {presented}, the last is {last}")]
+    #[error("agent {agent} presented the outdated start counter (incarnation) {presented}: the latest is {last}")]
     StaleIncarnation {
         /// The agent that tried to open a session.
         agent: AgentId,
@@ -239,7 +239,7 @@ pub enum Refusal {
         deadline: LogTime,
     },
     /// The presented run is not the worker's open cleaning run.
-    #[error("run {presented} on {worker} is stale: newest token {current}, {state}")]
+    #[error("cleaning run {presented} on {worker} is stale: the worker is {state}, and its newest token is {current}")]
     StaleRun {
         /// The worker that the command was for.
         worker: WorkerId,
@@ -251,7 +251,7 @@ pub enum Refusal {
         state: StateKind,
     },
     /// The cleaning run was already closed by a different receipt.
-    #[error("run {run} on {worker} was closed by another receipt")]
+    #[error("cleaning run {run} on {worker} was already completed with a different receipt")]
     ReceiptConflict {
         /// The worker that was cleaned.
         worker: WorkerId,
@@ -259,7 +259,7 @@ pub enum Refusal {
         run: Token,
     },
     /// The cleaning run may not start yet because its backoff has not elapsed.
-    #[error("run {run} on {worker} must not start before {not_before}")]
+    #[error("cleaning run {run} on {worker} must not start before {not_before}")]
     RunBacksOff {
         /// The worker to be cleaned.
         worker: WorkerId,
@@ -275,13 +275,13 @@ pub enum Refusal {
         waiter: WaiterId,
     },
     /// The acquire request was dropped from the queue because no client was waiting for it.
-    #[error("request {request} has lost its place in the queue: no open call was waiting for it")]
+    #[error("request {request} was removed from the queue because its client stopped waiting for it")]
     WaiterDropped {
         /// The acquire's request ID.
         request: RequestId,
     },
     /// The acquire request reached its maximum wait time without getting a worker.
-    #[error("request {request} has waited for as long as it asked to, and got no worker")]
+    #[error("request {request} timed out while waiting for a worker")]
     WaiterExpired {
         /// The acquire's request ID.
         request: RequestId,
@@ -305,7 +305,7 @@ pub enum Refusal {
         request: RequestId,
     },
     /// The end of the request's retry window (`not_after`) is too far in the future.
-    #[error("not_after of request {request} is beyond {latest}")]
+    #[error("the deadline (not_after) of request {request} is later than the allowed maximum, {latest}")]
     WindowTooLong {
         /// The ID of the request.
         request: RequestId,
@@ -329,22 +329,22 @@ pub enum Refusal {
     },
     /// A state digest report is not needed, because no comparison is stored for its revision, or the replica has
     /// already reported or is not a voter.
-    #[error("digest report for mark {mark} is not wanted")]
+    #[error("no state digest is expected for revision {mark}")]
     DigestNotWanted {
         /// The revision at which the replicas compare their state digests.
         mark: Revision,
     },
     /// The requested feature level is not above the current one.
-    #[error("the feature level is {current} already")]
+    #[error("the feature level is already {current}")]
     FeatureLevel {
         /// The cluster's current feature level.
         current: u32,
     },
     /// The command has no work left to do.
-    #[error("nothing is due")]
+    #[error("no deadline has passed")]
     NothingOwed,
     /// The command requires a higher feature level than the cluster has.
-    #[error("the feature level is {current}, and this needs {needed}")]
+    #[error("the cluster's feature level is {current}, but this operation needs level {needed}")]
     LevelTooLow {
         /// The cluster's current feature level.
         current: u32,
@@ -352,7 +352,7 @@ pub enum Refusal {
         needed: u32,
     },
     /// An account with this name already exists, with a different secret or different settings.
-    #[error("account {account} exists already")]
+    #[error("account {account} already exists")]
     AccountExists {
         /// The existing account.
         account: AccountId,
@@ -365,7 +365,7 @@ pub enum Refusal {
     },
     /// The join account (the credential with which agents enroll) has no uses left, or was created before the agent was
     /// removed.
-    #[error("account {account} admits no more agents, or is older than the removal of this one")]
+    #[error("account {account} cannot enroll more agents, or was created before this agent was removed")]
     JoinSpent {
         /// The join account.
         account: AccountId,

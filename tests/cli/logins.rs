@@ -107,7 +107,7 @@ const CASES: [(&str, &str, &str); 12] = [
         r#"admin account create twice --role client --out first > /dev/null; admin account remove twice > /dev/null
         admin account create twice --role client --out second > /dev/null
         problem admin account create twice --role client --out first"#,
-        "{} error: account twice exists already\n",
+        "{} error: account twice already exists\n",
     ),
     (
         "logging out",
