@@ -54,7 +54,7 @@ impl Random {
     }
 
     fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.next() % bound.max(1) as u64).expect("below an index")
+        usize::try_from(self.next() % bound.max(1) as u64).expect("a number below a usize fits in a usize")
     }
 
     /// Returns a random number, biased toward boundary values that may overflow.

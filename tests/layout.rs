@@ -74,8 +74,8 @@ const RAFT_DIRECTORY: &str = "src/server/raft/";
 const SOURCE_DIRECTORIES: [&str; 4] = ["src", "tests", "cluster", "jepsen"];
 
 fn root() -> PathBuf {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
-    Path::new(&package).parent().expect("the package is a folder of the workspace").to_path_buf()
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
+    Path::new(&package).parent().expect("the package is a directory of the workspace").to_path_buf()
 }
 
 /// Runs cargo offline in the workspace root and returns its stdout.
@@ -109,11 +109,11 @@ fn sources() -> Vec<String> {
     while let Some(directory) = directories.pop() {
         let Ok(entries) = fs::read_dir(&directory) else { continue };
         for entry in entries {
-            let path = entry.expect("a folder of ours can be read").path();
+            let path = entry.expect("a source directory can be read").path();
             if path.is_dir() && !path.ends_with("target") {
                 directories.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
-                let relative = path.strip_prefix(&root).expect("it is below the root");
+                let relative = path.strip_prefix(&root).expect("the path is inside the repository");
                 found.push(relative.to_string_lossy().into_owned());
             }
         }
@@ -175,7 +175,7 @@ fn cargo_install_includes_the_supervisor() {
     let metadata = cargo(&["metadata", "--format-version", "1", "--no-deps"]);
     let metadata: serde_json::Value = serde_json::from_str(&metadata).expect("cargo writes JSON");
     let packages = metadata["packages"].as_array().expect("there are packages");
-    let command = packages.iter().find(|package| package["name"] == "remuda").expect("there is the command");
+    let command = packages.iter().find(|package| package["name"] == "remuda").expect("the workspace has the package `remuda`");
     let targets = command["targets"].as_array().expect("a package has targets").iter();
     // `cargo install` skips binaries that require a feature which is not a default one.
     let has_features = |required: &serde_json::Value| required.is_null() || *required == command["features"]["default"];

@@ -134,7 +134,7 @@ pub(crate) struct Cluster {
 
 /// Returns the fabric node of the replica in the given slot.
 pub(crate) fn node(replica: u64) -> Node {
-    Node::try_from(replica).expect("a cluster has few replicas")
+    Node::try_from(replica).expect("a replica's ID fits in a node number")
 }
 
 /// Returns a replica's IP address on the admin link.

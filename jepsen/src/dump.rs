@@ -224,7 +224,7 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
 
 /// Hashes the JSON encoding of `events` with FNV-1a.
 fn hash(events: &[Event]) -> u64 {
-    let text = serde_json::to_vec(events).expect("events are plain data");
+    let text = serde_json::to_vec(events).expect("events can be serialized as JSON");
     text.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 

@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn the_readme_has_every_fault_family_and_workload() {
-        let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
+        let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
         let text = std::fs::read_to_string(std::path::Path::new(&package).join("README.md")).unwrap();
         let faults = Fault::value_variants().iter().copied().map(value_name);
         let families = Family::value_variants().iter().copied().map(value_name);

@@ -148,7 +148,7 @@ impl Recorder {
 
     /// Returns the nanoseconds since the history started.
     pub(crate) fn now(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).expect("a run is shorter than five centuries")
+        u64::try_from(self.began.elapsed().as_nanos()).expect("the run's duration in nanoseconds fits in a u64")
     }
 
     /// Records the start of a client's call.

@@ -229,7 +229,7 @@ impl Nemesis<'_> {
         if next.is_none() {
             return Value::Null;
         }
-        let millis = u64::try_from(took.as_millis()).expect("a fault is short");
+        let millis = u64::try_from(took.as_millis()).expect("a fault's duration in milliseconds fits in a u64");
         self.gaps.push((fault.name(), millis));
         json!(millis)
     }

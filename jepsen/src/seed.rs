@@ -45,12 +45,12 @@ impl RandomStream {
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "the bound must be positive");
         let wide = u128::from(self.next()) * u128::from(bound);
-        u64::try_from(wide >> 64).expect("the product's upper half fits")
+        u64::try_from(wide >> 64).expect("the upper half of a u128 fits in a u64")
     }
 
     /// Returns a random index into a collection of the given length.
     pub(crate) fn index(&mut self, length: usize) -> usize {
-        usize::try_from(self.below(length as u64)).expect("below a usize")
+        usize::try_from(self.below(length as u64)).expect("a number below a usize fits in a usize")
     }
 
     /// Returns a random number from `low` to `high`, inclusive.

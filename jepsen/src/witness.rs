@@ -124,7 +124,7 @@ fn check_grants(trial: &Trial, model: &Model<'_>, floors: &[u64], violations: &m
     }
     for (job, grant) in model.grants.iter().enumerate() {
         let Some((revision, ..)) = *grant else { continue };
-        let name = || trial.jobs.name(u32::try_from(job).expect("a number of Names"));
+        let name = || trial.jobs.name(u32::try_from(job).expect("the number of interned names fits in a u32"));
         match asked[job] {
             None => violations.push(format!("{} was granted at {revision} without an acquire", name())),
             Some((true, _)) => violations.push(format!("{} was denied and is granted at {revision}", name())),

@@ -96,10 +96,10 @@ pub(crate) static API_DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
 pub(crate) fn to_json<M: NamedMessage>(message: &M) -> Value {
     let descriptor = API_DESCRIPTORS.get_message_by_name(M::NAME).expect("each named message is in the descriptors");
     let dynamic = DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
-        .expect("what was encoded by the code is decoded by its own descriptors");
+        .expect("an encoded message decodes with its own descriptor");
     let options = SerializeOptions::new();
     let serialized = dynamic.serialize_with_options(serde_json::value::Serializer, &options);
-    let mut value = serialized.expect("messages are JSON");
+    let mut value = serialized.expect("a protobuf message can be serialized as JSON");
     add_empty_lists(&descriptor, &mut value);
     value
 }

@@ -131,7 +131,7 @@ fn empty_spec() -> DynamicMessage {
 }
 
 fn to_spec(message: &DynamicMessage) -> PoolSpec {
-    message.transcode_to().expect("a message of the spec's descriptor is a spec")
+    message.transcode_to().expect("a message with PoolSpec's descriptor converts to a PoolSpec")
 }
 
 struct SpecParser<'a> {

@@ -16,7 +16,7 @@ fn yaml_to_json(yaml: Yaml) -> Value {
         Yaml::Null => Value::Null,
         Yaml::Boolean(is) => is.into(),
         Yaml::Integer(number) => number.into(),
-        Yaml::Real(number) => number.parse::<f64>().expect("a number").into(),
+        Yaml::Real(number) => number.parse::<f64>().expect("a YAML real is a valid number").into(),
         Yaml::String(text) => text.into(),
         Yaml::Array(values) => values.into_iter().map(yaml_to_json).collect(),
         Yaml::Hash(entries) => mapping_to_json(entries).into(),
@@ -29,7 +29,7 @@ fn mapping_to_json(entries: Hash) -> Map<String, Value> {
     let mut all = Map::new();
     let mut merged = Map::new();
     for (key, entry) in entries {
-        let key = key.into_string().expect("a key is text");
+        let key = key.into_string().expect("a YAML key is a string");
         match (key.as_str(), yaml_to_json(entry)) {
             ("<<", Value::Object(entries)) => merged = entries,
             (_, entry) => drop(all.insert(key, entry)),

@@ -33,7 +33,7 @@ impl OperationStats {
     fn new() -> Self {
         let longest = duration_to_micros(MAX_LATENCY);
         let took = Histogram::new_with_bounds(1, longest, SIGNIFICANT_DIGITS)
-            .expect("constant bounds that a histogram can have");
+            .expect("the histogram's constant bounds are valid");
         Self { took, failed: BTreeMap::new() }
     }
 }

@@ -203,7 +203,7 @@ impl ReceiptDigest {
     /// Returns the first eight bytes of the digest, which are enough to distinguish different receipts for one cleaning
     /// run.
     pub fn first_half(&self) -> u64 {
-        u64::from_be_bytes(*self.0.first_chunk().expect("eight bytes of sixteen"))
+        u64::from_be_bytes(*self.0.first_chunk().expect("a 16-byte value has an 8-byte prefix"))
     }
 }
 

@@ -125,7 +125,7 @@ impl PoolActivity {
         if !self.0.contains_key(pool) {
             self.0.insert(pool.clone(), ActivityByMinute::new());
         }
-        let hour = self.0.get_mut(pool).expect("it was there a moment ago");
+        let hour = self.0.get_mut(pool).expect("the entry was just found in this collection");
         while hour.first_key_value().is_some_and(|(first, _)| *first + HISTORY_MINUTES < at) {
             hour.pop_first();
         }

@@ -288,7 +288,7 @@ impl Pages {
 /// Hashes the fields of a query, so that a page token can be tied to that query.
 pub fn query_hash(parts: &[&str]) -> u64 {
     let hash = blake3::hash(parts.join("\u{0}").as_bytes());
-    u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("eight bytes of thirty-two"))
+    u64::from_be_bytes(*hash.as_bytes().first_chunk().expect("a 32-byte hash has an 8-byte prefix"))
 }
 
 /// Returns the start and exclusive end of a table's keys, or of the keys that start with `prefix`.

@@ -50,7 +50,7 @@ impl RaftRuntime {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> AbortOnDropHandle<T> {
-        let runtime = self.0.as_ref().expect("taken only by drop");
+        let runtime = self.0.as_ref().expect("the database is only taken when it is dropped");
         AbortOnDropHandle::new(runtime.spawn(work))
     }
 

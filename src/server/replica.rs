@@ -230,7 +230,7 @@ impl Replica {
     /// Fails if the request is not authorized, the registry refuses it, or replication does not complete.
     pub async fn propose(&self, request: Request, deadline: Instant) -> Result<WriteResult, Failure> {
         let mut answers = self.propose_all(vec![request], deadline).await;
-        answers.pop().expect("one answer for one request")
+        answers.pop().expect("a proposal of one request has one response")
     }
 
     /// Proposes the caller's requests together and in order. Returns one result per request, with the same errors as

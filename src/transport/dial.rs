@@ -113,7 +113,7 @@ impl Dialer {
             let (identity, roots) =
                 ReplicaFiles::read(contents, &name, previous.map(|previous| &previous.client_chain[..]))?;
             let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-            let builder = builder.expect("the provider knows TLS 1.3").with_root_certificates(roots);
+            let builder = builder.expect("the crypto provider supports TLS 1.3").with_root_certificates(roots);
             let client_chain = identity.cert.clone();
             let config = finish_config(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))));
             let trust = TrustedCas::replacing(
@@ -130,10 +130,10 @@ impl Dialer {
     pub fn to_certificate(fingerprint: Fingerprint) -> Self {
         let algorithms = provider().signature_verification_algorithms;
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-        let builder = builder.expect("the provider knows TLS 1.3").dangerous();
+        let builder = builder.expect("the crypto provider supports TLS 1.3").dangerous();
         let verifier = Arc::new(PinnedCertificateVerifier { fingerprint, algorithms });
         let config = finish_config(builder.with_custom_certificate_verifier(verifier).with_no_client_auth());
-        let name = Some(ServerName::try_from(AGENT_NAME).expect("a DNS name"));
+        let name = Some(ServerName::try_from(AGENT_NAME).expect("the constant is a valid DNS name"));
         Self {
             tls: ReloadingFiles::fixed(ClientTls { config, client_chain: Vec::new(), name, trust: None }),
             or_plain: false,
@@ -277,7 +277,7 @@ impl ClientTls {
 
     fn with_roots(roots: RootCertStore) -> Self {
         let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13, &TLS12]);
-        let builder = builder.expect("the provider knows these versions");
+        let builder = builder.expect("the crypto provider supports TLS 1.2 and 1.3");
         let config = finish_config(builder.with_root_certificates(roots).with_no_client_auth());
         Self { config, client_chain: Vec::new(), name: None, trust: None }
     }

@@ -175,7 +175,7 @@ impl Acceptor {
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
             let verifier = verifier.map_err(|error| contents[2].error_with_path(error))?;
             let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-            let builder = builder.expect("the provider knows TLS 1.3").with_client_cert_verifier(verifier);
+            let builder = builder.expect("the crypto provider supports TLS 1.3").with_client_cert_verifier(verifier);
             let chain = identity.cert.clone();
             let config =
                 finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), Protocol::Grpc);
@@ -309,7 +309,7 @@ impl ServerTls {
         protocol: Protocol,
     ) -> Self {
         let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions);
-        let builder = builder.expect("the provider knows these versions").with_no_client_auth();
+        let builder = builder.expect("the crypto provider supports TLS 1.2 and 1.3").with_no_client_auth();
         let chain = identity.cert.clone();
         let config = finish_config(builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity))), protocol);
         Self { config, chain, name: None, trust: None }
@@ -351,7 +351,7 @@ fn http2_goaway_frames(reason: &str) -> Vec<u8> {
     const GOAWAY_HEADER_AFTER_LENGTH: [u8; 6] = [7, 0, 0, 0, 0, 0];
     const GOAWAY_LAST_STREAM_AND_ERROR_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 0xc];
     let length =
-        u32::try_from(GOAWAY_LAST_STREAM_AND_ERROR_CODE.len() + reason.len()).expect("a few words").to_be_bytes();
+        u32::try_from(GOAWAY_LAST_STREAM_AND_ERROR_CODE.len() + reason.len()).expect("the short reason fits in an HTTP/2 frame").to_be_bytes();
     [
         &EMPTY_SETTINGS_FRAME[..],
         &length[1..],

@@ -31,7 +31,7 @@ where
     let descriptor = descriptors().get_message_by_name(name).expect("every message of the protocol has a descriptor");
     let dynamic = |message: &M| {
         DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
-            .expect("a message decodes by its own descriptor")
+            .expect("an encoded message decodes with its own descriptor")
     };
     let from = dynamic(from);
     let mut made = dynamic(onto);

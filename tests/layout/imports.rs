@@ -20,7 +20,7 @@ pub(crate) struct Imports {
 impl Imports {
     /// Scans a source file and, recursively, the modules that it declares.
     pub(crate) fn read(&mut self, source: &str, module: &[String]) {
-        let tokens = crate::read(source).parse().expect("a source of ours is Rust");
+        let tokens = crate::read(source).parse().expect("a source file consists of valid Rust tokens");
         let directory = ["/lib.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
         self.walk(tokens, module, directory.expect("a source ends in .rs"));
     }
@@ -174,7 +174,7 @@ fn imports_are_found_in_every_form() {
         pub(crate) use crate::o::P;
         fn last() { crate::q::r() }";
     let mut imports = Imports::default();
-    imports.walk(text.parse().expect("it is Rust"), &["x".to_owned(), "y".to_owned()], "");
+    imports.walk(text.parse().expect("the text consists of valid Rust tokens"), &["x".to_owned(), "y".to_owned()], "");
     let found: Vec<String> = imports.paths.iter().map(|(_, path)| path.join("::")).collect();
     let expected = ["a", "a::deep::B::as::C", "a::deep::D", "e", "g::H", "i::j", "x::k", "m::L", "q::r"];
     assert_eq!(found, expected);

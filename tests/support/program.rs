@@ -26,8 +26,8 @@ fn build() -> PathBuf {
     let test_executable = std::env::current_exe().expect("a test knows its executable");
     let profile = test_executable.parent().and_then(Path::parent).expect("TARGET/PROFILE/deps/test");
     let target = profile.parent().expect("TARGET/PROFILE");
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
-    let root = Path::new(&package).parent().expect("the package is a folder of the workspace");
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
+    let root = Path::new(&package).parent().expect("the package is a directory of the workspace");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--workspace", "--bin", NAME, "--bin", SUPERVISOR]).current_dir(root);

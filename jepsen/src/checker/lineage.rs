@@ -75,7 +75,7 @@ fn inherited_events(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
     let mut events = Vec::new();
     for InheritedWorker { worker, state, token, lease } in workers {
         let mut moved = |from, to, more: Event| {
-            let ordinal = u32::try_from(events.len()).expect("a run has few workers");
+            let ordinal = u32::try_from(events.len()).expect("the number of events fits in a u32");
             let worker = worker.clone();
             let kind = "Inherited".to_owned();
             let from = Some(from);

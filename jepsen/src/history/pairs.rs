@@ -48,7 +48,7 @@ pub(crate) fn name(call: &Call) -> &'static str {
 /// Builds the line that starts a call.
 pub(super) fn invocation(process: Process, call: &Call, request: &RequestInfo) -> Line {
     // `Call` serializes as an externally tagged enum. Keep only the variant's fields.
-    let value = serde_json::to_value(call).expect("a call is plain data");
+    let value = serde_json::to_value(call).expect("a call can be serialized as JSON");
     let value = value.as_object().and_then(|tagged| tagged.values().next().cloned()).unwrap_or(Value::Null);
     Line {
         value,
@@ -64,7 +64,7 @@ pub(super) fn completion(process: Process, call: &Call, node: u64, answer: &Answ
     let line = |kind| Line { node: (node > 0).then_some(node), ..blank(process, kind, name(call)) };
     match answer {
         Answer::Ok { revision, effect } => {
-            let value = serde_json::to_value(effect).expect("an effect is plain data");
+            let value = serde_json::to_value(effect).expect("an effect can be serialized as JSON");
             Line { rev: Some(*revision), value, ..line(Kind::Ok) }
         }
         Answer::Refused { revision, reason, superseded_by } => Line {

@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     fn read(file: &str) -> String {
-        let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
+        let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
         std::fs::read_to_string(Path::new(&package).join("..").join(file)).expect(file)
     }
 

@@ -68,7 +68,7 @@ impl Nemesis<'_> {
 
     /// Sums the counters of all links between replicas.
     pub(super) fn replica_link_counters(&self) -> Counters {
-        let replicas = u8::try_from(self.cluster.replicas.len()).expect("a cluster has few replicas");
+        let replicas = u8::try_from(self.cluster.replicas.len()).expect("a replica's ID fits in a node number");
         self.fabric.sum_counters(|from, to| from <= replicas && to <= replicas)
     }
 
@@ -119,7 +119,7 @@ impl Nemesis<'_> {
     /// through the bridge.
     pub(super) async fn bridge(&mut self, planned: &PlannedFault, leader: u64) -> Result<Value> {
         let others = shuffled(self.living_others(leader), &mut planned.stream());
-        let (bridge, others) = others.split_first().expect("there is a majority");
+        let (bridge, others) = others.split_first().expect("the majority side has at least one replica");
         // The near half, with the leader and the bridge, is a bare majority.
         let (near, far) = others.split_at((self.cluster.replicas.len() / 2 - 1).min(others.len()));
         let near: Vec<u64> = std::iter::once(leader).chain(near.iter().copied()).collect();
@@ -211,7 +211,7 @@ impl Nemesis<'_> {
         let until = self.recorder.now();
         let packets = self.fabric.sum_counters(is_affected) - before;
         self.fabric.heal();
-        let from = from + u64::try_from(IN_FLIGHT_DELAY.as_nanos()).expect("short");
+        let from = from + u64::try_from(IN_FLIGHT_DELAY.as_nanos()).expect("the delay in nanoseconds fits in a u64");
         if fault == Fault::IsolateLeader && from < until {
             self.cuts.push(Cut { replica: id, from, until });
         }

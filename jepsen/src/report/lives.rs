@@ -71,7 +71,7 @@ impl Timeline {
         while at < until {
             let step = at / length;
             let next = ((step + 1) * length).min(until);
-            self.steps[usize::try_from(step).expect("a run has few steps")][place] += next - at;
+            self.steps[usize::try_from(step).expect("a step's index fits in a usize")][place] += next - at;
             at = next;
         }
     }

@@ -41,7 +41,7 @@ impl Series {
         let fits = |millis: &&u64| stored.until / (**millis * 1_000_000) < MAX_STEPS;
         let length =
             STEP_LENGTHS_MS.iter().find(fits).unwrap_or(&STEP_LENGTHS_MS[STEP_LENGTHS_MS.len() - 1]) * 1_000_000;
-        let place = |time: u64| usize::try_from(time / length).expect("a run has few steps");
+        let place = |time: u64| usize::try_from(time / length).expect("a step's index fits in a usize");
         let mut steps = vec![Step::default(); place(stored.until) + 1];
         let mut times: Vec<Vec<u64>> = vec![Vec::new(); steps.len()];
         for op in &stored.ops {

@@ -101,7 +101,7 @@ impl Registry {
     }
 
     fn place(&self, name: &str) -> usize {
-        self.workers.binary_search_by(|worker| worker.name.as_str().cmp(name)).expect("clients know only these")
+        self.workers.binary_search_by(|worker| worker.name.as_str().cmp(name)).expect("clients only name workers that the model has")
     }
 
     fn ok(&self, effect: Effect) -> Answer {

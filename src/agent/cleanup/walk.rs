@@ -400,7 +400,7 @@ impl<'a> TreeDeleter<'a> {
             parent.left_in_skipped += left_inside;
             return Ok(());
         }
-        let directory = parent.directory.as_ref().expect("reopened above").as_fd();
+        let directory = parent.directory.as_ref().expect("the parent directory was reopened above").as_fd();
         let reason = match self.remove(directory, &name, FileType::Directory) {
             EntryRemovalOutcome::Gone => {
                 parent.pass.removed += 1;

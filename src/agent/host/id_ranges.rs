@@ -143,7 +143,7 @@ impl HostUidSpace {
 /// Returns a stable 32-bit hash of the text.
 pub(super) fn hash(text: &str) -> u32 {
     let hash = blake3::hash(text.as_bytes());
-    u32::from_le_bytes(hash.as_bytes()[..4].try_into().expect("four bytes"))
+    u32::from_le_bytes(hash.as_bytes()[..4].try_into().expect("a slice of four bytes converts to an array"))
 }
 
 pub(super) fn are_disjoint(one: &Range<u64>, other: &Range<u64>) -> bool {

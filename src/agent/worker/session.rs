@@ -274,7 +274,7 @@ impl SessionManager {
     async fn advance_incarnation(&self, floor: u64) -> Result<u64, FolderError> {
         let directory = Arc::clone(&self.workers.context().folder);
         let counted = tokio::task::spawn_blocking(move || directory.next_incarnation(floor)).await;
-        counted.expect("writing a number does not panic")
+        counted.expect("the task that stores the incarnation does not panic")
     }
 
     fn build_open_session_request(&self, incarnation: u64, execution_endpoint: String) -> v1::OpenSessionRequest {

@@ -233,7 +233,7 @@ impl WorkerTask {
         let record = record.clone();
         let saved = tokio::task::spawn_blocking(move || directory.save_worker(&local_name, &record)).await;
         failpoint::hit("agent.facts.after_sync");
-        saved.expect("writing a record does not panic")
+        saved.expect("the task that stores the worker's record does not panic")
     }
 
     fn queue_cleaning_run(&mut self, run_token: u64) {

@@ -15,7 +15,7 @@ use crate::pool_spec;
 
 /// Resolves a path relative to the repository root.
 pub(super) fn repo_path(path: &str) -> PathBuf {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
     Path::new(&package).join("../..").join(path)
 }
 

@@ -72,7 +72,7 @@ const FILES_WITH_HINTS: [&str; 2] = ["cluster/alerts.yml", "src/server/health/cl
 fn every_command_in_a_hint_exists() {
     let mut found = Vec::new();
     for path in FILES_WITH_HINTS {
-        let text = std::fs::read_to_string(repo_root().join(path)).expect("the file is there");
+        let text = std::fs::read_to_string(repo_root().join(path)).expect("the file exists in the repository");
         let commands: Vec<&str> = text.split('`').filter(|part| part.starts_with("remuda ")).collect();
         assert!(!commands.is_empty(), "{path} names no command");
         let wrong =

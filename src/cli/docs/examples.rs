@@ -78,7 +78,7 @@ fn load_example<E: std::fmt::Display>(
     required_settings: &str,
     load: impl Fn(&Sources) -> Result<(), E>,
 ) -> Result<(), String> {
-    let mut merged: Table = required_settings.parse().expect("these are TOML");
+    let mut merged: Table = required_settings.parse().expect("the required settings are valid TOML");
     merged.extend(table.clone());
     let file = tempfile::NamedTempFile::new().map_err(|error| error.to_string())?;
     std::fs::write(file.path(), merged.to_string()).map_err(|error| error.to_string())?;

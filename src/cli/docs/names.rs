@@ -134,7 +134,7 @@ fn every_check_of_the_cluster_is_explained() {
     let page = pages
         .iter()
         .find(|page| page.path == "docs/operations/troubleshooting.md")
-        .expect("there is a page on failures");
+        .expect("the troubleshooting page exists");
     let rows: Vec<&str> = page.text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     let missing = remuda_server::health::cluster::names().filter(|name| !rows.contains(name));
     assert_no_problems(&missing.map(|name| page.problem_at(1, format!("{name} has no row"))).collect::<Vec<_>>());

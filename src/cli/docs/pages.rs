@@ -45,7 +45,7 @@ impl Page {
 
 /// Returns the path of the repository root.
 pub(super) fn repo_root() -> PathBuf {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
     Path::new(&package).join("../..").canonicalize().expect("the package is in the repository")
 }
 

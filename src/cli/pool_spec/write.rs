@@ -69,7 +69,7 @@ fn has_hooks(spec: &PoolSpec) -> bool {
 
 fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     let mut message = empty_spec();
-    message.transcode_from(spec).expect("a spec is a message of its descriptor");
+    message.transcode_from(spec).expect("a PoolSpec matches its own descriptor");
     message
 }
 

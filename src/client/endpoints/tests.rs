@@ -5,7 +5,7 @@ use remuda_wire::token::AccessToken;
 use super::*;
 
 fn three_endpoints() -> Endpoints {
-    Endpoints::new(["a:1", "http://b:1", "c:1"]).expect("three good endpoints")
+    Endpoints::new(["a:1", "http://b:1", "c:1"]).expect("the three endpoints are valid")
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn a_sticky_set_stays_with_one_endpoint_until_that_fails() {
     let chosen = |after| set.choose_at(Purpose::Other, &[], Instant::now() + after).map(|(c, _)| c.url);
     let mut used = Vec::new();
     for _ in 0..3 {
-        let first = chosen(Duration::ZERO).expect("there are three");
+        let first = chosen(Duration::ZERO).expect("the set has an endpoint");
         set.urls().iter().for_each(|url| set.hint(url, 5));
         assert!((0..5).all(|_| chosen(limits::FAILED_ENDPOINT_COOLDOWN * 2).as_ref() == Some(&first)));
         set.failed(&first);
@@ -97,7 +97,7 @@ async fn chooses_each_endpoint_once() {
 async fn never_sends_a_token_unencrypted_to_another_machine() {
     let token = || Credentials::from_token(&AccessToken::new("ci".into(), [1; 32]));
     assert!(three_endpoints().with_token(token()).is_err());
-    let set = Endpoints::new(["127.0.0.1:1"]).and_then(|set| set.with_token(token())).expect("it stays here");
+    let set = Endpoints::new(["127.0.0.1:1"]).and_then(|set| set.with_token(token())).expect("a token may be sent to a loopback address");
     set.hint("a:1", 5);
     assert_eq!((set.urls().len(), set.leader()), (1, None));
     set.hint("127.0.0.1:2", 5);

@@ -437,7 +437,7 @@ mod tests {
         let sent = BootInstant::now();
         let held = leases.find(lease.worker(), lease.job()).expect("held");
         assert!(!held.apply_renewal(&granted(30), sent, sent));
-        let first = lease.status().held_until.expect("believed");
+        let first = lease.status().held_until.expect("a renewal sets held_until");
         assert!(!held.apply_renewal(&granted(10), sent, sent));
         assert_eq!(lease.status().held_until, Some(first));
         let due = held.renew_at.lock().left(sent);

@@ -23,7 +23,7 @@ fn names_in(directory: &Path, found: &mut Vec<String>) {
 
 #[test]
 fn lists_match_the_failpoints_in_the_code() {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
     for (directory, names) in [("server", SERVER), ("agent", AGENT)] {
         let mut found = Vec::new();
         names_in(&PathBuf::from(&package).with_file_name(directory), &mut found);

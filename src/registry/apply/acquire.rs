@@ -67,10 +67,10 @@ impl Entry<'_> {
             let mark = mark.filter(|_| count == 1);
             let mut grants = workers.iter().map(|worker| {
                 let epoch = self.grant(worker, holder_for_acquire(acquire, &spec, mark));
-                self.state.grant(worker, epoch).expect("it was granted a moment ago")
+                self.state.grant(worker, epoch).expect("the lease was just granted")
             });
             return Ok(match count {
-                1 => Outcome::Granted(grants.next().expect("one was chosen")),
+                1 => Outcome::Granted(grants.next().expect("one worker was granted")),
                 _ => Outcome::GrantedAll(grants.collect()),
             });
         }

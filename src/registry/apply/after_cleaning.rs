@@ -126,7 +126,7 @@ impl Entry<'_> {
             }
         };
         self.leave_cleaning(id, run_result, CleaningExit { step, to, result, audit });
-        let worker = self.state.workers.get(id).expect("it is there after a step");
+        let worker = self.state.workers.get(id).expect("a state transition does not remove the worker");
         if let WorkerState::Maintenance(maintenance) = &worker.state
             && maintenance.given_up == Some(NoRetryReason::Flapping)
         {

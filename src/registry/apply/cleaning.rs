@@ -125,7 +125,7 @@ impl Entry<'_> {
         let return_id = cleaning.return_id;
         let detail = TransitionDetail { audit: begin.audit, ..cleaning_event_detail(&cleaning) };
         self.transition_worker(id, step, WorkerState::Cleaning(Box::new(cleaning)), detail);
-        let worker = self.state.workers.get(id).expect("it was stepped a moment ago");
+        let worker = self.state.workers.get(id).expect("a state transition does not remove the worker");
         if worker.session.is_none() {
             self.mark_lost(id);
         }
@@ -179,7 +179,7 @@ impl Entry<'_> {
         report: Option<CleaningRunReport<'_>>,
     ) -> (&Cleaning, ClosedRunHash) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let cleaning = worker.cleaning().expect("only an open run is closed");
+        let cleaning = worker.cleaning().expect("a run is only closed while its worker is Cleaning");
         let row = RunRow {
             run: cleaning.run,
             attempt: cleaning.attempt,
@@ -227,7 +227,7 @@ impl Entry<'_> {
     ) {
         let spec = self.spec(id).clone();
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let cleaning = worker.cleaning().expect("only an open run fails");
+        let cleaning = worker.cleaning().expect("a run only fails while its worker is Cleaning");
         if cleaning.attempt >= spec.cleaning.attempts {
             self.finish_failed_cleaning(id, reason, run_result);
             return;
@@ -247,7 +247,7 @@ impl Entry<'_> {
     /// as a failed attempt.
     pub(super) fn restart_run_for_new_session(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let replaced = worker.cleaning().expect("only an open run is replaced").replaced + 1;
+        let replaced = worker.cleaning().expect("a run is only replaced while its worker is Cleaning").replaced + 1;
         let run_result = CleaningRunResult::without_report(Verdict::Replaced);
         if replaced >= crate::limits::REPLACEMENTS_MAX {
             self.handle_failed_cleaning_run(id, MaintenanceReason::CleaningTimedOut, run_result);

@@ -36,7 +36,7 @@ pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
     }
     let marks: Vec<Revision> = state.marks.iter().map(|(mark, _)| *mark).collect();
     for mark in marks {
-        let mark = state.marks.edit(&mark).expect("it was listed a moment ago");
+        let mark = state.marks.edit(&mark).expect("the key was just listed from this table");
         mark.reports.retain(|replica, _| voters.contains(replica));
     }
     state.edit_cluster_state().voters = voters;
@@ -73,7 +73,7 @@ impl Entry<'_> {
         if self.state.marks.len() > limits::DIGEST_MARKS_MAX {
             let diverged = self.state.group().diverged;
             let oldest = self.state.marks.iter().map(|(mark, _)| *mark).find(|mark| Some(*mark) != diverged);
-            self.state.marks.remove(&oldest.expect("there are more marks than one"));
+            self.state.marks.remove(&oldest.expect("there is more than one digest mark"));
         }
         true
     }
@@ -90,7 +90,7 @@ impl Entry<'_> {
         let Some(settled) = wanted.map(|mark| mark.agreed) else {
             return Err(Refusal::DigestNotWanted { mark: revision });
         };
-        let mark = self.state.marks.edit(&revision).expect("it was found a moment ago");
+        let mark = self.state.marks.edit(&revision).expect("the row was just found in this table");
         mark.reports.insert(replica, digest);
         if let Some(agreed) = settled {
             if digest != agreed {

@@ -59,7 +59,7 @@ impl Entry<'_> {
                 self.count_dirty_worker(id, key.as_ref());
             }
         }
-        let failures = self.state.workers.get(id).expect("a lease's end removes no row").failures();
+        let failures = self.state.workers.get(id).expect("ending a lease does not remove the worker").failures();
         // A quarantined worker is never leased, so this lease must have caused the quarantine.
         if failures.quarantined {
             let jobs = failures.failed_jobs.causes();
@@ -95,7 +95,7 @@ impl Entry<'_> {
     ) -> bool {
         let ReturnResult::Failed(reason) = result else { return false };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let generation = worker.cleaning().expect("a return ends with a run").generation;
+        let generation = worker.cleaning().expect("a return only ends while its worker is Cleaning").generation;
         let spec = self.state.settings(&id.pool, generation).expect("the settings of open runs are kept");
         job_left_residue(reason, &spec.plan, receipt)
     }

@@ -191,7 +191,7 @@ impl Entry<'_> {
             };
             leases.push((worker.clone(), self.grant(worker, holder)));
         }
-        let (worker, epoch) = leases.first().expect("a waiter wants one worker at least").clone();
+        let (worker, epoch) = leases.first().expect("a queued request wants at least one worker").clone();
         if let Some(request) = &waiter.request {
             if several {
                 self.update_outcome(request, Record::GrantedAll { leases }, self.now() + limits::REQUEST_LINGER);

@@ -46,7 +46,7 @@ impl Entry<'_> {
             self.emit_worker_note(id, Note::LabelsChanged { before });
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let lease = worker.lease().expect("only a lease is ended");
+        let lease = worker.lease().expect("a lease is only ended while its worker has one");
         let holder_may_be_active = match cause {
             Cause::Returned => false,
             // A holder that could have renewed its lease but did not is dead, paused or cut off.

@@ -44,7 +44,7 @@ impl Entry<'_> {
             return Err(stale_lease_refusal(worker, *epoch, secret));
         };
         if lease.interrupted {
-            let deadline = worker.lease_ends_at().expect("a lease has an end");
+            let deadline = worker.lease_ends_at().expect("a leased worker has a lease deadline");
             return Err(Refusal::Interrupted { worker: id.clone(), epoch: *epoch, deadline });
         }
         let asked = ttl.map(|ttl| ttl.max(bounds::LEASE_TTL_MIN).min(bounds::LEASE_TTL_MAX));
@@ -116,7 +116,7 @@ impl Entry<'_> {
         let ended_job = self.ended_job(id, cause, &end);
         self.begin_handover(id, cause);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let lease = worker.lease().expect("only a lease is ended");
+        let lease = worker.lease().expect("a lease is only ended while its worker has one");
         let epoch = lease.epoch;
         let job = lease.job.clone();
         let secret = lease.secret;

@@ -144,7 +144,7 @@ impl Entry<'_> {
         let first = self.state.first_generation();
         let pools: Vec<PoolId> = self.state.pools.iter().map(|(id, _)| id.clone()).collect();
         for pool in pools {
-            self.state.pools.edit(&pool).expect("it was listed a moment ago").generation = first;
+            self.state.pools.edit(&pool).expect("the key was just listed from this table").generation = first;
         }
         let workers: Vec<WorkerId> = self.state.workers.iter().map(|(id, _)| id.clone()).collect();
         for worker in workers {

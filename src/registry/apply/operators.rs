@@ -53,7 +53,7 @@ impl Entry<'_> {
         let audit = AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() };
         self.state.change_worker(id, |worker| worker.generation += 1);
         self.execute_operation(id, operation, audit);
-        let worker = self.state.workers.get(id).expect("no operation removes a row");
+        let worker = self.state.workers.get(id).expect("an operator action does not remove the worker");
         let generation = worker.generation;
         let state = worker.state.kind();
         Ok(Outcome::Operated { worker: id.clone(), generation, state })

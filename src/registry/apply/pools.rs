@@ -108,7 +108,7 @@ impl Entry<'_> {
         if self.state.index.pools.get(id).is_some_and(|index| index.frozen.contains_key(&old)) {
             self.state.frozen.put((id.clone(), old), before.clone());
         }
-        let pool = self.state.pools.edit(id).expect("it was found a moment ago");
+        let pool = self.state.pools.edit(id).expect("the row was just found in this table");
         pool.generation += 1;
         pool.policy_changes += u32::from(before.placement.policy != spec.placement.policy);
         pool.spec = Arc::new(spec.clone());
@@ -179,7 +179,7 @@ impl Entry<'_> {
         let index = self.state.index.pools.get(id).expect("every pool has an index");
         if index.waiting == 0 && index.job_keys == 0 && index.counts.iter().sum::<u64>() == 0 {
             let pool = self.state.remove_pool(id);
-            let actor = pool.closed.expect("only a closed pool is emptied");
+            let actor = pool.closed.expect("a pool is only removed after it was closed");
             self.emit_event(EventKind::PoolDeleted { pool: id.clone(), actor });
         }
     }

@@ -144,7 +144,7 @@ impl Entry<'_> {
                 self.begin_cleaning(id, Step::Register, Cause::Joined, CleaningStartDetails::default());
             }
         }
-        Ok(self.state.workers.get(id).expect("it was presented a moment ago").state.kind())
+        Ok(self.state.workers.get(id).expect("the worker was just registered").state.kind())
     }
 
     /// Attaches the agent's Retired worker to the session, so that the agent can acknowledge the retirement.
@@ -249,7 +249,7 @@ impl Entry<'_> {
     /// Ends the leases that were restored from a backup and whose workers the agent no longer reports.
     pub(super) fn end_unreported_leases(&mut self, awaited: &[WorkerId]) {
         for id in awaited {
-            let worker = self.state.workers.get(id).expect("a session removes no row");
+            let worker = self.state.workers.get(id).expect("opening a session does not remove a worker");
             if worker.agent_silent() {
                 self.end_lease(id, Cause::Reconnected, LeaseEndDetails::default());
             }
@@ -259,7 +259,7 @@ impl Entry<'_> {
     /// Reconciles a worker's lease with the report of its reconnected agent, which may say that the job is gone.
     fn reattach_lease(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, was_silent: bool) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let lease = worker.lease().expect("the caller has seen that it is Busy");
+        let lease = worker.lease().expect("the caller has checked that the worker is Busy");
         let epoch: Token = lease.epoch;
         let interrupted: bool = lease.interrupted;
         let deadline = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
@@ -279,7 +279,7 @@ impl Entry<'_> {
                 lease.interrupted = true;
                 lease.deadline = deadline;
             }
-            worker.lease_ends_at().expect("a lease has an end")
+            worker.lease_ends_at().expect("a leased worker has a lease deadline")
         });
         self.emit_worker_note(id, Note::JobInterrupted { epoch, deadline });
     }

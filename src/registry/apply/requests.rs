@@ -211,7 +211,7 @@ impl State {
         let request = id.clone();
         match row.record.clone() {
             Record::Waiting { waiter } => {
-                let waiting = self.waiters.get(&waiter).expect("a row waits only while its waiter does");
+                let waiting = self.waiters.get(&waiter).expect("a request that is recorded as waiting is in the queue");
                 Ok(Outcome::Queued { waiter, expires_at: waiting.expires_at })
             }
             Record::Granted { worker, epoch } => self.live_grant(worker, epoch).map(Outcome::Granted),

@@ -42,7 +42,7 @@ impl Entry<'_> {
         let workers = self.state.workers.range(first..).take_while(|(id, _)| id.pool == *pool);
         let workers: Vec<_> = workers.take(limits::ROOT_RECHECKS_MAX).map(|(id, _)| id.clone()).collect();
         for id in &workers {
-            match &self.state.workers.get(id).expect("it was listed a moment ago").state {
+            match &self.state.workers.get(id).expect("the key was just listed from this table").state {
                 WorkerState::Maintenance(maintenance)
                     if maintenance.lost_at.is_none() && Some(&maintenance.reason) == failed.as_ref() =>
                 {

@@ -260,7 +260,7 @@ impl Entry<'_> {
     }
 
     pub(super) fn state_change_outcome(&self, id: &WorkerId) -> Outcome {
-        let worker = self.state.workers.get(id).expect("the caller has moved the worker");
+        let worker = self.state.workers.get(id).expect("the caller has just changed the worker's state");
         Outcome::Moved { worker: id.clone(), to: worker.state.kind() }
     }
 }

@@ -120,7 +120,7 @@ impl Entry<'_> {
             return;
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let lease = worker.lease().expect("only a lease is ended");
+        let lease = worker.lease().expect("a lease is only ended while its worker has one");
         let sharing = &self.spec(id).placement.sharing;
         let is_usual = job_finished && !sharing.makes_way(&lease.job_labels);
         let ended = LeaseUsage { took: self.moment.since(lease.granted), made_way: worker.is_making_way(), is_usual };

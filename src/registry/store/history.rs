@@ -177,7 +177,7 @@ impl HistoryRows {
         self.digest_delta = self.digest_delta.wrapping_sub(before).wrapping_add(hash);
         metadata.hash = hash.to_le_bytes();
         metadata.runs.push(last);
-        let place = metadata.adjusted_trim_key(trim_key(row).expect("it has ended"));
+        let place = metadata.adjusted_trim_key(trim_key(row).expect("the row belongs to a return that has ended"));
         self.failed_jobs += usize::from(place.0 == RetentionPriority::JobFailed);
         self.ended.insert(place, metadata);
     }
@@ -378,7 +378,7 @@ impl HistoryRows {
             && let Some(entry) = self.next_return_to_trim(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {
             let ReturnMetadata { worker, hash, runs, job, .. } =
-                self.ended.remove(&entry).expect("it was there a moment ago");
+                self.ended.remove(&entry).expect("the entry was just found in this collection");
             oldest[entry.0 as usize] = self.ended_returns(entry.0).next();
             self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
             if job != [0; 16] {

@@ -285,7 +285,7 @@ impl Index {
             }
             pool.idle = idle.into_iter().collect();
             for (class, free) in free {
-                pool.classes.get_mut(&class).expect("it was there a moment ago").free = free.into_iter().collect();
+                pool.classes.get_mut(&class).expect("the entry was just found in this collection").free = free.into_iter().collect();
             }
         }
         self.admissions = admissions.into_iter().collect();
@@ -354,7 +354,7 @@ impl Index {
         if !queue.waiters.is_empty() {
             return;
         }
-        let queue = pool.wait_queues.remove(&key).expect("it was there a moment ago");
+        let queue = pool.wait_queues.remove(&key).expect("the entry was just found in this collection");
         for number in queue.classes {
             let class = pool.classes.get_mut(&number).expect("a queue lists only classes that exist");
             class.wait_keys.remove(&key);
@@ -391,7 +391,7 @@ impl PoolIndex {
     fn remove_failure_keys(&mut self, id: &WorkerId, keys: &FailureIndexKeys) {
         for strike in keys.strikes.iter() {
             let slots = self.strikes.get_mut(&strike.cause).expect("every strike is counted");
-            let workers = slots.get_mut(&breaker_time_slot(strike.at)).expect("in its slot");
+            let workers = slots.get_mut(&breaker_time_slot(strike.at)).expect("every strike is listed in its time slot");
             *workers -= 1;
             if *workers == 0 {
                 slots.remove(&breaker_time_slot(strike.at));

@@ -118,7 +118,7 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
             return at;
         }
         self.slots.push(Some(slot));
-        u32::try_from(self.slots.len() - 1).expect("more rows than fit into any memory")
+        u32::try_from(self.slots.len() - 1).expect("the number of rows fits in a u32")
     }
 
     /// Removes and returns the row in a slot.

@@ -235,11 +235,11 @@ impl State {
 
     /// Returns the row of cluster-wide state.
     pub fn group(&self) -> &ClusterState {
-        self.group.get(&()).expect("the group's row always exists")
+        self.group.get(&()).expect("the row of cluster-wide state always exists")
     }
 
     pub(crate) fn edit_cluster_state(&mut self) -> &mut ClusterState {
-        self.group.edit(&()).expect("the group's row always exists")
+        self.group.edit(&()).expect("the row of cluster-wide state always exists")
     }
 
     /// Issues the next fencing token from the cluster's counter.
@@ -296,7 +296,7 @@ impl State {
         self.index.add_worker_to_agent(&worker.agent, &id);
         let end = deadline(&worker).unwrap_or(LogTime::MAX);
         self.workers.put(id.clone(), worker);
-        let slot = self.workers.find(&id).expect("it was put a moment ago");
+        let slot = self.workers.find(&id).expect("the row was just inserted");
         self.deadlines.set(slot, || id.clone(), end, self.log_time());
         self.reindex_worker(&id, None, Some(after));
         self.update_sharing_index_for_worker(&id, None);
@@ -321,7 +321,7 @@ impl State {
     pub(crate) fn remove_worker(&mut self, id: &WorkerId) {
         let slot = self.workers.find(id).expect("only workers that exist are removed");
         self.deadlines.set(slot, || id.clone(), LogTime::MAX, self.log_time());
-        let worker = self.workers.remove(id).expect("it was there a moment ago");
+        let worker = self.workers.remove(id).expect("the entry was just found in this collection");
         self.cold.put_evidence(&mut self.pending, id, None);
         self.index.remove_worker_from_agent(&worker.agent, id);
         self.reindex_worker(id, Some(WorkerIndexKeys::from_worker(&worker)), None);
@@ -478,7 +478,7 @@ impl State {
                 client.extend_expiry(row.lives_until);
             });
             // Share one allocation of the client ID among all its requests.
-            *client = self.clients.stored_key(client).expect("it was changed a moment ago").clone();
+            *client = self.clients.stored_key(client).expect("the client's row was just updated").clone();
         }
         self.outcomes.add(self.client_slot_of(&id), id, row, self.log_time());
     }
@@ -516,7 +516,7 @@ impl State {
             self.clients.put(id.clone(), ClientRow::default());
             self.index.client_ends.insert((ClientRow::default().lives_until, id.clone()));
         }
-        let row = self.clients.edit(id).expect("it was put a moment ago");
+        let row = self.clients.edit(id).expect("the row was just inserted");
         let before = row.lives_until;
         change(row);
         if row.lives_until != before {
@@ -585,7 +585,7 @@ impl State {
 
     pub(crate) fn set_grants_pending(&mut self, id: &PoolId, pending: bool) {
         if self.pools.get(id).is_some_and(|pool| pool.grants_pending != pending) {
-            self.pools.edit(id).expect("it was found a moment ago").grants_pending = pending;
+            self.pools.edit(id).expect("the row was just found in this table").grants_pending = pending;
             if pending {
                 self.index.pending_grants.insert(id.clone())
             } else {

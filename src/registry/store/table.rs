@@ -104,7 +104,7 @@ impl<K: RowKey, V: Serialize> Table<K, V> {
     }
 
     fn value(&self, at: u32) -> &V {
-        &self.slots.get(at).expect("only slots with a row are named").value
+        &self.slots.get(at).expect("the index only refers to occupied slots").value
     }
 
     /// Inserts or replaces a row.
@@ -226,7 +226,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
     fn remove(&mut self, key: &K) -> Option<V> {
         let at = self.find(key)?;
         let place = self.places.find_entry(SlotRef::widen_hash(self.hash(key)), |place| place.at == at);
-        place.expect("each row has a place").remove();
+        place.expect("every row has an entry in the hash index").remove();
         self.slots.remove(at)
     }
 

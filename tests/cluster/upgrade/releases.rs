@@ -12,8 +12,8 @@ pub(super) struct Release {
 }
 
 fn root() -> PathBuf {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
-    Path::new(&package).parent().expect("the package is a folder of the workspace").to_owned()
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
+    Path::new(&package).parent().expect("the package is a directory of the workspace").to_owned()
 }
 
 /// Returns all earlier releases, oldest first.

@@ -36,7 +36,7 @@ impl World {
         for waiter in unattended {
             self.propose(Request::unmarked(Command::DropWaiter { waiter }), Requester::None);
         }
-        let leader = self.cluster.leader.as_ref().expect("it was there a moment ago");
+        let leader = self.cluster.leader.as_ref().expect("the entry was just found in this collection");
         if leader.cut {
             return;
         }

@@ -15,7 +15,7 @@ impl Random {
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
         let drawn = self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33;
-        usize::try_from(drawn).expect("31 bits") % bound
+        usize::try_from(drawn).expect("a 31-bit number fits in a usize") % bound
     }
 }
 

@@ -105,8 +105,8 @@ pub(super) fn render_page() -> String {
 /// Returns the reference table row for a pool's `name` key, which is not a field of the `PoolSpec` message and so needs
 /// a row of its own.
 fn pool_name_row() -> [String; 4] {
-    let request = API_DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("pools can be created");
-    let field = request.get_field_by_name("pool_id").expect("a pool has an id");
+    let request = API_DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("the descriptors contain CreatePoolRequest");
+    let field = request.get_field_by_name("pool_id").expect("CreatePoolRequest has the field pool_id");
     [inline_code("name"), "string".to_owned(), "required".to_owned(), to_markdown_sentence(&field_comment(&field))]
 }
 
@@ -198,7 +198,7 @@ fn default_values() -> DefaultValues {
 fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     let descriptor = API_DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut message = DynamicMessage::new(descriptor);
-    message.transcode_from(spec).expect("a spec is a message of its descriptor");
+    message.transcode_from(spec).expect("a PoolSpec matches its own descriptor");
     message
 }
 

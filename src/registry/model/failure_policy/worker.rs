@@ -69,7 +69,7 @@ impl Worker {
 
     /// Adds the job of the current lease to the worker's streak of failures.
     pub(crate) fn record_failed_job(&mut self, rules: &FaultRules, now: LogTime) {
-        let lease = self.lease().expect("a job ends before its lease");
+        let lease = self.lease().expect("the worker still has its lease when the job's end is recorded");
         let name = rules.key_of(&lease.job_labels).unwrap_or(&lease.job.0).clone();
         self.edit_rare_fields(|rare| rare.failures.failed_jobs.add_strike(name, now, rules.window));
     }
@@ -88,7 +88,7 @@ impl Worker {
         if self.retries == 0 && self.rare.is_none() {
             return;
         }
-        let cleaning = self.cleaning().expect("only an open run is accepted");
+        let cleaning = self.cleaning().expect("a run is only accepted while its worker is Cleaning");
         let proven = cleaning.epoch.is_some() && cleaning.outcome == Some(JobOutcome::Success);
         let left = match (self.failures().probation, proven) {
             (0, false) if self.retries > 0 => rules.probation,
@@ -113,7 +113,7 @@ impl Worker {
         rules: &MaintenanceRules,
         now: LogTime,
     ) {
-        let cleaning = self.cleaning().expect("it fails in a cleaning");
+        let cleaning = self.cleaning().expect("a cleaning only fails while its worker is Cleaning");
         if self.broken || cleaning.cause == Cause::Retry || rules.flaps == 0 {
             return;
         }

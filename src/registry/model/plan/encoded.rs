@@ -94,7 +94,7 @@ impl EncodedReceipt {
 
     /// Decodes the cleaning receipt into an owned value.
     pub fn decode(&self) -> Receipt {
-        read(&mut self.bytes()).expect("the bytes are those of a receipt")
+        read(&mut self.bytes()).expect("the bytes were validated as a receipt")
     }
 
     /// Returns the cleaning receipt's digest, which distinguishes different reports for the same run.
@@ -108,7 +108,7 @@ impl EncodedReceipt {
     }
 
     fn of(bytes: &[u8]) -> Self {
-        Self::read(&mut &*bytes, bytes.into()).expect("the bytes are those of a receipt")
+        Self::read(&mut &*bytes, bytes.into()).expect("the bytes were validated as a receipt")
     }
 }
 

@@ -81,7 +81,7 @@ impl FairShareIndex {
             self.has.remove(&party);
         }
         for key in queues_of(&self.lines, &party) {
-            let lanes = self.lanes.get_mut(key).expect("every line has a lane");
+            let lanes = self.lanes.get_mut(key).expect("every queue key has an entry in the sharing index");
             lanes[usize::from(party.makes_way)].adjust_lease_count(&party.team, worker, delta);
         }
         !counters.is_empty()
@@ -94,7 +94,7 @@ impl FairShareIndex {
         let key = (waiter.key.clone(), count);
         self.lanes.entry(key.clone()).or_default();
         self.update_preempting_waiter(waiter, count, insert);
-        let lanes = self.lanes.get_mut(&key).expect("it was there a moment ago");
+        let lanes = self.lanes.get_mut(&key).expect("the entry was just found in this collection");
         let has = |_: &Team, scope: &WorkerScope| workers_held(self.has.get(&party), pool, scope);
         let (before, after) =
             lanes[usize::from(party.makes_way)].update_waiter(&party.team, &counters, waiter, insert, &has);
@@ -150,7 +150,7 @@ impl FairShareIndex {
             return;
         }
         let preemptors =
-            &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every waiter has a lane")[0].preemptors;
+            &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every queued request has an entry in the sharing index")[0].preemptors;
         if insert {
             preemptors.insert(&(), &counters, (waiter.queued_at, waiter.id));
         } else {
@@ -285,7 +285,7 @@ impl FairShareIndex {
             workers_held(self.has.get(&TeamJobGroup { makes_way, team: team.clone() }), pool, scope)
         };
         for key in &open {
-            self.lanes.get_mut(*key).expect("every queue has lanes")[usize::from(makes_way)]
+            self.lanes.get_mut(*key).expect("every queue has an entry in the sharing index")[usize::from(makes_way)]
                 .ensure_sorted(&scope, &has);
         }
         let late_before = if is_fair && !makes_way { late_before } else { LogTime(0) };

@@ -96,7 +96,7 @@ impl SortedTeams {
     }
 
     fn remove(&mut self, team: &Team, line: TeamLine) -> u64 {
-        let workers_held = self.has.remove(team).expect("an order has every line");
+        let workers_held = self.has.remove(team).expect("the ordering contains every team that has a queue");
         self.turns.remove(&Self::sort_key(workers_held, team, line));
         workers_held
     }
@@ -160,7 +160,7 @@ impl WaitersByTeam {
 
     /// Updates the cached orders of the waiting teams after one of them has gained or lost a worker with these labels.
     pub(super) fn adjust_lease_count(&mut self, team: &Team, worker: &Labels, delta: i64) {
-        let line = *self.lines.get(team).expect("the caller has found the line");
+        let line = *self.lines.get(team).expect("the caller has found the team's queue");
         for order in &mut self.orders.0 {
             if order.scope.as_ref().is_some_and(|selector| selector.matches(worker)) {
                 let workers_held = order.remove(team, line);
@@ -206,7 +206,7 @@ impl WaitersByTeam {
         {
             return Some(turn);
         }
-        let order = self.orders.0.iter().find(|order| order.scope == *search.scope).expect("the caller has sorted");
+        let order = self.orders.0.iter().find(|order| order.scope == *search.scope).expect("the caller has built the ordering for this scope");
         let in_time = order.turns.iter().map(|(workers_held, standing, place, team)| {
             (FairShareRank { makes_way, in_time: true, has: *workers_held, standing: *standing, place: *place }, team)
         });

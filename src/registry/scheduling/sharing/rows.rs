@@ -79,13 +79,13 @@ impl State {
 
     /// Sets or clears the queued request for which a worker is being freed.
     pub(crate) fn set_preempted_for(&mut self, id: &WorkerId, to: Option<WaiterId>) {
-        let share = self.index.shares.get_mut(&id.pool).expect("the caller has found the pool shared");
+        let share = self.index.shares.get_mut(&id.pool).expect("the caller has checked that the pool is shared");
         if self.asked.get(id).copied() != to {
             let before = self.asked.remove(id);
             for (waiter, insert) in [(before, false), (to, true)] {
                 let Some(waiter) = waiter else { continue };
                 let count = self.counts.get(&waiter).copied().unwrap_or(1);
-                let row = self.waiters.get(&waiter).expect("workers are on their way only to those who wait");
+                let row = self.waiters.get(&waiter).expect("workers are only preempted for queued requests");
                 share.update_promised_worker((row, count), &id.name, insert);
             }
             to.into_iter().for_each(|waiter| self.asked.put(id.clone(), waiter));
@@ -103,7 +103,7 @@ impl State {
         }
         let count = self.requested_worker_count(id);
         let waiter = self.waiters.get(&id).expect("the caller has found the waiter");
-        let share = self.index.shares.get_mut(pool).expect("it was there a moment ago");
+        let share = self.index.shares.get_mut(pool).expect("the entry was just found in this collection");
         let (before, after) = share.update_waiter(&self.index.pools[pool], waiter, count, insert);
         if share.several > 0 || count > 1 {
             self.pools_to_serve.insert(pool.clone());

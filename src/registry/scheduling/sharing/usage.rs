@@ -72,7 +72,7 @@ impl State {
             self.usage.put(key.clone(), Usage::default());
         }
         let now = self.log_time();
-        let usage = self.usage.edit(&key).expect("it was there a moment ago");
+        let usage = self.usage.edit(&key).expect("the entry was just found in this collection");
         usage.leases += 1;
         usage.worker_time = usage.worker_time.plus(ended.took);
         usage.made_way += u64::from(ended.made_way);
@@ -94,7 +94,7 @@ impl State {
         let key = (pool.clone(), Team::from(OTHER_TEAMS));
         let mut others = self.usage.get(&key).copied().unwrap_or_default();
         for (_, team) in teams.into_iter().take(limits::TEAMS_PER_POOL_MAX / 10) {
-            let usage = self.usage.remove(&(pool.clone(), team)).expect("it was listed a moment ago");
+            let usage = self.usage.remove(&(pool.clone(), team)).expect("the key was just listed from this table");
             others.add(&usage);
         }
         self.usage.put(key, others);

@@ -159,7 +159,7 @@ impl PoolRows<'_> {
                     && self.requested_worker_count(other) == self.requested_worker_count(waiter)
                     && is_same_party(&other.job_labels)
             };
-            let first = self.waiters.iter().find(is_in_line).expect("it is in its own line");
+            let first = self.waiters.iter().find(is_in_line).expect("a queued request is in its own team's queue");
             let since = self.state.since.get(&first.id).copied();
             let place = (waiter.rank, waiter.id);
             let stood = since.unwrap_or_default().max(first.queued_at);

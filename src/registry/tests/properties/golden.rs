@@ -28,7 +28,7 @@ const COMMANDS_MAX: usize = 10_000;
 const VOTERS_PREFIX: &str = "voters:";
 
 fn package() -> PathBuf {
-    std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is").into()
+    std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test").into()
 }
 
 fn golden_dir() -> PathBuf {
@@ -43,7 +43,7 @@ fn is_released(version: &str) -> bool {
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes all text");
+        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
         text
     })
 }
@@ -75,7 +75,7 @@ fn replay(log: &[(u64, u64, Content)]) -> Result<String, String> {
     for (revision, term, content) in log {
         content.apply(&mut state, *revision, *term).map_err(|error| format!("revision {revision}: {error}"))?;
         writeln!(text, "{revision} {term} {} {}", state.digest(), format_content(content))
-            .expect("a string takes all text");
+            .expect("writing to a String cannot fail");
     }
     state.check()?;
     Ok(text)

@@ -24,7 +24,7 @@ use script::Script;
 
 /// Returns the paths of all scripts, sorted.
 fn scripts() -> Vec<PathBuf> {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo, or .ci/test, says where the package is");
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
     let root = Path::new(&package).join("testscripts");
     let entries = |directory: &Path| {
         let entries = fs::read_dir(directory).expect("the directory of scripts can be read");

@@ -95,7 +95,7 @@ impl Tail {
         }
         let from = last.map_or(0, |id| id.index + 1).max(self.start);
         while self.entries.back().is_some_and(|entry| entry.log_id.index >= from) {
-            let entry = self.entries.pop_back().expect("the loop's condition found it");
+            let entry = self.entries.pop_back().expect("the loop's condition found a last entry");
             self.bytes -= entry_size(&entry);
         }
         self.first = self.first.min(from);

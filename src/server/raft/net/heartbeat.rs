@@ -65,7 +65,7 @@ impl HeartbeatStream {
             let responses = client.append(ReceiverStream::new(sent)).await.map_err(|status| refused(&status))?;
             open = Some(OpenStream { requests, responses: responses.into_inner() });
         }
-        let mut open = open.expect("it was opened above");
+        let mut open = open.expect("the stream was opened above");
         let Some(response) = open.responses.message().await.map_err(|status| refused(&status))? else {
             return Ok(None);
         };

@@ -196,7 +196,7 @@ impl PreviousCluster {
         let client = replica.client.clone();
         let member = Member { peer, client, store_id: self.directory.identity().store };
         let membership = Membership::new(vec![[replica.id].into()], BTreeMap::from([(replica.id, member)]));
-        let membership = membership.expect("its only voter is a member");
+        let membership = membership.expect("a membership whose only voter is a member is valid");
         self.record.last_applied = Some(last);
         self.record.membership = StoredMembership::new(Some(last), membership);
         write_rows(&self.database, &mut self.state, &mut self.record)?;

@@ -192,7 +192,7 @@ fn tar_header(name: &str, length: u64) -> io::Result<[u8; BLOCK_BYTES]> {
 
 /// Returns the number of padding bytes after a file of `length` bytes.
 fn padding_bytes(length: u64) -> usize {
-    let over = usize::try_from(length % BLOCK_BYTES as u64).expect("less than a block");
+    let over = usize::try_from(length % BLOCK_BYTES as u64).expect("a remainder below the block size fits in a usize");
     (BLOCK_BYTES - over) % BLOCK_BYTES
 }
 

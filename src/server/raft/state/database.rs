@@ -72,7 +72,7 @@ impl Database {
 
     /// Returns the underlying RocksDB handle.
     pub fn db(&self) -> &DB {
-        self.db.as_ref().expect("taken only by drop")
+        self.db.as_ref().expect("the database is only taken when it is dropped")
     }
 
     /// Returns the database's directory.

@@ -77,7 +77,7 @@ impl Manifest {
 
     /// Encodes the manifest as JSON.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec_pretty(self).expect("a manifest is plain data")
+        serde_json::to_vec_pretty(self).expect("a manifest can be serialized as JSON")
     }
 
     /// Decodes a manifest from JSON.

@@ -114,7 +114,7 @@ async fn a_damaged_snapshot_is_refused_and_another_is_sent() {
     let due = |own: &remuda_wire::raft::v1::StatusResponse| own.applied >= own.snapshot + 100;
     eventually("the last snapshot that is due is built", || !due(&node.status().own)).await;
     let committed = commit(&node, Command::Tick).await;
-    let damaged = node.shared().newest.lock().clone().expect("it has one");
+    let damaged = node.shared().newest.lock().clone().expect("the list has exactly one candidate");
     damage(&damaged);
     cluster.start(&[behind]).await;
     cluster.wait_for_agreement(committed.revision).await;
