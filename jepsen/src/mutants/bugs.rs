@@ -61,9 +61,9 @@ mod tests {
 
     #[test]
     fn every_bug_has_a_row_in_the_docs() {
-        let page = read("docs/development/testing.md");
+        let page = read("jepsen/README.md");
         let names = BUGS.iter().map(|bug| &bug.name).filter(|name| *name != NO_BUG);
         let missing: Vec<_> = names.filter(|name| !page.contains(&format!("| `{name}` |"))).collect();
-        assert!(missing.is_empty(), "docs/development/testing.md lacks {missing:?}");
+        assert!(missing.is_empty(), "jepsen/README.md lacks {missing:?}");
     }
 }

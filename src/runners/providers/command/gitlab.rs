@@ -56,7 +56,7 @@ impl GitlabRunner {
         let shell_limitation = Limitation {
             name: "images",
             detail: "the shell executor fails jobs with `image:` and does not start `services:`".to_owned(),
-            remedy: "use the driver for GitLab's custom executor, which is described in docs/guides/gitlab.md",
+            remedy: "use the driver for GitLab's custom executor, which is described in docs/guides/ci.md#gitlab",
         };
         RunnerProgram {
             server: self.server.as_ref().map(|(_, url)| url.to_string()).unwrap_or_default(),
