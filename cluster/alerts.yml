@@ -9,7 +9,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Nothing can be leased or returned. `remuda cluster status` names the replicas to start.
+          summary: The cluster has no leader, so nothing can be leased or returned. Run `remuda cluster status` to see which replicas to start.
 
       # Fires for a cluster that had metrics during the last day and has none now. After that day, the alert keeps itself firing for
       # as long as Prometheus still has targets for the cluster. `absent` alone would not fire while another cluster has metrics.
@@ -26,7 +26,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
+          summary: Prometheus cannot scrape any replica. Run `remuda cluster status --check` to see whether the cluster works.
 
       # Only the leader reports this metric. The delay allows for a replica restart, which takes less than a minute.
       - alert: RemudaUnhealthy
@@ -35,7 +35,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.check }} failed. `remuda cluster status --check` says what helps.'
+          summary: 'The health check {{ $labels.check }} is failing. Run `remuda cluster status --check` for the remedy.'
 
       # The metric disappears briefly when the leader changes. This rule and some below use the last value, so that such a gap does
       # not reset the `for` timer.
@@ -45,7 +45,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.check }} warns. `remuda cluster status` says what helps.'
+          summary: 'The health check {{ $labels.check }} reports a warning. Run `remuda cluster status` for the remedy.'
 
       - alert: RemudaHealthUnknown
         expr: |
@@ -55,7 +55,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The leader alone reports what is wrong, and Prometheus does not reach it. Let it scrape every replica.
+          summary: Prometheus cannot scrape the leader, which is the only replica that reports health checks. Configure it to scrape every replica.
 
       # Every replica reports all pools. The workers are retried every minute, so a short outage ends before this fires.
       - alert: RemudaPoolOutage
@@ -64,7 +64,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'Most workers of {{ $labels.pool }} fail the same check. `remuda needs` names it.'
+          summary: 'Most workers of {{ $labels.pool }} fail the same check. Run `remuda needs` to see which.'
 
       - alert: RemudaWorkersInMaintenance
         expr: max by (job, namespace, pool) (last_over_time(remuda_workers{state="MAINTENANCE"}[5m])) > 0
@@ -72,7 +72,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'Workers of {{ $labels.pool }} wait for a repair. `remuda worker list --state maintenance` names them.'
+          summary: 'Workers of {{ $labels.pool }} are in Maintenance and need repair. List them with `remuda worker list --state maintenance`.'
 
       # This rule uses the replicas' metrics, because an agent's own metrics disappear with its host.
       - alert: RemudaWorkersLost
@@ -81,7 +81,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'Agents of workers of {{ $labels.pool }} do not answer. `remuda worker list --state lost` names them.'
+          summary: 'Workers of {{ $labels.pool }} are Lost because their agents do not respond. List them with `remuda worker list --state lost`.'
 
       - alert: RemudaPoolTooSmall
         expr: max by (job, namespace, pool) (last_over_time(remuda_queue_length[5m])) > 0
@@ -89,7 +89,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'For half an hour jobs have been waiting for workers of {{ $labels.pool }}.'
+          summary: 'Jobs have been waiting for workers of {{ $labels.pool }} for 30 minutes.'
 
       # The heartbeat age stays 0 until the agent first reaches a replica, so this rule also checks the session count.
       - alert: RemudaAgentSilent
@@ -98,4 +98,4 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The agent reaches no replica. Its log says why, `journalctl -u remuda-agent`.
+          summary: The agent cannot reach any replica. Run `journalctl -u remuda-agent` on its host to see why.

@@ -40,7 +40,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, severity: critical}
             exp_annotations:
-              summary: Nothing can be leased or returned. `remuda cluster status` names the replicas to start.
+              summary: The cluster has no leader, so nothing can be leased or returned. Run `remuda cluster status` to see which replicas to start.
 
   # All replicas of one cluster are down while another cluster is healthy. Prometheus still has the targets of the first.
   - interval: 1m
@@ -61,7 +61,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: west, severity: critical}
             exp_annotations:
-              summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
+              summary: Prometheus cannot scrape any replica. Run `remuda cluster status --check` to see whether the cluster works.
       - {<<: *west, eval_time: 2d}
       - {alertname: RemudaHealthUnknown, eval_time: 20m}
 
@@ -83,7 +83,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, namespace: west, severity: critical}
             exp_annotations:
-              summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
+              summary: Prometheus cannot scrape any replica. Run `remuda cluster status --check` to see whether the cluster works.
       - {alertname: RemudaNotScraped, eval_time: 25h}
 
   # The only cluster disappears, which must cause one alert rather than two.
@@ -97,7 +97,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, severity: critical}
             exp_annotations:
-              summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
+              summary: Prometheus cannot scrape any replica. Run `remuda cluster status --check` to see whether the cluster works.
 
   # Prometheus has never reached a replica.
   - interval: 1m
@@ -110,7 +110,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: Prometheus reaches no replica. `remuda cluster status --check` says whether the cluster works.
+              summary: Prometheus cannot scrape any replica. Run `remuda cluster status --check` to see whether the cluster works.
 
   # The leader's metrics are missing, including the health checks. The health checks of another cluster must not hide this.
   - interval: 1m
@@ -130,7 +130,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: west, severity: warning}
             exp_annotations:
-              summary: The leader alone reports what is wrong, and Prometheus does not reach it. Let it scrape every replica.
+              summary: Prometheus cannot scrape the leader, which is the only replica that reports health checks. Configure it to scrape every replica.
 
   # Hosts are lost, and their agents' metrics disappear with them.
   - interval: 1m
@@ -146,7 +146,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
-              summary: Agents of workers of ci do not answer. `remuda worker list --state lost` names them.
+              summary: Workers of ci are Lost because their agents do not respond. List them with `remuda worker list --state lost`.
 
   # An agent has not reached a replica since it started, so its heartbeat age stays 0.
   - interval: 1m
@@ -165,7 +165,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda-agents, instance: host-11, severity: warning}
             exp_annotations:
-              summary: The agent reaches no replica. Its log says why, `journalctl -u remuda-agent`.
+              summary: The agent cannot reach any replica. Run `journalctl -u remuda-agent` on its host to see why.
 
   # A disk is lost. The leader then changes, and the new leader reports the same failure.
   - interval: 15s
@@ -183,7 +183,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, check: NO_SPARE, severity: critical}
             exp_annotations:
-              summary: NO_SPARE failed. `remuda cluster status --check` says what helps.
+              summary: The health check NO_SPARE is failing. Run `remuda cluster status --check` for the remedy.
 
   # A probed service is down for two minutes, and later for ten.
   - interval: 1m
@@ -197,7 +197,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: critical}
             exp_annotations:
-              summary: Most workers of ci fail the same check. `remuda needs` names it.
+              summary: Most workers of ci fail the same check. Run `remuda needs` to see which.
       - {alertname: RemudaPoolOutage, eval_time: 17m}
 
   # Warnings fire only after their delays.
@@ -220,26 +220,26 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, check: UPGRADE_UNFINISHED, severity: warning}
             exp_annotations:
-              summary: UPGRADE_UNFINISHED warns. `remuda cluster status` says what helps.
+              summary: The health check UPGRADE_UNFINISHED reports a warning. Run `remuda cluster status` for the remedy.
       - alertname: RemudaWorkersInMaintenance
         eval_time: 1h
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
-              summary: Workers of ci wait for a repair. `remuda worker list --state maintenance` names them.
+              summary: Workers of ci are in Maintenance and need repair. List them with `remuda worker list --state maintenance`.
       - alertname: RemudaPoolTooSmall
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
-              summary: For half an hour jobs have been waiting for workers of ci.
+              summary: Jobs have been waiting for workers of ci for 30 minutes.
       - {alertname: RemudaAgentSilent, eval_time: 2m}
       - alertname: RemudaAgentSilent
         eval_time: 3m
         exp_alerts:
           - exp_labels: {job: remuda-agents, instance: host-11, severity: warning}
             exp_annotations:
-              summary: The agent reaches no replica. Its log says why, `journalctl -u remuda-agent`.
+              summary: The agent cannot reach any replica. Run `journalctl -u remuda-agent` on its host to see why.
 
   # Metrics disappear briefly during a leader change, which must not reset the delays of the warnings.
   - interval: 1m
@@ -258,16 +258,16 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, check: UPGRADE_UNFINISHED, severity: warning}
             exp_annotations:
-              summary: UPGRADE_UNFINISHED warns. `remuda cluster status` says what helps.
+              summary: The health check UPGRADE_UNFINISHED reports a warning. Run `remuda cluster status` for the remedy.
       - alertname: RemudaPoolTooSmall
         eval_time: 30m
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
-              summary: For half an hour jobs have been waiting for workers of ci.
+              summary: Jobs have been waiting for workers of ci for 30 minutes.
       - alertname: RemudaWorkersInMaintenance
         eval_time: 1h
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
-              summary: Workers of ci wait for a repair. `remuda worker list --state maintenance` names them.
+              summary: Workers of ci are in Maintenance and need repair. List them with `remuda worker list --state maintenance`.

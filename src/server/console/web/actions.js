@@ -260,5 +260,5 @@ export function actionButtons(all, poolContext, recommended) {
     };
     return h("button", props, `${ACTIONS[verb].label}…`);
   };
-  return h("div", { class: "actions", role: "group", "aria-label": "Orders" }, verbs.map(button));
+  return h("div", { class: "actions", role: "group", "aria-label": "Worker actions" }, verbs.map(button));
 }
