@@ -102,7 +102,7 @@ impl Fixture {
             ..Default::default()
         };
         let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(spec), ..Default::default() };
-        let (pool, spec, actor) = pool::create_in(&request).expect("a valid pool");
+        let (pool, spec, actor) = pool::create_in(&request).unwrap();
         let worker = WorkerId::new(pool.clone(), "w-1");
         let bootstrap = Bootstrap {
             cluster: ClusterId::from("c"),
@@ -156,13 +156,13 @@ impl Fixture {
         // Converting the receipt to protobuf and back must yield the same command.
         let shown =
             v1::ReportCleaningRequest { receipt: Some(plan::receipt_out(&receipt.decode())), ..request.clone() };
-        let again = agent::report_in(&shown).expect("what came out may come in");
+        let again = agent::report_in(&shown).expect("a converted report is valid");
         assert_eq!(again, command);
         let ours = *worker == self.worker && *run == self.row().token && Some(*session) == self.row().session;
         let mut state = self.state.clone();
         let applied = apply_command(&mut state, command.clone());
         state.check().unwrap_or_else(|why| panic!("{why} after {request:?}"));
-        let kind = state.worker(&self.worker).expect("it was not removed").state.kind();
+        let kind = state.worker(&self.worker).unwrap().state.kind();
         let clean = matches!(kind, StateKind::Ready | StateKind::Available);
         let expected_clean = ours && self.is_clean(&request);
         assert_eq!(clean, expected_clean, "{kind:?} after {:?}: {request:#?}", applied.results);

@@ -85,7 +85,7 @@ fn cargo(arguments: &[&str]) -> String {
     let output = output.expect("cargo can be run");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "cargo {}: {errors}", arguments.join(" "));
-    String::from_utf8(output.stdout).expect("cargo writes text")
+    String::from_utf8(output.stdout).expect("cargo's output is valid UTF-8")
 }
 
 /// Returns the dependencies of each workspace member, excluding dev-dependencies.
@@ -283,7 +283,7 @@ fn release_builds_contain_no_failpoints() {
 fn layers_in_diagram(heading: &str) -> Vec<String> {
     let page = read("docs/development/architecture.md");
     let section = page.split(heading).nth(1).expect("the crate has a section");
-    let picture = section.split("```").nth(1).expect("the section has a picture");
+    let picture = section.split("```").nth(1).expect("the section has a diagram");
     let names = picture.lines().filter_map(|line| line.trim().split("  ").next()).flat_map(|names| names.split(", "));
     names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }

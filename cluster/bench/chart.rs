@@ -89,11 +89,11 @@ mod tests {
 
     #[test]
     fn bar_length_is_proportional_to_rate() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let run = Run { machine: "a<b".to_owned(), ..run("abc") };
-        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).expect("none yet");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).unwrap();
         for (system, rate) in [("remuda", 400.0), ("etcd", 100.0)] {
-            rows.add(slot("cycle", system, 64, 1), measured(rate), 5).expect("written");
+            rows.add(slot("cycle", system, 64, 1), measured(rate), 5).unwrap();
         }
         let chart = of(&rows);
         assert!(chart.contains("whole cycles per second, 64 clients") && !chart.contains("1 client<"), "{chart}");

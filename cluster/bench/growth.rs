@@ -329,9 +329,9 @@ mod tests {
             text.contains("| 2000 workers | acquire | 9 |") && text.contains("| 500 B | 5 B | 0 | 1.50 s | 0.02 s |"),
             "{text}"
         );
-        let first = text.lines().find(|line| line.starts_with("| 1000 workers")).expect("a line each");
+        let first = text.lines().find(|line| line.starts_with("| 1000 workers")).unwrap();
         assert!(first.contains("| 1 MB |  | 5 B | 0 |"), "{first}");
-        let back: Row = serde_json::from_str(&serde_json::to_string(&rows[1]).expect("JSON")).expect("a row");
+        let back: Row = serde_json::from_str(&serde_json::to_string(&rows[1]).unwrap()).unwrap();
         assert_eq!(back, rows[1]);
     }
 }

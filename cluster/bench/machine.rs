@@ -58,7 +58,7 @@ mod tests {
     fn rejects_in_memory_file_systems() {
         let shm = Path::new("/dev/shm");
         if shm.exists() {
-            let kind = rustix::fs::statfs(shm).expect("a file system").f_type;
+            let kind = rustix::fs::statfs(shm).unwrap().f_type;
             assert_eq!(ensure_on_disk(shm).is_err(), kind == 0x0102_1994, "{kind:x}");
         }
         assert!(ensure_on_disk(Path::new("/proc")).is_ok(), "only what is known to be memory is refused");

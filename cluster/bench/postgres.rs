@@ -201,10 +201,10 @@ mod tests {
     fn parses_pgbench_output() {
         let output = "number of transactions actually processed: 3724\nnumber of failed transactions: 2 (0.054%)\n\
                     latency average = 1.073 ms\ntps = 931.760155 (without initial connection time)\n";
-        assert_eq!(parse(output).expect("understood"), (931.760155, 2));
+        assert_eq!(parse(output).unwrap(), (931.760155, 2));
         assert!(parse("tps = \n").is_err());
         let tally = Tally::default();
-        read_times("0 199 2241 0 1175850568 995598\n1 200 2200 0 1175850568 998079\n", &tally).expect("understood");
+        read_times("0 199 2241 0 1175850568 995598\n1 200 2200 0 1175850568 998079\n", &tally).unwrap();
         assert_eq!(tally.count("call"), 2);
         assert!(read_times("x\n", &tally).is_err());
     }

@@ -200,8 +200,8 @@ mod tests {
 
     #[test]
     fn dropping_a_process_stops_and_unregisters_it() {
-        let log = tempfile::NamedTempFile::new().expect("a file");
-        let process = Process::start("sleep", Command::new("sleep").arg("600"), log.path()).expect("it starts");
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let process = Process::start("sleep", Command::new("sleep").arg("600"), log.path()).unwrap();
         let pid = Pid::from_child(&process.child);
         assert!(!ended(pid) && RUNNING.lock().unwrap().contains(&pid));
         drop(process);
@@ -210,16 +210,16 @@ mod tests {
 
     #[test]
     fn process_that_ignores_sigint_stops_promptly() {
-        let log = tempfile::NamedTempFile::new().expect("a file");
+        let log = tempfile::NamedTempFile::new().unwrap();
         let mut program = Command::new("sh");
         let process = Process::start("sleep", program.args(["-c", "trap '' INT; exec sleep 600"]), log.path());
-        let process = process.expect("it starts");
+        let process = process.unwrap();
         until("it to ignore them", SHUTDOWN_TIMEOUT, || {
             let status = procfs::process::Process::new(process.id().try_into()?)?.status()?;
             ensure!(status.name == "sleep" && status.sigign & SIGINT_MASK != 0);
             Ok(())
         })
-        .expect("it does");
+        .unwrap();
         let began = Instant::now();
         drop(process);
         assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "it was killed");
@@ -234,7 +234,7 @@ mod tests {
                 lines.push(line.to_owned())
             })
         };
-        assert_eq!(run("0").expect("it succeeds"), "out\n");
+        assert_eq!(run("0").unwrap(), "out\n");
         let why = run("3").expect_err("it fails").to_string();
         assert!(why.contains("out\none\ntwo\n"), "{why}");
         assert_eq!(lines, ["", "one", "two", "", "one", "two"]);

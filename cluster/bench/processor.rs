@@ -110,8 +110,8 @@ mod tests {
 
     #[test]
     fn leader_cpu_time_includes_children() {
-        let log = tempfile::NamedTempFile::new().expect("a file");
-        let busy = Process::start("busy", Command::new("sh").args(["-c", BUSY]), log.path()).expect("it starts");
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let busy = Process::start("busy", Command::new("sh").args(["-c", BUSY]), log.path()).unwrap();
         let parties = MeasuredProcesses { leader: busy.id(), followers: vec![busy.id()], clients: std::process::id() };
         let used = until("a busy child to have run", Duration::from_secs(60), || {
             let used = parties.used()?;
@@ -127,7 +127,7 @@ mod tests {
         let time = |leader_us, followers_us, clients_us| ProcessorTime { leader_us, followers_us, clients_us };
         let used = difference(&time(1_000.0, 2_000.0, 0.0), &time(4_000.0, 8_000.0, 1_500.0));
         let meter = CpuMeter(spawn(move || Ok((used, Duration::from_millis(1_500)))));
-        assert_eq!(meter.end(1_000.0).expect("1,500 operations"), time(2.0, 4.0, 1.0));
+        assert_eq!(meter.end(1_000.0).unwrap(), time(2.0, 4.0, 1.0));
         let idle = CpuMeter(spawn(move || Ok((used, Duration::from_millis(1_500)))));
         assert!(idle.end(0.0).is_err());
     }

@@ -257,7 +257,7 @@ mod tests {
         let failed = serde_json::json!({"A": 2, "B": 1});
         let figure = serde_json::json!({"operation": "cycle", "perSecond": 7.5, "latency": latency, "failed": failed});
         let report = serde_json::json!({"legs": [{"operation": "cycle", "figures": [figure]}]});
-        let read_as = read(&report, "cycle").expect("understood");
+        let read_as = read(&report, "cycle").unwrap();
         let costs = Costs::default();
         assert_eq!(read_as, Measurement { per_second: 7.5, p50_us: 900, p99_us: 2_000, failed: 3, costs });
         assert!(read(&report, "acquire").is_err(), "another figure was taken for it");
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn divides_extra_memory_by_extra_connections() {
-        assert_eq!(bytes_per_connection((1_000_000, 90), (3_000_000, 490)).expect("400 more"), 5_000.0);
+        assert_eq!(bytes_per_connection((1_000_000, 90), (3_000_000, 490)).unwrap(), 5_000.0);
         assert!(bytes_per_connection((1_000_000, 90), (3_000_000, 90)).is_err());
     }
 }

@@ -248,44 +248,44 @@ pub(crate) mod tests {
 
     #[test]
     fn resumes_an_interrupted_run() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("rows.jsonl");
-        let mut rows = Rows::open(&path, run("a")).expect("none yet");
-        rows.add(slot("cycle", "etcd", 1, 1), measured(7.0), 5).expect("written");
+        let mut rows = Rows::open(&path, run("a")).unwrap();
+        rows.add(slot("cycle", "etcd", 1, 1), measured(7.0), 5).unwrap();
         drop(rows);
         // Simulate being killed while writing the second row.
         OpenOptions::new().append(true).open(&path).unwrap().write_all(b"{\"at\":6,\"com").unwrap();
-        let mut rows = Rows::open(&path, run("a")).expect("one and a torn one");
+        let mut rows = Rows::open(&path, run("a")).unwrap();
         assert!(rows.has(&slot("cycle", "etcd", 1, 1)) && !rows.has(&slot("cycle", "etcd", 1, 2)));
-        rows.add(slot("cycle", "etcd", 1, 2), measured(9.0), 7).expect("written");
-        let rows = Rows::open(&path, run("a")).expect("two");
+        rows.add(slot("cycle", "etcd", 1, 2), measured(9.0), 7).unwrap();
+        let rows = Rows::open(&path, run("a")).unwrap();
         assert_eq!(rows.sum("cycle", "etcd", 1).map(|sum| sum.rounds), Some(2));
-        let other = Rows::open(&path, run("b")).expect("none of another commit");
+        let other = Rows::open(&path, run("b")).unwrap();
         assert_eq!(other.sum("cycle", "etcd", 1), None);
     }
 
     #[test]
     fn reports_median_and_spread() {
-        let directory = tempfile::tempdir().expect("a folder");
-        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("a")).expect("none yet");
+        let directory = tempfile::tempdir().unwrap();
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("a")).unwrap();
         for (round, rate) in [(1, 30.0), (2, 10.0), (3, 20.0)] {
-            rows.add(slot("cycle", "etcd", 1, round), measured(rate), 5).expect("written");
+            rows.add(slot("cycle", "etcd", 1, round), measured(rate), 5).unwrap();
         }
-        rows.add(slot("cycle", "etcd", 64, 1), measured(99.0), 5).expect("written");
-        let sum = rows.sum("cycle", "etcd", 1).expect("three rounds");
+        rows.add(slot("cycle", "etcd", 64, 1), measured(99.0), 5).unwrap();
+        let sum = rows.sum("cycle", "etcd", 1).unwrap();
         assert_eq!((sum.per_second, sum.spread, sum.failed, sum.rounds), (20.0, (10.0, 30.0), 3, 3));
     }
 
     #[test]
     fn cost_ignores_rounds_that_lack_it() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("rows.jsonl");
-        let mut rows = Rows::open(&path, run("a")).expect("none yet");
+        let mut rows = Rows::open(&path, run("a")).unwrap();
         for (round, gap_us) in [(1, Some(7.0)), (2, None), (3, Some(5.0)), (4, Some(6.0)), (5, Some(9.0))] {
             let costs = Costs { gap_us, ..Costs::default() };
-            rows.add(slot("failover", "remuda", 1, round), Measurement { costs, ..measured(1.0) }, 5).expect("written");
+            rows.add(slot("failover", "remuda", 1, round), Measurement { costs, ..measured(1.0) }, 5).unwrap();
         }
-        let rows = Rows::open(&path, run("a")).expect("five");
+        let rows = Rows::open(&path, run("a")).unwrap();
         let gap = rows.cost(("failover", "remuda", 1), |costs| costs.gap_us);
         assert_eq!(gap, Some(Cost { median: 7.0, spread: (5.0, 9.0) }));
         assert_eq!(rows.cost(("failover", "remuda", 1), |costs| costs.connection_bytes), None);

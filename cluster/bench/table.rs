@@ -144,13 +144,13 @@ mod tests {
 
     #[test]
     fn compares_each_system_with_remuda() {
-        let directory = tempfile::tempdir().expect("a folder");
-        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("abc")).expect("none yet");
+        let directory = tempfile::tempdir().unwrap();
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("abc")).unwrap();
         for (system, rate) in [("remuda", 600.0), ("etcd", 150.0)] {
-            rows.add(slot("cycle", system, 64, 1), measured(rate), 5).expect("written");
+            rows.add(slot("cycle", system, 64, 1), measured(rate), 5).unwrap();
         }
-        rows.add(slot("change", "remuda", 64, 1), measured(400.0), 5).expect("written");
-        rows.add(slot("echo", "echo", 64, 1), measured(1_000.0), 5).expect("written");
+        rows.add(slot("change", "remuda", 64, 1), measured(400.0), 5).unwrap();
+        rows.add(slot("echo", "echo", 64, 1), measured(1_000.0), 5).unwrap();
         let table = of(&rows, &COMPARISON_CASES);
         assert!(table.contains("--rounds 1 --seconds 3 --workers 10\"`, release build, a machine."), "{table}");
         assert!(
@@ -164,12 +164,12 @@ mod tests {
 
     #[test]
     fn compares_costs_with_remuda() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let run = Run { choice: " --secure".to_owned(), ..run("abc") };
-        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).expect("none yet");
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).unwrap();
         let mut add = |figure, system, round, costs| {
             let measurement = Measurement { costs, ..measured(9.0) };
-            rows.add(slot(figure, system, 1, round), measurement, 5).expect("written");
+            rows.add(slot(figure, system, 1, round), measurement, 5).unwrap();
         };
         for (system, leader_us) in
             [("remuda", 200.0), ("secure", 250.0), ("streamed", 100.0), ("secure-streamed", 150.0)]

@@ -221,7 +221,7 @@ mod tests {
         let description = "a\u{9b}31m\u{202e}b\n\u{1b}c".to_owned();
         let value = to_json(&v1::PoolSpec { description, ..Default::default() });
         for text in
-            [to_pretty_json(&value), to_yaml(&value), Ok(to_compact_json(&value))].map(|text| text.expect("text"))
+            [to_pretty_json(&value), to_yaml(&value), Ok(to_compact_json(&value))].map(|text| text.unwrap())
         {
             assert_eq!(escape::lines(&text), text);
             assert_eq!(yaml::parse_documents(&text), std::slice::from_ref(&value), "{text}");
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn yaml_matches_json() {
-        let text = serde_saphyr::to_string(&to_json(&workers())).expect("yaml");
+        let text = serde_saphyr::to_string(&to_json(&workers())).unwrap();
         assert_eq!(yaml::parse_documents(&text), [to_json(&workers())]);
     }
 }

@@ -336,7 +336,7 @@ name = "pools/gpu"
 
     #[test]
     fn a_file_is_read_field_by_field() {
-        let wanted = read(GOOD).expect("a good file");
+        let wanted = read(GOOD).expect("the pool file is valid");
         assert_eq!(wanted.iter().map(|w| w.name.as_str()).collect::<Vec<_>>(), ["pools/ci", "pools/gpu"]);
         let spec = &wanted[0].spec;
         assert_eq!(
@@ -344,11 +344,11 @@ name = "pools/gpu"
             ("builds", Choice::MostRecentlyUsed, 1000)
         );
         assert_eq!(spec.lease.as_ref().and_then(|l| l.ttl).map(|d| d.seconds), Some(45));
-        let cleaning = spec.cleaning.as_ref().expect("set");
+        let cleaning = spec.cleaning.as_ref().unwrap();
         assert_eq!((cleaning.attempts, cleaning.folders.len()), (5, 1));
         assert_eq!(cleaning.steps[0].kind(), step::Kind::Hook);
         assert_eq!(cleaning.steps[0].timeout.map(|d| d.seconds), Some(90));
-        let health = spec.health.as_ref().expect("set");
+        let health = spec.health.as_ref().unwrap();
         assert_eq!(health.disk_free_permille, Some(0), "zero that is written is not unset");
         assert_eq!(health.disk_free_bytes, None);
         assert!(matches!(&health.probes[0].action, Some(Action::Http(http)) if http.port == 80));
@@ -377,12 +377,12 @@ name = "pools/gpu"
     fn settings_make_a_spec_and_its_mask() {
         let assignments =
             ["lease.ttl=45s", "cleaning.attempts=5", "description=two words", "cleaning.folders=[\"/a\"]"];
-        let (spec, mask) = parse_settings(&assignments.map(str::to_owned)).expect("good settings");
+        let (spec, mask) = parse_settings(&assignments.map(str::to_owned)).expect("the settings are valid");
         assert_eq!(mask, ["lease.ttl", "cleaning.attempts", "description", "cleaning.folders"]);
         assert_eq!(spec.lease.and_then(|l| l.ttl).map(|d| d.seconds), Some(45));
         assert_eq!(spec.description, "two words");
         assert_eq!(spec.cleaning.map(|c| (c.attempts, c.folders)), Some((5, vec!["/a".to_owned()])));
-        let text = |set: &str| parse_settings(&[set.to_owned()]).map(|(spec, _)| spec.description).expect("a text");
+        let text = |set: &str| parse_settings(&[set.to_owned()]).map(|(spec, _)| spec.description).unwrap();
         for (set, description) in [
             ("description=20261220", "20261220"),
             ("description=true", "true"),

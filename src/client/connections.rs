@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     fn no_connections() -> ReplicaConnections {
-        ReplicaConnections::new(EndpointConnector::new("http://127.0.0.1:1", None).expect("a URL"))
+        ReplicaConnections::new(EndpointConnector::new("http://127.0.0.1:1", None).unwrap())
     }
 
     #[tokio::test]
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn replaces_a_connection_whose_runtime_has_shut_down() {
         let mut connections = no_connections();
-        let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         for _ in 0..limits::MAX_CONNECTIONS * 2 {
             let runtime = runtime();
             runtime.block_on(async { drop(connections.least_loaded(Purpose::Lease)) });

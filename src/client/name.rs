@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn worker_id_requires_a_full_resource_name() {
-        let worker: WorkerId = "pools/ci/workers/w-1".parse().expect("a good name");
+        let worker: WorkerId = "pools/ci/workers/w-1".parse().expect("the worker name is valid");
         assert_eq!((worker.pool(), worker.bare()), ("pools/ci", "w-1"));
         for bad in ["w-1", "pools/ci", "pools/CI/workers/w", "pools/ci/workers/w/returns/1", ""] {
             assert!(bad.parse::<WorkerId>().is_err(), "{bad:?}");

@@ -259,6 +259,6 @@ mod tests {
         assert!(!next.is_finished(), "the cluster would have to keep too many answers");
         drop(oldest);
         let expected = format!("{}/{}", requests.client_id, limits::MAX_SEQUENCE_SPAN + 1);
-        assert_eq!(next.await.expect("no panic"), expected);
+        assert_eq!(next.await.unwrap(), expected);
     }
 }

@@ -126,9 +126,9 @@ mod tests {
 
     #[test]
     fn stream_ends_when_its_runtime_shuts_down_before_it_connects() {
-        let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let pipe = runtime.block_on(async {
-            let channel = channel("127.0.0.1:1").expect("an endpoint");
+            let channel = channel("127.0.0.1:1").unwrap();
             Pipe::<LeaseCalls>::open(channel, Box::new(|_: &ResponseHeader| {}))
         });
         assert_eq!(pipe.state(), pipe::StreamState::Open);

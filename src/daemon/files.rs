@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn rejects_endless_input() {
         assert!(read_all(io::repeat(b'a')).is_err_and(|error| error.to_string().contains("16 MiB")));
-        assert_eq!(read_all(&b"a = 1"[..]).expect("text"), "a = 1");
+        assert_eq!(read_all(&b"a = 1"[..]).unwrap(), "a = 1");
     }
 
     #[test]

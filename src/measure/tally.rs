@@ -168,7 +168,7 @@ mod tests {
         let summaries = tally.summaries(Duration::from_secs(4));
         let [summary] = summaries.as_slice() else { panic!("{summaries:?}") };
         assert_eq!((summary.succeeded, summary.seconds, summary.per_second), (10_000, 4.0, 2_500.0));
-        let latency = summary.latency.expect("some succeeded");
+        let latency = summary.latency.unwrap();
         assert!(near(latency.p50_us, 5_000) && near(latency.p90_us, 9_000), "{latency:?}");
         assert!(near(latency.p99_us, 9_900) && near(latency.p999_us, 9_990), "{latency:?}");
         assert!(latency.min_us == 1 && near(latency.max_us, 10_000), "{latency:?}");
@@ -181,7 +181,7 @@ mod tests {
         for number in 0..1_000 {
             tally.succeeded("x", Duration::from_millis(if number % 100 == 0 { 500 } else { 2 }));
         }
-        let latency = tally.summaries(Duration::from_secs(1))[0].latency.expect("some succeeded");
+        let latency = tally.summaries(Duration::from_secs(1))[0].latency.unwrap();
         assert!(near(latency.p50_us, 2_000) && near(latency.p999_us, 500_000), "{latency:?}");
     }
 
@@ -207,7 +207,7 @@ mod tests {
         tally.succeeded("x", Duration::ZERO);
         tally.succeeded("x", MAX_LATENCY * 5);
         let summaries = tally.summaries(Duration::ZERO);
-        let latency = summaries[0].latency.expect("some succeeded");
+        let latency = summaries[0].latency.unwrap();
         assert!(latency.min_us == 1 && near(latency.max_us, duration_to_micros(MAX_LATENCY)), "{latency:?}");
         assert_eq!(summaries[0].per_second, 0.0);
     }

@@ -286,7 +286,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let acceptor = Acceptor::with_files(&cert, &key, Protocol::Http).unwrap();
         tokio::spawn(serve(listener, acceptor, Arc::new(admin), Router::new()));
-        let command = MANUAL.lines().find(|line| line.starts_with("curl ")).expect("the manual says how");
+        let command = MANUAL.lines().find(|line| line.starts_with("curl ")).expect("the manual has a curl command");
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(command.replace("r1.example:7402", &address)).env("no_proxy", "*");
         let output = shell.current_dir(&directory).output().unwrap();

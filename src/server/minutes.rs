@@ -424,7 +424,7 @@ mod tests {
         let lengths = [0, 60, 101, 103, 104].map(|first| minute_series(hour, first, 103, 1, 0).len());
         assert_eq!(lengths, [60, 44, 3, 1, 1], "minutes before the pool was created are omitted");
         let series = minute_series(hour, 0, 103, 1, 0);
-        let of = |minute: u64| &series[usize::try_from(minute).expect("few") + 59 - 103];
+        let of = |minute: u64| &series[usize::try_from(minute).unwrap() + 59 - 103];
         assert_eq!(series.len(), 60);
         assert_eq!([99, 100, 101, 102, 103].map(|minute| of(minute).free), [3, 1, 1, 1, 1]);
         assert_eq!([99, 100, 102].map(|minute| of(minute).free_least), [3, 1, 1]);

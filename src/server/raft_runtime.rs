@@ -94,7 +94,7 @@ mod tests {
             drop(beat);
             received
         });
-        received.expect("it waited for the threads that serve clients");
+        received.unwrap();
     }
 
     #[test]

@@ -361,7 +361,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), closed).await.expect("it stays open");
+        tokio::time::timeout(Duration::from_secs(20), closed).await.unwrap();
         assert!(matches!(send(&stream, 2, 1).await.unwrap(), Err(Unanswered::Unsent(_))));
     }
 }

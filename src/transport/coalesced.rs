@@ -170,7 +170,7 @@ mod tests {
             assert!(write(&mut connection, &[b"c"]));
         }
         assert!(!write(&mut connection, &[b"d"]));
-        connection.flush().await.expect("it is woken");
+        connection.flush().await.unwrap();
         assert!(!write(&mut connection, &[b"e"]));
         connection.shutdown().await.expect("shutdown does not wait for other tasks");
         assert_eq!(connection.io.0, [&b"abc"[..], b"abc", b"d", b"e"]);

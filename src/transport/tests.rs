@@ -130,7 +130,7 @@ async fn retry_until_some<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("in time")
+    tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("the operation finishes in time")
 }
 
 #[tokio::test]
@@ -270,7 +270,7 @@ async fn send_plaintext(uri: &Uri, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
     stream.write_all(request).await.unwrap();
     let mut response = Vec::new();
-    tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("in time").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("the operation finishes in time").unwrap();
     response
 }
 
@@ -432,7 +432,7 @@ async fn removing_a_ca_closes_connections_but_adding_one_does_not() {
             }
         }
     };
-    assert!(tokio::time::timeout(TEST_TIMEOUT, ended).await.expect("in time"));
+    assert!(tokio::time::timeout(TEST_TIMEOUT, ended).await.expect("the operation finishes in time"));
 }
 
 #[test]

@@ -69,13 +69,13 @@ mod tests {
 
     #[test]
     fn unary_call_converts_json_requests_and_responses() {
-        let call = UnaryCall::find("remuda.v1.WorkerService", "ListWorkers").expect("there is such a call");
+        let call = UnaryCall::find("remuda.v1.WorkerService", "ListWorkers").unwrap();
         let bytes =
             call.request(br#"{"parent": "pools/ci", "states": ["STATE_LOST"], "readMask": "name,lease.jobId"}"#);
-        let request = crate::v1::ListWorkersRequest::decode(bytes.expect("it is a request").as_slice());
-        let request = request.expect("it is the message");
+        let request = crate::v1::ListWorkersRequest::decode(bytes.unwrap().as_slice());
+        let request = request.unwrap();
         assert_eq!((request.parent.as_str(), request.states.as_slice()), ("pools/ci", [6].as_slice()));
-        assert_eq!(request.read_mask.expect("it has a mask").paths, ["name", "lease.job_id"]);
+        assert_eq!(request.read_mask.unwrap().paths, ["name", "lease.job_id"]);
         for wrong in ["", "{", "[]", "{} {}", r#"{"parents": "x"}"#, r#"{"parent": 1}"#] {
             assert!(call.request(wrong.as_bytes()).is_err(), "{wrong}");
         }

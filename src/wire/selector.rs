@@ -319,7 +319,7 @@ mod tests {
             seed ^= seed << 13;
             seed ^= seed >> 7;
             seed ^= seed << 17;
-            usize::try_from(seed % 16).expect("below 16")
+            usize::try_from(seed % 16).unwrap()
         };
         let mut accepted = 0;
         for _ in 0..20_000 {

@@ -123,7 +123,7 @@ mod tests {
     fn tokens_round_trip_and_malformed_ones_are_rejected() {
         for token in [
             AccessToken::new("ci-bot".into(), [7; 32]),
-            AccessToken::of_agent("agent-0123", std::array::from_fn(|at| u8::try_from(at * 8).expect("below 256"))),
+            AccessToken::of_agent("agent-0123", std::array::from_fn(|at| u8::try_from(at * 8).unwrap())),
         ] {
             let text = token.text();
             assert_eq!(AccessToken::parse(&format!(" {text}\n")), Ok(token.clone()));

@@ -57,7 +57,7 @@ fn replicas_serve_whether_their_logs_are_read_or_not() -> Result<()> {
     let missing = lost(&cluster)?;
     let slow: Vec<_> = readers.into_iter().map(|reader| std::thread::spawn(|| read_slowly(reader))).collect();
     cluster.serves()?;
-    let readers: Result<Vec<_>> = slow.into_iter().map(|reader| reader.join().expect("it reads")).collect();
+    let readers: Result<Vec<_>> = slow.into_iter().map(|reader| reader.join().unwrap()).collect();
     let mut readers = readers?;
     for (reader, _) in readers.iter_mut().zip(&missing).filter(|(_, missing)| **missing > 0) {
         read_until(reader, "log lines were lost")?;

@@ -56,7 +56,7 @@ fn check_real_time_order(history: &History, verdict: &mut Verdict) {
             floor = floor.max(responses[next].1);
             next += 1;
         }
-        let at = revision(op).expect("filtered for it");
+        let at = revision(op).expect("only operations with a revision are left");
         let late_enough = if op.writes() { at > floor || floor == 0 } else { at >= floor };
         verdict.require(late_enough, || {
             format!("op {}: {:?} at {at}, though {floor} had been answered before it was sent", op.id, op.call)

@@ -203,7 +203,7 @@ impl World {
         let present = agent.workers.iter().filter(|id| agent.machines[*id].facts().retired.is_none());
         agent.opening = Some(OpenSession {
             agent: agent.id(),
-            key: SecretHash([u8::try_from(number).expect("a small number"); 32]),
+            key: SecretHash([u8::try_from(number).expect("the number fits in the target type"); 32]),
             incarnation: agent.incarnation,
             machine: format!("machine-{number}").into(),
             boot: agent.boot_id().into(),

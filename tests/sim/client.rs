@@ -220,7 +220,7 @@ impl World {
             secret: secret(&job),
             ttl: None,
             wait,
-            priority: u32::try_from(self.rng.below(3)).expect("a small number"),
+            priority: u32::try_from(self.rng.below(3)).expect("the number fits in the target type"),
         }));
         self.start_request(client, command, Call::Acquire { pool: pool.into(), job, wait_ms: wait.0, any });
     }

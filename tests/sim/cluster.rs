@@ -243,7 +243,7 @@ impl World {
         while let Some(leader) = self.leader().filter(|leader| leader.term == term && !leader.cut)
             && leader.pending.front().is_some_and(|first| first.number <= upto)
         {
-            let first = leader.pending.pop_front().expect("it is there");
+            let first = leader.pending.pop_front().unwrap();
             self.commit(term, first);
         }
     }
@@ -275,7 +275,7 @@ impl World {
             let first = applied.repeated.get(&at).map(|first| first.0);
             match requester {
                 Requester::Op { from, op } => self.answer((*from, *op), request, result, (revision, first)),
-                Requester::Due => self.leader().expect("it leads").due_in_flight = false,
+                Requester::Due => self.leader().unwrap().due_in_flight = false,
                 Requester::None => {}
             }
         }
@@ -313,7 +313,7 @@ impl World {
     fn apply_next(&mut self, number: usize) -> Applied {
         let loses_event = self.injected_bug == Some(InjectedBug::DropEvent) && self.rng.chance(100);
         let replica = &mut self.cluster.replicas[number];
-        let (term, frame) = &self.cluster.log[usize::try_from(replica.applied).expect("a small number")];
+        let (term, frame) = &self.cluster.log[usize::try_from(replica.applied).expect("the number fits in the target type")];
         replica.applied += 1;
         let revision = replica.applied;
         let Some(frame) = frame else { return Applied::default() };

@@ -89,7 +89,7 @@ impl World {
         let name = account(guest).to_string();
         let now = self.now;
         let asked = self.record.history.removals.iter_mut().find(|removal| removal.account == name);
-        let removal = asked.expect("it was asked for");
+        let removal = asked.expect("the removal was requested");
         (removal.answered_at, removal.revision) = (now, *revision);
     }
 

@@ -178,7 +178,7 @@ fn record_endings(world: &mut World) {
 }
 
 fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect("a number"))
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
 fn seeds() -> Vec<u64> {
@@ -212,7 +212,7 @@ fn failures(seed: u64, totals: &Mutex<Totals>) -> Vec<String> {
             found.push(format!("seed {seed}: only {count} {what}, expected at least {least}"));
         }
     }
-    let mut totals = totals.lock().expect("no test panics while it holds this");
+    let mut totals = totals.lock().expect("no thread panics while it holds the lock");
     totals.0.add(&run.faults);
     for verdict in &run.verdicts {
         *totals.1.entry(verdict.promise).or_default() += verdict.judged;
@@ -233,10 +233,10 @@ fn every_promise_holds_under_every_seed() {
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                while let Some(seed) = seeds.get(usize::try_from(next.fetch_add(1, Ordering::Relaxed)).expect("small"))
+                while let Some(seed) = seeds.get(usize::try_from(next.fetch_add(1, Ordering::Relaxed)).unwrap())
                 {
                     let failures = failures(*seed, &totals);
-                    found.lock().expect("no test panics while it holds this").extend(failures);
+                    found.lock().expect("no thread panics while it holds the lock").extend(failures);
                 }
             });
         }

@@ -24,8 +24,8 @@ pub fn path() -> &'static Path {
 
 fn build() -> PathBuf {
     let test_executable = std::env::current_exe().expect("a test knows its executable");
-    let profile = test_executable.parent().and_then(Path::parent).expect("TARGET/PROFILE/deps/test");
-    let target = profile.parent().expect("TARGET/PROFILE");
+    let profile = test_executable.parent().and_then(Path::parent).expect("the executable is in TARGET/PROFILE/deps");
+    let target = profile.parent().expect("the profile's directory is in the target directory");
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
     let root = Path::new(&package).parent().expect("the package is a directory of the workspace");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

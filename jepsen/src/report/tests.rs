@@ -90,7 +90,7 @@ fn well_formed(text: &str) {
             open.push(name);
             // These elements contain raw text up to their closing tag.
             if ["script", "style"].contains(&name) {
-                rest = &after[after.find(&format!("</{name}>")).expect("it ends")..];
+                rest = &after[after.find(&format!("</{name}>")).unwrap()..];
             }
         }
         assert!(tag.matches('"').count() % 2 == 0, "{tag}");
@@ -160,7 +160,7 @@ fn a_violation_is_shown_by_the_calls_that_contradict_each_other() {
     ];
     stored(directory.path(), &lines, Some(results("invalid", &found)));
     let page = page(directory.path());
-    let (_, wrong) = page.split_once("What went wrong").expect("it is there");
+    let (_, wrong) = page.split_once("What went wrong").unwrap();
     let (wrong, _) = wrong.split_once("</section>").unwrap();
     for part in ["A guarantee was violated", "A lease or a run that has ended has no effect any more."] {
         assert!(page.contains(part), "{part} is not on the page");

@@ -127,7 +127,7 @@ async fn idle_connection_does_not_delay_shutdown() {
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let address = agent.endpoint.strip_prefix("http://").unwrap().to_owned();
     let _idle = tokio::net::TcpStream::connect(address).await.unwrap();
-    tokio::time::timeout(Duration::from_secs(5), agent.stop()).await.expect("in time");
+    tokio::time::timeout(Duration::from_secs(5), agent.stop()).await.expect("the operation finishes in time");
 }
 
 /// When a client cancels many calls at once, its other calls on the same connection must keep working.

@@ -392,7 +392,7 @@ impl AgentService for Service {
                 let mut answers = Vec::new();
                 for v1::TaggedReport { tag, report } in message.reports {
                     use v1::report_answer::Answer;
-                    let answer = match service.report_cleaning(Request::new(report.expect("a report"))).await {
+                    let answer = match service.report_cleaning(Request::new(report.unwrap())).await {
                         Ok(answer) => Answer::ReportCleaning(answer.into_inner()),
                         Err(status) => Answer::Failure(v1::CallFailure {
                             code: status.code() as i32,

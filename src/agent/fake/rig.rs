@@ -198,6 +198,6 @@ impl HostAgent {
 
     /// Waits for the agent to exit without asking it to.
     pub(crate) async fn ended(self) {
-        tokio::time::timeout(Duration::from_secs(10), self.task).await.expect("in time").unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(10), self.task).await.expect("the operation finishes in time").unwrap().unwrap();
     }
 }

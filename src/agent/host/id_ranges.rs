@@ -268,7 +268,7 @@ mod tests {
     }
 
     fn first_free(id_space: &HostUidSpace, instance: &str) -> IdRange {
-        id_space.candidate_ranges(instance).find(|span| id_space.is_free(&span.range())).expect("one is free")
+        id_space.candidate_ranges(instance).find(|span| id_space.is_free(&span.range())).expect("an ID range is free")
     }
 
     #[test]

@@ -54,7 +54,7 @@ mod tests {
         let watch = Changes::of(&lease).watch.unwrap();
         let until = async |condition: &dyn Fn() -> bool| {
             while !condition() {
-                tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.expect("a notice");
+                tokio::time::timeout(TEST_TIMEOUT, watch.changed()).await.unwrap();
             }
         };
         std::fs::write(lease.work().join("go"), "").unwrap();

@@ -71,8 +71,8 @@ mod tests {
 
     #[tokio::test]
     async fn picks_first_reachable_admin_port() {
-        let listen = || std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-        let at = |listener: &std::net::TcpListener| format!("http://{}", listener.local_addr().expect("its address"));
+        let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let at = |listener: &std::net::TcpListener| format!("http://{}", listener.local_addr().unwrap());
         let listener = listen();
         let address = at(&listener);
         let closed = at(&listen());

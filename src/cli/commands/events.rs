@@ -153,11 +153,11 @@ mod tests {
         // In this fake, each revision has one event and each response holds at most six.
         let ask = async |request: ListEventsRequest| {
             let until = if request.before_revision == 0 { 101 } else { request.before_revision };
-            let from = until - u64::try_from(request.page_size).expect("a number of events").min(6);
+            let from = until - u64::try_from(request.page_size).unwrap().min(6);
             let events = (from..until).map(|revision| Event { revision, ..Event::default() }).collect();
             Ok::<_, Error>(ListEventsResponse { events, from_revision: from, more: from > 1, ..Default::default() })
         };
-        let found = fetch_latest_events(String::new(), 10, ask).await.expect("it answers");
+        let found = fetch_latest_events(String::new(), 10, ask).await.unwrap();
         assert!(found.events.iter().map(|event| event.revision).eq(91..101), "{:?}", found.events);
     }
 }

@@ -158,7 +158,7 @@ impl SettingsFile {
 
 /// Loads a settings file and returns its path and the problems reported.
 fn problems(daemon: &Daemon, text: &SettingsFile) -> (PathBuf, Vec<Problem>) {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("settings.toml");
     std::fs::write(&path, text.lines.join("\n")).expect("a file can be written");
     let sources = Sources { file: Some(path.clone()), ..Sources::default() };
@@ -349,7 +349,7 @@ fn devices_must_divide_evenly_among_the_workers_of_a_table() {
 fn errors_name_the_variable_or_flag() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
-            let directory = tempfile::tempdir().expect("a directory");
+            let directory = tempfile::tempdir().unwrap();
             let file = directory.path().join("settings.toml");
             std::fs::write(&file, SettingsFile::with_changes(daemon, &[]).lines.join("\n"))
                 .expect("a file can be written");

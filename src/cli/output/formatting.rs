@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn timestamps_include_utc_offset() {
-        let at = jiff::Timestamp::new(1_797_800_399, 0).expect("a time");
+        let at = jiff::Timestamp::new(1_797_800_399, 0).unwrap();
         assert_eq!(format_time_in_zone(at, &TimeZone::UTC), "2026-12-20 20:59:59Z");
         assert_eq!(format_time_in_zone(at, &TimeZone::fixed(Offset::constant(-5))), "2026-12-20 15:59:59-05:00");
     }

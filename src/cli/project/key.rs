@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn all_urls_of_a_repository_give_the_same_key() {
-        let key = from_remote("https://git.example/web/shop").expect("a remote");
+        let key = from_remote("https://git.example/web/shop").unwrap();
         assert!(key.starts_with("web.shop-"), "{key}");
         for same in [
             "git@git.example:web/shop.git",

@@ -347,8 +347,8 @@ mod tests {
 
     fn key(cluster: &str) -> LeaseKey {
         LeaseKey {
-            worker: "pools/ci/workers/w-1".parse().expect("a good name"),
-            job: "j".parse().expect("a good id"),
+            worker: "pools/ci/workers/w-1".parse().expect("the worker name is valid"),
+            job: "j".parse().expect("the job ID is valid"),
             epoch: 1 << 60,
             secret: Secret::random_for_cluster(cluster),
             granted_revision: 4,
@@ -358,13 +358,13 @@ mod tests {
 
     #[test]
     fn lease_round_trips_through_a_private_file() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("deep/lease.json");
         let key = key("a");
-        assert_eq!(write(Some(&path), &key).expect("written"), path);
+        assert_eq!(write(Some(&path), &key).unwrap(), path);
         assert_eq!(file_mode(&path).map(|mode| mode & 0o777), Some(0o600));
         for worker in [None, Some("w-1"), Some("ci/w-1"), Some("pools/ci/workers/w-1")] {
-            assert_eq!(read_for_worker(&path, worker).expect("found"), key);
+            assert_eq!(read_for_worker(&path, worker).unwrap(), key);
         }
         assert_eq!(read_for_worker(&path, Some("w-2")).expect_err("another worker").status(), 2);
         remove_or_archive(&path, &key);
@@ -373,28 +373,28 @@ mod tests {
 
     #[test]
     fn overwrites_only_leases_of_the_same_cluster() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         let here = key("a");
         let there = key("b");
         let store = |key: &LeaseKey| {
-            store_in_default_file(directory.path(), key, USER_HELD_FILE_MODE, Durability::Nothing).expect("written")
+            store_in_default_file(directory.path(), key, USER_HELD_FILE_MODE, Durability::Nothing).unwrap()
         };
-        let count = || fs::read_dir(directory.path()).expect("there").count();
+        let count = || fs::read_dir(directory.path()).unwrap().count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest has the path that scripts know");
-        assert_eq!((read_for_worker(&path, None).expect("there"), count()), (there.clone(), 2));
+        assert_eq!((read_for_worker(&path, None).unwrap(), count()), (there.clone(), 2));
         remove_or_archive(&path, &here);
-        assert_eq!((read_for_worker(&path, None).expect("still there"), count()), (there, 1));
+        assert_eq!((read_for_worker(&path, None).unwrap(), count()), (there, 1));
         assert_eq!((store(&key("b")), count()), (path, 1));
     }
 
     #[test]
     fn guard_removes_only_its_own_lease_file() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
-            write_with_mode(&path, &stored, COMMAND_HELD_FILE_MODE, Durability::Nothing).expect("written");
+            write_with_mode(&path, &stored, COMMAND_HELD_FILE_MODE, Durability::Nothing).unwrap();
             drop(LeaseFileGuard { path: path.clone(), key: own.clone() });
             assert_eq!(path.exists(), stays);
         }
@@ -402,19 +402,19 @@ mod tests {
 
     #[test]
     fn prepare_rejects_unwritable_location() {
-        let directory = tempfile::tempdir().expect("a directory");
-        prepare_directory(Some(&directory.path().join("deep/er/lease.json"))).expect("made");
+        let directory = tempfile::tempdir().unwrap();
+        prepare_directory(Some(&directory.path().join("deep/er/lease.json"))).unwrap();
         let file = directory.path().join("file");
-        fs::write(&file, "").expect("written");
+        fs::write(&file, "").unwrap();
         assert_eq!(prepare_directory(Some(&file.join("lease.json"))).expect_err("not a directory").status(), 1);
     }
 
     #[test]
     fn rejects_corrupt_lease_file() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("lease.json");
         for text in ["", "{}", "{\"worker\":1}"] {
-            fs::write(&path, text).expect("written");
+            fs::write(&path, text).unwrap();
             assert_eq!(read_for_worker(&path, None).expect_err("damaged").status(), 1);
         }
         assert!(

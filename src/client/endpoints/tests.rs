@@ -106,7 +106,7 @@ async fn never_sends_a_token_unencrypted_to_another_machine() {
 
 #[tokio::test]
 async fn unix_socket_client_discovers_no_endpoints() {
-    let set = Endpoints::new(["unix:/srv/r1/admin.sock"]).expect("an endpoint");
+    let set = Endpoints::new(["unix:/srv/r1/admin.sock"]).unwrap();
     set.hint("127.0.0.1:2", 5);
     assert_eq!(set.urls(), ["unix:/srv/r1/admin.sock"]);
 }

@@ -404,8 +404,8 @@ mod tests {
 
     fn key(epoch: u64) -> LeaseKey {
         LeaseKey {
-            worker: "pools/ci/workers/w".parse().expect("a good name"),
-            job: "j".parse().expect("a good id"),
+            worker: "pools/ci/workers/w".parse().expect("the worker name is valid"),
+            job: "j".parse().expect("the job ID is valid"),
             epoch,
             secret: Secret::random(),
             granted_revision: 1,
@@ -435,7 +435,7 @@ mod tests {
         let lease = leases.add(key(1));
         assert_eq!(lease.status().held_until, None);
         let sent = BootInstant::now();
-        let held = leases.find(lease.worker(), lease.job()).expect("held");
+        let held = leases.find(lease.worker(), lease.job()).unwrap();
         assert!(!held.apply_renewal(&granted(30), sent, sent));
         let first = lease.status().held_until.expect("a renewal sets held_until");
         assert!(!held.apply_renewal(&granted(10), sent, sent));

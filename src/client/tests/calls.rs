@@ -216,7 +216,7 @@ async fn disk_low_is_retried_at_another_replica() {
     grant_all_renewals(&b, 30);
     let request = Acquire::new("pools/ci", "j".parse().unwrap());
     let client = Client::new([a.url(), b.url()]).unwrap();
-    client.acquire(&request).await.expect("the other has room");
+    client.acquire(&request).await.expect("the other replica has disk space");
     let client = Client::new([a.url()]).unwrap();
     let failed = client.acquire(&request).await.unwrap_err();
     assert_eq!((failed.reason(), failed.outcome()), ("DISK_LOW", Outcome::Absent), "no replica has room");
@@ -418,7 +418,7 @@ async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
     a.scripts.return_worker.set(|_, _| {
         Ok(v1::ReturnWorkerResponse { header: header(5), return_name: "pools/ci/workers/w-2/returns/9".into() })
     });
-    client.begin_return(second.key(), v1::JobOutcome::Failure).await.expect("the worker is still ours to return");
+    client.begin_return(second.key(), v1::JobOutcome::Failure).await.expect("the holder can still return the worker");
 }
 
 #[tokio::test]

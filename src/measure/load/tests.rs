@@ -22,7 +22,7 @@ async fn run_with_one_stall(load: Load, slow: u64) -> (LoadResult, Tally, Vec<u6
             }
         })
         .await;
-    let (tally, numbers) = Arc::try_unwrap(made).expect("every call is over");
+    let (tally, numbers) = Arc::try_unwrap(made).expect("every call has finished");
     (result, tally, numbers.into_inner())
 }
 
@@ -45,7 +45,7 @@ async fn a_pause_shows_in_every_call_that_was_due_in_it() {
     // At 200 calls per second, about 40 calls are due early enough in the stall to wait more than 100 ms.
     let (result, tally, numbers) = run_with_one_stall(load(1, Arrival::Open(200.0), 1_000, None), 20).await;
     assert_eq!((result.made, result.not_begun, numbers.len()), (200, 0, 200));
-    let latency = tally.summaries(result.took)[0].latency.expect("they succeeded");
+    let latency = tally.summaries(result.took)[0].latency.unwrap();
     assert!(latency.p90_us > 100_000, "a tenth of all calls fell into the pause: {latency:?}");
     assert!(latency.max_us >= 300_000, "{latency:?}");
 }
@@ -55,7 +55,7 @@ async fn a_closed_loop_shows_a_pause_once_per_caller() {
     let (result, tally, _) = run_with_one_stall(load(1, Arrival::Closed, 10_000, Some(200)), 20).await;
     assert_eq!((result.made, result.not_begun), (200, 0));
     assert!(result.took >= Duration::from_millis(300) && result.took < Duration::from_secs(10), "{result:?}");
-    let latency = tally.summaries(result.took)[0].latency.expect("they succeeded");
+    let latency = tally.summaries(result.took)[0].latency.unwrap();
     assert!(latency.p90_us < 100_000 && latency.max_us >= 300_000, "{latency:?}");
 }
 

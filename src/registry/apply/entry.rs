@@ -138,7 +138,7 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn emit_worker_note(&mut self, id: &WorkerId, note: Note) {
-        let state = self.state.workers.get(id).expect("notes are about workers that exist").state.kind();
+        let state = self.state.workers.get(id).expect("an event's worker exists").state.kind();
         self.emit_event(EventKind::WorkerNoted { worker: id.clone(), state, note });
     }
 

@@ -435,7 +435,7 @@ mod tests {
     #[test]
     fn a_connection_stays_for_an_account_or_a_lease_and_not_for_a_health_check() {
         let stays = |who, method| {
-            let rule = table::rule_for_method(method).expect("a rule");
+            let rule = table::rule_for_method(method).unwrap();
             let caller = Caller::new(who, rule, None);
             [false, true].map(|succeeded| caller.may_stay(succeeded))
         };

@@ -136,7 +136,7 @@ mod tests {
         };
         let kind = |part: &v1::HistoryPart| StateKind::ALL.into_iter().find(|kind| state_out(*kind) == part.state());
         let parts = history_out(&present, returns);
-        parts.iter().map(|part| (kind(part).expect("a state"), millis(part.at), millis(part.until))).collect()
+        parts.iter().map(|part| (kind(part).unwrap(), millis(part.at), millis(part.until))).collect()
     }
 
     #[test]

@@ -78,7 +78,7 @@ mod tests {
     #[test]
     fn describes_wanted_workers_in_one_line() {
         let key = |name: Option<&str>, selector: &str| {
-            (name.map(Arc::from), Arc::new(crate::selector::parse(selector).expect("a selector")))
+            (name.map(Arc::from), Arc::new(crate::selector::parse(selector).unwrap()))
         };
         assert_eq!(describe_wanted_workers(&key(None, "os=linux"), 3), "os=linux, 3 at once");
         assert_eq!(describe_wanted_workers(&key(Some("w-1"), ""), 1), "w-1");

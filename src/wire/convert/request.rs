@@ -124,7 +124,7 @@ fn hash_request(method: &str, not_after_ms: u64, effect: &impl Serialize) -> Ide
     hash.update(&[0]);
     hash.update(&not_after_ms.to_be_bytes());
     let mut json = Vec::with_capacity(JSON_BUFFER_BYTES);
-    serde_json::to_writer(&mut json, effect).expect("requests have only fields that JSON can hold");
+    serde_json::to_writer(&mut json, effect).expect("a request can be serialized as JSON");
     hash.update(&json);
     Identity(*hash.finalize().as_bytes().first_chunk().expect("a 32-byte hash has a 16-byte prefix"))
 }

@@ -46,9 +46,9 @@ fn rows() -> Result<Vec<Row>> {
 
 #[test]
 fn permission_table_covers_every_rpc() {
-    let rows = rows().expect("a table");
+    let rows = rows().unwrap();
     let listed: BTreeSet<_> = rows.iter().map(|row| row.call.clone()).collect();
-    let there: BTreeSet<_> = calls().expect("calls").into_iter().filter(|call| call.starts_with(PACKAGE)).collect();
+    let there: BTreeSet<_> = calls().unwrap().into_iter().filter(|call| call.starts_with(PACKAGE)).collect();
     assert_eq!(listed, there, "who may make a new call? tests/cluster/access/calls.txt has to say so");
     assert_eq!(rows.len(), there.len(), "a call is listed twice");
 }

@@ -50,7 +50,7 @@ fn value_at_path<'json>(json: &'json mut Value, path: &str) -> &'json mut Value 
             if !at.is_array() {
                 *at = json!([]);
             }
-            let list = at.as_array_mut().expect("it was made a list");
+            let list = at.as_array_mut().expect("the value was just made a list");
             while list.len() <= index {
                 list.push(json!({}));
             }

@@ -383,8 +383,8 @@ mod tests {
 
     #[test]
     fn detects_fields_without_a_case() {
-        let service = descriptors().get_service_by_name("remuda.v1.PoolService").expect("a service");
-        let described = service.methods().find(|method| method.name() == "GetPool").expect("a call");
+        let service = descriptors().get_service_by_name("remuda.v1.PoolService").unwrap();
+        let described = service.methods().find(|method| method.name() == "GetPool").unwrap();
         let bare = method("remuda.v1.PoolService/GetPool", json!({}));
         assert_eq!(coverage_failures(&bare, &described).len(), 4, "three fields, and no rows at all");
         let named = bare.bad("name", ["".into()]).any("read.consistency", "for the test");

@@ -106,7 +106,7 @@ impl Fixture {
         ensure!(held.worker == ended.worker, "{held:?} {ended:?}");
         cluster.client.execution(&held)?.start(vec!["cat".into()], Default::default(), true).await?;
 
-        let id = |replica: usize| u16::try_from(replica + 1).expect("three replicas");
+        let id = |replica: usize| u16::try_from(replica + 1).unwrap();
         let peer = connect(&cluster.ports.peer(id(leader))).await?;
         let caller = caller(&peer, id(follower).into(), id(leader).into()).await?;
         let channels = [
@@ -139,7 +139,7 @@ impl Fixture {
     /// Returns the connection to `target`.
     pub(super) fn channel(&self, target: Target) -> &Channel {
         let found = self.channels.iter().find(|(there, _)| *there == target);
-        &found.expect("there is a channel to each").1
+        &found.expect("there is a channel to each target").1
     }
 
     /// Returns a valid value for `not_after_ms`, nine minutes after the fixture was created.

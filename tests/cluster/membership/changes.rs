@@ -27,7 +27,7 @@ fn data_dir(cluster: &Cluster, replica: usize) -> PathBuf {
 
 /// Returns the peer endpoint of the replica with the given zero-based index.
 fn peer(cluster: &Cluster, replica: usize) -> String {
-    cluster.ports.peer(u16::try_from(replica).expect("few replicas") + 1)
+    cluster.ports.peer(u16::try_from(replica).unwrap() + 1)
 }
 
 /// Returns the `cluster=` setting that lists the three founding replicas at the given port slots.

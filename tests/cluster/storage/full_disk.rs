@@ -153,7 +153,7 @@ fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static
     if !may_mount() {
         return;
     }
-    let Some((_folder, mounted)) = mount_loop_disk(kind).expect("a disk") else { return };
+    let Some((_folder, mounted)) = mount_loop_disk(kind).unwrap() else { return };
     let place: &'static Path = Box::leak(mounted.0.clone().into_boxed_path());
     let options =
         ClusterOptions { agents: &[1], program: initial_program, place: Some(place), ..ClusterOptions::default() };

@@ -17,10 +17,10 @@ use remuda_tests::support::program;
 /// Runs `test` with each of these executables, in a new directory and with a new block of ports.
 fn with_each(programs: impl Iterator<Item = &'static Path>, test: impl AsyncFn(&Path, &Path, &Ports) -> Result<()>) {
     let _permit = Permit::take();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for program in programs {
         let ports = Ports::take().expect("a block of ports is free");
-        let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir().expect("a temporary directory");
+        let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir().unwrap();
         let result = runtime
             .block_on(async { tokio::time::timeout(limits::TEST, test(program, directory.path(), &ports)).await });
         if let Err(error) = result.expect("the test ends in time") {

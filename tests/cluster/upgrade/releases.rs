@@ -52,7 +52,7 @@ impl Release {
             eprintln!("skipped: {why}");
             return None;
         }
-        let directory = String::from_utf8(found.stdout).expect("the folder's name is text");
+        let directory = String::from_utf8(found.stdout).expect("the directory's name is valid UTF-8");
         Some(Box::leak(Path::new(directory.trim()).join("remuda").into_boxed_path()))
     }
 

@@ -49,7 +49,7 @@ impl World {
                 deposed_leader.inbox.push((request, Requester::Op { from, op }));
             }
             ClusterCall::Write { from, op, request } if self.cluster.leader.is_some() => {
-                let leader = self.cluster.leader.as_ref().expect("there is one").replica;
+                let leader = self.cluster.leader.as_ref().unwrap().replica;
                 if !self.authorizes_write(from, op, leader) {
                     self.reply(leader, (from, op), guests::token_unknown(), None);
                     return;
@@ -119,7 +119,7 @@ impl World {
         result: &Result<Outcome, Refusal>,
         (revision, first): (u64, Option<u64>),
     ) {
-        let leader = self.cluster.leader.as_mut().expect("only leaders answer");
+        let leader = self.cluster.leader.as_mut().expect("only a leader responds");
         if let Ok(Outcome::Queued { waiter, .. }) = result {
             leader.waiters_confirmed_at.insert(*waiter, leader.clock);
             leader.calls.entry(*waiter).or_default().push((to, op));

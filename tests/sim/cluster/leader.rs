@@ -48,7 +48,7 @@ impl World {
             for command in due {
                 self.propose(Request::unmarked(command), Requester::Due);
             }
-            self.leader().expect("it leads").due_in_flight = true;
+            self.leader().unwrap().due_in_flight = true;
         } else if stamped + limits::STAMP_EVERY_MS <= clock {
             self.propose(Request::unmarked(Command::Tick), Requester::None);
         }
@@ -61,7 +61,7 @@ impl World {
         self.faults.leader_changes += 1;
         let survive = self.rng.below(old.pending.len() as u64 + 1);
         for _ in 0..survive {
-            let entry = old.pending.pop_front().expect("as many are in flight");
+            let entry = old.pending.pop_front().expect("that many entries are in flight");
             self.faults.entries_survived += 1;
             self.cluster.survivors.push((old.term, entry));
         }
@@ -135,7 +135,7 @@ impl World {
         self.apply_next(number);
         self.record.history.to_revision = self.cluster.log.len() as u64;
         let state = &self.cluster.replicas[number].state;
-        let leader = self.cluster.leader.as_mut().expect("it was set above");
+        let leader = self.cluster.leader.as_mut().unwrap();
         leader.clock = state.log_time().0;
         let first = leader.clock + limits::NEW_LEADER_GRACE_MS;
         leader.last_heartbeats = state.sessions().map(|(session, _)| (session, first)).collect();
@@ -161,7 +161,7 @@ impl World {
 
     /// Advances log time by `duration` at once, as if nothing but heartbeats had happened during that time.
     pub(crate) fn skip_time(&mut self, duration: u64) {
-        let leader = self.leader().expect("nothing fails at night");
+        let leader = self.leader().expect("there is a leader in the quiet phase");
         leader.clock += duration;
         leader
             .last_heartbeats

@@ -176,6 +176,6 @@ async fn cancelling_a_webhook_that_hangs_is_quick() {
     });
     crate::host::fixtures::wait_until("the request", || serving.is_finished()).await;
     cancel.cancel();
-    let ended = tokio::time::timeout(crate::host::fixtures::TEST_TIMEOUT, running).await.expect("it ends").unwrap();
+    let ended = tokio::time::timeout(crate::host::fixtures::TEST_TIMEOUT, running).await.unwrap().unwrap();
     assert_eq!(ended.unwrap_err(), CleaningError::Cancelled);
 }

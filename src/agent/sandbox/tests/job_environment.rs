@@ -23,7 +23,7 @@ async fn jobs_keep_their_dedicated_user_under_a_restrictive_agent_umask() {
     if contained().is_none() {
         return;
     }
-    let uid = bench.roots.uid().expect("its jobs have a user all the same");
+    let uid = bench.roots.uid().expect("the worker's jobs still have their own user");
     assert_eq!(
         job_output(&bench, 7, "umask; id -u; pwd; echo x > \"$HOME/x\"; stat -c %a \"$HOME/x\"").await.lines().count(),
         4

@@ -267,7 +267,7 @@ async fn exit_is_reported_while_a_background_process_keeps_writing() {
     let (_, stderr, exit) =
         tokio::time::timeout(Duration::from_secs(30), read_to_exit(&mut client, attach(epoch, 0, 0)))
             .await
-            .expect("it does not wait for the background");
+            .expect("the call does not wait for background work");
     assert_eq!((stderr.as_str(), exit.code), ("done\n", 4));
     agent.orphaned.cancel();
     agent.ended().await;

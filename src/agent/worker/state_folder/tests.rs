@@ -25,7 +25,7 @@ fn second_open_fails_with_the_lock_holders_pid() {
     assert!(matches!(&refused, FolderError::InUse { pid: Some(pid), .. } if *pid == std::process::id()), "{refused}");
     assert!(refused.to_string().contains("in use by another agent process"), "{refused}");
     drop(first);
-    StateFolder::open(home.path()).expect("the lock goes with its holder");
+    StateFolder::open(home.path()).expect("dropping the holder releases the lock");
 }
 
 #[test]

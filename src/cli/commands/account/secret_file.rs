@@ -147,12 +147,12 @@ mod tests {
 
     #[test]
     fn token_file_is_private_and_leaves_other_files_alone() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("ci.token");
         let notes = directory.path().join("ci.new");
-        fs::write(&notes, "notes").expect("written");
-        write_secret(&path, &AccessToken::new("ci".into(), [7; 32]).text()).expect("written");
-        assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
+        fs::write(&notes, "notes").unwrap();
+        write_secret(&path, &AccessToken::new("ci".into(), [7; 32]).text()).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_to_string(notes).ok().as_deref(), Some("notes"));
     }
 

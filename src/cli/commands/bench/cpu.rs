@@ -111,10 +111,10 @@ mod tests {
     fn separates_leader_and_follower_cpu_time() {
         let reading = |leader, millis: [u64; 3], own_cpu_time| {
             let own_cpu_time = Duration::from_millis(own_cpu_time);
-            CpuSnapshot::from_status(&status(leader, millis.map(Some)), own_cpu_time).expect("all say it")
+            CpuSnapshot::from_status(&status(leader, millis.map(Some)), own_cpu_time).expect("every replica reports its CPU time")
         };
         let before = reading(2, [10, 20, 30], 5);
-        let used = before.usage_until(&reading(2, [11, 26, 33], 7)).expect("the same replicas");
+        let used = before.usage_until(&reading(2, [11, 26, 33], 7)).unwrap();
         let expected = [(used.leader_us, 6e3), (used.followers_us, 4e3), (used.clients_us, 2e3)];
         assert!(expected.iter().all(|(found, expected)| (found - expected).abs() < 0.1), "{used:?}");
         assert_eq!(before.usage_until(&reading(1, [11, 26, 33], 7)), None, "another leads");

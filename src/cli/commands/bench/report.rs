@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn json_contains_the_same_results() {
-        let json = serde_json::to_value(report(vec!["single_holder: x".into()])).expect("JSON");
+        let json = serde_json::to_value(report(vec!["single_holder: x".into()])).unwrap();
         assert_eq!(json["legs"][0]["figures"][0]["operation"], "cycle");
         assert_eq!(json["legs"][0]["figures"][0]["failed"]["NO_AVAILABLE_WORKER"], 1);
         assert_eq!(json["legs"][0]["figures"][1]["latency"]["p50Us"], 900);

@@ -152,14 +152,14 @@ mod tests {
 
     #[test]
     fn generated_server_and_agent_configs_load() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let ports = PortBlock::from_base_port(7400).expect("a good base");
-        let certificates = create_certificates(directory.path()).expect("made");
+        let directory = tempfile::tempdir().unwrap();
+        let ports = PortBlock::from_base_port(7400).expect("the base port is valid");
+        let certificates = create_certificates(directory.path()).unwrap();
         let secure = Some(&certificates);
-        let spec = configure_replica(directory.path(), &ports, 2, 3, secure).expect("written");
+        let spec = configure_replica(directory.path(), &ports, 2, 3, secure).unwrap();
         let file = directory.path().join("config/replica-2.toml");
         assert_eq!(spec.arguments[..3], ["server".to_owned(), "--config".to_owned(), file.display().to_string()]);
-        let config = remuda_server::config::ServerConfig::load(&sources(file)).expect("good settings");
+        let config = remuda_server::config::ServerConfig::load(&sources(file)).expect("the settings are valid");
         assert_eq!((config.replica_id, config.cluster.len()), (Some(2), 3));
         assert_eq!(config.client_endpoint(), "127.0.0.1:7410");
         assert!(config.requires_accounts());
@@ -167,13 +167,13 @@ mod tests {
         assert!(config.console.write);
 
         configure_agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], &Tools::default(), secure)
-            .expect("written");
+            .unwrap();
         let file = directory.path().join("config/agent-1.toml");
-        let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("good settings");
+        let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("the settings are valid");
         assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));
         assert_eq!((config.listen.port(), config.ca.as_ref()), (7501, Some(&certificates.ca)));
         assert_eq!(
-            super::create_certificates(directory.path()).expect("made again").ca,
+            super::create_certificates(directory.path()).unwrap().ca,
             certificates.ca,
             "clients know the CA"
         );

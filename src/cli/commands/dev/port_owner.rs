@@ -57,9 +57,9 @@ mod tests {
 
     #[test]
     fn finds_the_listening_process() {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let port = listener.local_addr().expect("an address").port();
-        let pid = i32::try_from(std::process::id()).expect("a number of a process");
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let pid = i32::try_from(std::process::id()).unwrap();
         assert!(matches!(PortOwner::find_for_port(port), Some(PortOwner::Other { pid: found, .. }) if found == pid));
         drop(listener);
         assert_eq!(PortOwner::find_for_port(port), None);

@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn port_layout_matches_documentation() {
-        let ports = PortBlock::from_base_port(7400).expect("a good base");
+        let ports = PortBlock::from_base_port(7400).expect("the base port is valid");
         assert_eq!((ports.client_address(1), ports.peer_address(1), ports.admin_address(1)), at([7400, 7401, 7402]));
         assert_eq!((ports.client_address(3), ports.peer_address(3), ports.admin_address(3)), at([7420, 7421, 7422]));
         assert_eq!(ports.execution_address(4), "127.0.0.1:7504");
@@ -184,18 +184,18 @@ mod tests {
 
     #[test]
     fn block_stays_locked_until_dropped() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let first = PortBlockLock::try_acquire(directory.path(), 10_000).expect("free");
+        let directory = tempfile::tempdir().unwrap();
+        let first = PortBlockLock::try_acquire(directory.path(), 10_000).unwrap();
         assert!(PortBlockLock::try_acquire(directory.path(), 10_000).is_none());
         drop(first);
         assert!(PortBlockLock::try_acquire(directory.path(), 10_000).is_some());
-        assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 0, "nothing is left behind");
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "nothing is left behind");
     }
 
     #[test]
     fn free_blocks_do_not_overlap() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let taken: Vec<_> = (0..3).map(|_| PortBlock::reserve_free(directory.path()).expect("free")).collect();
+        let directory = tempfile::tempdir().unwrap();
+        let taken: Vec<_> = (0..3).map(|_| PortBlock::reserve_free(directory.path()).unwrap()).collect();
         let mut bases: Vec<_> = taken.iter().map(|p| p.base).collect();
         bases.sort_unstable();
         bases.dedup();

@@ -45,17 +45,17 @@ mod tests {
 
     #[test]
     fn the_file_has_the_documented_shape_and_no_leftovers() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         let endpoints = BTreeMap::from([("client", "127.0.0.1:7400".to_owned())]);
         let entry = ProcessEntry { role: "replica", id: "1".into(), pid: 7, endpoints };
-        write_process_list(directory.path(), &[]).expect("written");
-        write_process_list(directory.path(), &[entry]).expect("written again");
-        let text = std::fs::read_to_string(directory.path().join("dev.json")).expect("there");
-        let value: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        write_process_list(directory.path(), &[]).unwrap();
+        write_process_list(directory.path(), &[entry]).unwrap();
+        let text = std::fs::read_to_string(directory.path().join("dev.json")).unwrap();
+        let value: serde_json::Value = serde_json::from_str(&text).unwrap();
         let child = serde_json::json!(
             {"role": "replica", "id": "1", "pid": 7, "endpoints": {"client": "127.0.0.1:7400"}}
         );
         assert_eq!(value, serde_json::json!({"children": [child]}));
-        assert_eq!(std::fs::read_dir(directory.path()).expect("there").count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 }

@@ -53,17 +53,17 @@ mod tests {
 
     #[test]
     fn deadline_is_postponed_only_while_a_template_is_being_built() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut deadline = WorkerDeadline::new(directory.path(), start);
         assert_eq!(deadline.update(after(10)), start + STARTUP_TIMEOUT);
 
         let building = directory.path().join("templates/0a1b-new");
-        std::fs::create_dir_all(&building).expect("created");
+        std::fs::create_dir_all(&building).unwrap();
         assert_eq!(deadline.update(after(20)), after(20) + STARTUP_TIMEOUT);
 
-        std::fs::rename(&building, building.with_file_name("0a1b-1700000000000")).expect("renamed");
+        std::fs::rename(&building, building.with_file_name("0a1b-1700000000000")).unwrap();
         assert_eq!(deadline.update(after(900)), after(20) + STARTUP_TIMEOUT);
     }
 }

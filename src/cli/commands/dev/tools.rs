@@ -195,16 +195,16 @@ mod tests {
     /// Creates the files and links (`link -> target`) in a new home, and searches it with these variables. Returns the
     /// directories and variables that were found, with `~` for the home.
     fn search(files: &[&str], variables: &[(&str, &str)]) -> (Vec<String>, Vec<String>) {
-        let directory = tempfile::tempdir().expect("a directory");
-        let home = directory.path().canonicalize().expect("it exists");
+        let directory = tempfile::tempdir().unwrap();
+        let home = directory.path().canonicalize().unwrap();
         let home_text = home.display().to_string();
         for file in files.iter().chain(&["dev/agent-1/host.json"]) {
             let (name, target) = file.split_once(" -> ").map_or((*file, None), |(name, target)| (name, Some(target)));
             let path = home.join(name);
-            fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
             match target {
-                Some(target) => symlink(target.replace('~', &home_text), path).expect("linked"),
-                None => fs::write(path, "").expect("written"),
+                Some(target) => symlink(target.replace('~', &home_text), path).unwrap(),
+                None => fs::write(path, "").unwrap(),
             }
         }
         let environment = variables.iter().map(|(name, value)| ((*name).to_owned(), value.replace('~', &home_text)));

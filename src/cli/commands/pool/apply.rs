@@ -141,9 +141,9 @@ mod tests {
     #[test]
     fn reports_only_changed_settings() {
         let (old, mask) =
-            pool_spec::parse_settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("good settings");
+            pool_spec::parse_settings(&["lease.ttl=45s".into(), "max_uses=3".into()]).expect("the settings are valid");
         let (new, _) =
-            pool_spec::parse_settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("good settings");
+            pool_spec::parse_settings(&["lease.ttl=50s".into(), "max_uses=3".into()]).expect("the settings are valid");
         assert_eq!(mask.len(), 2);
         assert_eq!(list_changed_settings(Some(&old), Some(&old)), Vec::<String>::new());
         assert_eq!(list_changed_settings(Some(&old), Some(&new)), ["lease.ttl: \"45s\" -> \"50s\""]);

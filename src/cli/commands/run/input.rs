@@ -304,17 +304,17 @@ mod tests {
 
     #[test]
     fn input_is_not_consumed_after_the_job_ends() {
-        let (reader, mut writer) = std::io::pipe().expect("a pipe");
-        writer.write_all(b"next").expect("it has room");
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(b"next").unwrap();
         drop(writer);
         // The reader expects a descriptor that lives as long as the process.
-        let shared: &'static PipeReader = Box::leak(Box::new(reader.try_clone().expect("a descriptor")));
+        let shared: &'static PipeReader = Box::leak(Box::new(reader.try_clone().unwrap()));
         let (send, _pieces) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let source =
             StdinReader { stdin: shared.as_fd(), send, lookahead: Arc::new(Mutex::new(UnconsumedInput::Over)) };
-        source.read_and_consume().expect("it ends at once");
+        source.read_and_consume().expect("the read ends immediately");
         source.read();
-        assert_eq!(std::io::read_to_string(reader).expect("text"), "next");
+        assert_eq!(std::io::read_to_string(reader).unwrap(), "next");
     }
 
     #[test]
@@ -322,17 +322,17 @@ mod tests {
         let (send, mut messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let piece = |byte| InputMessage::Data(vec![byte; CHUNK_BYTES]);
         for byte in [b'b', b'c'] {
-            send.try_send(piece(byte)).expect("there is room");
+            send.try_send(piece(byte)).unwrap();
         }
-        send.try_send(InputMessage::Await(std::sync::mpsc::channel().0)).expect("there is room");
-        send.try_send(piece(b'd')).expect("there is room");
+        send.try_send(InputMessage::Await(std::sync::mpsc::channel().0)).unwrap();
+        send.try_send(piece(b'd')).unwrap();
         let mut data = vec![b'a'; CHUNK_BYTES];
         assert!(matches!(batch_queued_data(&mut data, &mut messages), Some(InputMessage::Await(_))));
         assert!(data == [b'a', b'b', b'c'].map(|byte| vec![byte; CHUNK_BYTES]).concat());
         assert!(batch_queued_data(&mut data, &mut messages).is_none());
         assert_eq!((data.len(), data.last()), (4 * CHUNK_BYTES, Some(&b'd')));
         for _ in 0..MAX_QUEUED_CHUNKS {
-            send.try_send(piece(b'e')).expect("there is room");
+            send.try_send(piece(b'e')).unwrap();
         }
         assert!(
             batch_queued_data(&mut data, &mut messages).is_none() && data.len() == MAX_BATCH_BYTES,

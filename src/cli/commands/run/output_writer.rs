@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn writes_everything_to_a_non_blocking_pipe() {
-        let (mut reader, writer) = std::io::pipe().expect("a pipe");
+        let (mut reader, writer) = std::io::pipe().unwrap();
         rustix::io::ioctl_fionbio(&writer, true).expect("a pipe can be non-blocking");
         let data = vec![7; 1 << 20];
         let expected = data.len();
@@ -110,17 +110,17 @@ mod tests {
             let mut all = Vec::new();
             reader.read_to_end(&mut all).map(|_| all.len())
         });
-        write_all(writer.as_fd(), &data).expect("it waits for room");
+        write_all(writer.as_fd(), &data).expect("the write waits until the pipe has space");
         drop(writer);
-        assert_eq!(read.join().expect("no panic").expect("it is read"), expected);
+        assert_eq!(read.join().unwrap().unwrap(), expected);
     }
 
     #[test]
     fn distinguishes_closed_pipe_from_full_disk() {
-        let (reader, writer) = std::io::pipe().expect("a pipe");
+        let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         assert_eq!(write_all(writer.as_fd(), b"x"), Err(Errno::PIPE));
-        let full = std::fs::OpenOptions::new().write(true).open("/dev/full").expect("Linux has it");
+        let full = std::fs::OpenOptions::new().write(true).open("/dev/full").expect("/dev/full exists");
         assert_eq!(write_all(full.as_fd(), b"x"), Err(Errno::NOSPC));
     }
 }

@@ -205,10 +205,10 @@ mod tests {
 
     #[test]
     fn escape_disconnects_from_an_unresponsive_shell() {
-        let (terminal, mut keys) = std::io::pipe().expect("a pipe");
+        let (terminal, mut keys) = std::io::pipe().unwrap();
         let (send, _untaken) = mpsc::channel(MAX_QUEUED_READS);
         let (leave, mut left) = oneshot::channel();
-        keys.write_all(b"ls\r~.").expect("it has room");
+        keys.write_all(b"ls\r~.").unwrap();
         read_keystrokes(terminal.as_fd(), Vec::new(), &send, leave);
         assert_eq!(left.try_recv(), Ok(()));
     }
@@ -218,7 +218,7 @@ mod tests {
         let typed = |chunks: &[&str]| {
             let mut escape = DisconnectEscapeDetector::default();
             let passed = chunks.iter().map(|chunk| escape.filter_keys(chunk.as_bytes()));
-            passed.collect::<Option<Vec<_>>>().map(|passed| String::from_utf8(passed.concat()).expect("text"))
+            passed.collect::<Option<Vec<_>>>().map(|passed| String::from_utf8(passed.concat()).unwrap())
         };
         for (chunks, passed) in [
             (&["ls ~.\r"][..], Some("ls ~.\r")),

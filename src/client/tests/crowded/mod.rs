@@ -37,11 +37,11 @@ async fn waiting_acquires_do_not_block_renewals_returns_or_cancels() {
     until("a renewal", || held.status().held_until.is_some()).await;
     let returned =
         tokio::time::timeout(Duration::from_secs(5), client.begin_return(held.key(), v1::JobOutcome::Success));
-    assert_eq!(returned.await.expect("returned in time").expect("returned"), "r");
+    assert_eq!(returned.await.unwrap().unwrap(), "r");
     let streamed = client.streamed();
     let key = key(WORKER);
     let renewed = tokio::time::timeout(Duration::from_secs(5), streamed.renew(&key, None));
-    assert_eq!(renewed.await.expect("in time").expect("renewed").epoch, 7, "a stream is opened past them as well");
+    assert_eq!(renewed.await.expect("the operation finishes in time").unwrap().epoch, 7, "a stream is opened past them as well");
     assert!(a.scripts.cancel.seen().is_empty());
     waiting.abort_all();
     until("a cancel", || !a.scripts.cancel.seen().is_empty()).await;
@@ -66,16 +66,16 @@ async fn unread_watches_do_not_block_other_calls() {
     let short = Duration::from_secs(5);
     for _ in 0..5 {
         let mut changes = client.watch(options());
-        let first = tokio::time::timeout(short, changes.next()).await.expect("no watch holds up the next one");
+        let first = tokio::time::timeout(short, changes.next()).await.expect("one watch does not block another");
         assert!(matches!(first, Some(Ok(WatchItem::Bookmark { revision: 1, .. }))));
         unread.push(changes);
     }
     let held = client.hold(key(WORKER));
     until("a renewal", || held.status().held_until.is_some()).await;
-    tokio::time::timeout(short, client.request(v1::GetTimeRequest {})).await.expect("in time").expect("answered");
+    tokio::time::timeout(short, client.request(v1::GetTimeRequest {})).await.expect("the operation finishes in time").expect("the call succeeds");
     let mut changes = client.watch(options());
     for expected in 1..=PARTS {
-        let part = tokio::time::timeout(short, changes.next()).await.expect("another watch goes on");
+        let part = tokio::time::timeout(short, changes.next()).await.expect("another watch continues");
         assert!(matches!(part, Some(Ok(WatchItem::Bookmark { revision, .. })) if revision == expected));
     }
     assert_eq!(a.scripts.watch.seen().len(), unread.len() + 1, "none had to be opened again");

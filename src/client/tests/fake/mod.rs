@@ -97,7 +97,7 @@ pub(crate) enum StreamBehavior {
 impl Scripts {
     fn streamed(&self, call: v1::LeaseCall) -> v1::LeaseAnswer {
         use v1::{lease_answer::Answer, lease_call::Call};
-        let answer = match call.call.expect("a call") {
+        let answer = match call.call.unwrap() {
             Call::AcquireWorker(asked) => self.acquire.answer(Request::new(asked)).map(Answer::AcquireWorker),
             Call::RenewLeases(asked) => self.renew.answer(Request::new(asked)).map(Answer::RenewLeases),
             Call::ReturnWorker(asked) => self.return_worker.answer(Request::new(asked)).map(Answer::ReturnWorker),

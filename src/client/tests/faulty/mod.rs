@@ -43,7 +43,7 @@ async fn acquire(client: &Client, first: String) -> Result<String, Error> {
     let wait = Some(prost_types::Duration { seconds: 3_600, nanos: 0 });
     let timeouts = CallOptions { first: Some(first), ..CallOptions::waiting(NEVER) };
     let acquiring = client.write_with(timeouts, v1::AcquireWorkerRequest { wait, ..Default::default() });
-    Ok(tokio::time::timeout(Duration::from_secs(60), acquiring).await.expect("the call moves on")?.url)
+    Ok(tokio::time::timeout(Duration::from_secs(60), acquiring).await.expect("the call moves to another replica")?.url)
 }
 
 #[tokio::test]
@@ -57,7 +57,7 @@ async fn reads_writes_and_watches_leave_a_frozen_replica() {
     let timeouts = CallOptions { first: Some(frozen.clone()), ..CallOptions::waiting(NEVER) };
     let reader = client();
     let read = tokio::time::timeout(Duration::from_secs(60), reader.request_with(timeouts, v1::GetTimeRequest {})).await;
-    assert_eq!(read.expect("the read moves on").unwrap().url, healthy.url());
+    assert_eq!(read.expect("the read moves to another replica").unwrap().url, healthy.url());
 
     let watcher = client();
     watcher.endpoints().hint(&frozen, 1);

@@ -32,7 +32,7 @@ async fn accepts_unbounded_timeouts() {
     a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
     for call_options in [CallOptions::once(Duration::MAX), CallOptions::within(Duration::MAX), CallOptions::waiting(Duration::MAX)] {
-        client.request_with(call_options, v1::GetTimeRequest {}).await.expect("answered");
+        client.request_with(call_options, v1::GetTimeRequest {}).await.expect("the call succeeds");
     }
-    client.finish_return("pools/ci/workers/w-1/returns/7", Duration::MAX).await.expect("ended");
+    client.finish_return("pools/ci/workers/w-1/returns/7", Duration::MAX).await.unwrap();
 }

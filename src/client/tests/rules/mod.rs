@@ -15,7 +15,7 @@ use crate::return_request;
 const RULES: &str = include_str!("../../../clients/retries.json");
 
 fn answer(given: &Value) -> Result<v1::ReturnWorkerResponse, Status> {
-    let code = match given["code"].as_str().expect("a code") {
+    let code = match given["code"].as_str().unwrap() {
         "OK" => return Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }),
         "CANCELLED" => Code::Cancelled,
         "FAILED_PRECONDITION" => Code::FailedPrecondition,
@@ -36,10 +36,10 @@ fn answer(given: &Value) -> Result<v1::ReturnWorkerResponse, Status> {
 
 #[tokio::test]
 async fn client_follows_the_shared_retry_rules() {
-    let rules: Vec<Value> = serde_json::from_str(RULES).expect("a list");
+    let rules: Vec<Value> = serde_json::from_str(RULES).unwrap();
     for rule in &rules {
         let replica = Replica::start().await;
-        let answers = rule["answers"].as_array().expect("answers").clone();
+        let answers = rule["answers"].as_array().unwrap().clone();
         replica.scripts.return_worker.set(move |_, before| answer(&answers[before.min(answers.len() - 1)]));
         let client = Client::new([replica.url()]).unwrap();
         let name = &rule["rule"];

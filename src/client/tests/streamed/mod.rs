@@ -26,14 +26,14 @@ fn script_returns_by_worker(replica: &Replica) {
 /// Returns `CALLS` workers concurrently, and checks that each call gets its own response.
 async fn return_all(client: &Client) {
     // Fetch the log time first, so that the calls do not wait for it separately and can be batched.
-    client.request(v1::GetTimeRequest {}).await.expect("answered");
+    client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
     let mut calls = JoinSet::new();
     for number in 0..CALLS {
         let client = client.clone();
         calls.spawn(async move {
             let worker = format!("pools/ci/workers/w-{number}");
             let request = v1::ReturnWorkerRequest { worker: worker.clone(), ..Default::default() };
-            let answered = client.write_with(CallOptions::default(), request).await.expect("answered");
+            let answered = client.write_with(CallOptions::default(), request).await.expect("the call succeeds");
             assert_eq!(answered.answer.return_name, format!("{worker}/returns/1"));
             assert_eq!(answered.answer.header.map(|header| (header.revision, header.term)), Some((5, 1)));
             answered.attempt
@@ -71,14 +71,14 @@ async fn callers_woken_together_batch_their_next_calls() {
     let a = Replica::start().await;
     script_returns_by_worker(&a);
     let client = Client::new([a.url()]).unwrap().streamed();
-    client.request(v1::GetTimeRequest {}).await.expect("answered");
+    client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
     let mut callers = JoinSet::new();
     for caller in 0..CALLERS {
         let client = client.clone();
         callers.spawn(async move {
             for _ in 0..ROUNDS {
                 let worker = format!("pools/ci/workers/w-{caller}");
-                client.write(v1::ReturnWorkerRequest { worker, ..Default::default() }).await.expect("answered");
+                client.write(v1::ReturnWorkerRequest { worker, ..Default::default() }).await.expect("the call succeeds");
             }
         });
     }
@@ -149,19 +149,19 @@ async fn a_call_whose_caller_has_given_up_is_not_sent() {
     let a = Replica::start().await;
     script_returns_by_worker(&a);
     let client = Client::new([a.url()]).unwrap().streamed();
-    client.request(v1::GetTimeRequest {}).await.expect("answered");
+    client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
     let returning = |worker: &str| {
         let request = v1::ReturnWorkerRequest { worker: worker.to_owned(), ..Default::default() };
         let client = client.clone();
         async move { client.write_with(CallOptions::default(), request).await.map(drop) }
     };
-    returning("pools/ci/workers/first").await.expect("answered");
+    returning("pools/ci/workers/first").await.expect("the call succeeds");
     // The test has one thread and does not yield here, so the call is queued but the transport has not taken it yet.
     let mut given_up = Box::pin(returning("pools/ci/workers/given-up"));
     let waits = poll_fn(|context| Poll::Ready(given_up.as_mut().poll(context).is_pending())).await;
     assert!(waits, "it was answered");
     drop(given_up);
-    returning("pools/ci/workers/last").await.expect("answered");
+    returning("pools/ci/workers/last").await.expect("the call succeeds");
     let seen: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|request| request.worker).collect();
     assert_eq!(seen, ["pools/ci/workers/first", "pools/ci/workers/last"]);
 }

@@ -40,17 +40,17 @@ async fn paused_client_refreshes_log_time_and_retries() {
         });
         let paused = async || {
             let client = Client::new([a.url()]).unwrap();
-            client.request(v1::GetTimeRequest {}).await.expect("answered");
+            client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
             client
         };
         let client = paused().await;
-        assert_eq!(client.write(return_request()).await.expect("made anew").return_name, "r");
+        assert_eq!(client.write(return_request()).await.expect("the write is sent again as a new request").return_name, "r");
         assert_eq!(a.scripts.return_worker.seen().len(), 2);
         a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(1_000) }));
         let client = paused().await;
         a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(LOG_TIME_AFTER_PAUSE) }));
         let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(waits);
-        assert_eq!(client.acquire(&asked).await.expect("made anew").epoch(), 9);
+        assert_eq!(client.acquire(&asked).await.expect("the write is sent again as a new request").epoch(), 9);
         assert_eq!(a.scripts.acquire.seen().len(), 2);
     }
 }
@@ -69,8 +69,8 @@ fn a_client_outlives_the_runtime_in_which_it_was_first_used() {
         let runtime: Runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let all = async {
-                client.request(v1::GetTimeRequest {}).await.expect("answered");
-                client.write(return_request()).await.expect("answered");
+                client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
+                client.write(return_request()).await.expect("the call succeeds");
                 streamed.write(return_request()).await.expect("answered on a stream");
                 let lease = client.hold(LeaseKey { epoch, ..key(WORKER) });
                 until("a renewal", || lease.status().held_until.is_some()).await;

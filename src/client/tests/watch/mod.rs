@@ -31,7 +31,7 @@ fn options(from: WatchStart, no_follow: bool) -> WatchOptions {
 }
 
 async fn next(changes: &mut remuda_client::WatchStream) -> Option<Result<WatchItem, remuda_client::Error>> {
-    tokio::time::timeout(Duration::from_secs(10), changes.next()).await.expect("the watch goes on")
+    tokio::time::timeout(Duration::from_secs(10), changes.next()).await.expect("the watch continues")
 }
 
 fn revision(part: Option<Result<WatchItem, remuda_client::Error>>) -> u64 {
@@ -73,7 +73,7 @@ async fn compacted_revision_ends_the_watch_with_an_error() {
     a.scripts.watch.set(|_, _| Err(error(Code::OutOfRange, "REVISION_COMPACTED", "absent")));
     let client = Client::new([a.url()]).unwrap();
     let mut changes = client.watch(options(WatchStart::Revision(1), false));
-    let failed = next(&mut changes).await.expect("an error").expect_err("an error");
+    let failed = next(&mut changes).await.unwrap().expect_err("an error");
     assert!(failed.is("REVISION_COMPACTED"));
     assert!(next(&mut changes).await.is_none(), "and nothing follows");
 }

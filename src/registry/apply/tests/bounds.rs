@@ -26,7 +26,7 @@ fn full_outcome_table_allows_only_returns_and_cancellations() {
     let mark = named(&group, "held", 0);
     let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else { panic!("w1 is free") };
     let mark = named(&group, "waiting", 0);
-    group.marked(mark.clone(), acquire("j2", Millis::mins(30))).expect("it waits");
+    group.marked(mark.clone(), acquire("j2", Millis::mins(30))).expect("the request is queued");
     group.checked = false;
     while group.state.outcomes_count() < limits::OUTCOMES_MAX {
         let more = named(&group, &format!("r{}", group.state.outcomes_count()), 0);
@@ -70,13 +70,13 @@ fn client_is_refused_until_it_acknowledges_responses() {
     let seqs = limits::OUTCOMES_PER_CLIENT_MAX as u64;
     for seq in 0..seqs {
         let mark = numbered(&group, seq, 0);
-        group.marked(mark, acquire("j", Millis::mins(30))).expect("it waits");
+        group.marked(mark, acquire("j", Millis::mins(30))).expect("the request is queued");
     }
     group.checked = true;
     let mark = numbered(&group, seqs, 0);
     assert_eq!(code(group.marked(mark, acquire("j", Millis::secs(1)))), RefusalCode::TooManyOutcomes);
     let mark = numbered(&group, seqs, 10);
-    group.marked(mark, acquire("j", Millis::secs(1))).expect("ten answers were heard");
+    group.marked(mark, acquire("j", Millis::secs(1))).expect("ten responses were acknowledged");
     let old = numbered(&group, 9, 0);
     assert_eq!(code(group.marked(old, acquire("j", Millis::secs(1)))), RefusalCode::RequestTooOld);
     assert_eq!(group.state.outcomes_count() as u64, seqs + 1 - 10);
@@ -106,7 +106,7 @@ fn class_limit_refuses_new_workers_and_keeps_old_labels() {
     group.open(&all);
     // Relabeling one of two workers in a class would exceed the class limit, but relabeling a class's only worker would
     // not.
-    all.last_mut().expect("the twin").1 = labels(5_000);
+    all.last_mut().unwrap().1 = labels(5_000);
     all[7].1 = labels(6_000);
     group.open(&all);
     assert_eq!(group.state.labels(group.row("w0-twin")).get("n").map(|n| &**n), Some("0"));
@@ -154,7 +154,7 @@ fn idle_checks_are_limited_to_five_percent_of_pool() {
     group.wait(Millis::secs(10));
     let cleaning = |group: &Group| names.iter().filter(|name| group.kind(name) == StateKind::Cleaning).count();
     assert_eq!(cleaning(&group), 2, "5 % of 40");
-    let first = names.iter().find(|name| group.kind(name) == StateKind::Cleaning).expect("one is checked");
+    let first = names.iter().find(|name| group.kind(name) == StateKind::Cleaning).unwrap();
     group.report(first);
     group.settle();
     assert_eq!(cleaning(&group), 2, "the next one's turn");
@@ -166,7 +166,7 @@ fn expired_rows_are_trimmed_in_bounded_batches() {
     group.checked = false;
     for seq in 0..3_000 {
         let mark = named(&group, &seq.to_string(), 0);
-        group.marked(mark, acquire("j", Millis::secs(1))).expect("it waits");
+        group.marked(mark, acquire("j", Millis::secs(1))).expect("the request is queued");
     }
     group.checked = true;
     group.wait(Millis::secs(30));
@@ -269,7 +269,7 @@ fn ttl_is_accepted_at_its_bounds_and_refused_beyond() {
     let min = bounds::LEASE_TTL_MIN.0;
     let max = bounds::LEASE_TTL_MAX.0;
     for ttl in [min, max] {
-        ask(ttl).expect("it is within its bounds");
+        ask(ttl).expect("the value is within its bounds");
     }
     for ttl in [min - 1, max + 1] {
         assert_eq!(code(ask(ttl)), RefusalCode::Invalid, "{ttl}");
@@ -285,7 +285,7 @@ fn actor_and_reason_lengths_are_limited() {
         let reason = "r".repeat(reason).into();
         group.run(Command::Operate { worker: worker("w1"), operation: Operation::Cordon, actor, reason, etag: None })
     };
-    cordon(limits::ID_BYTES_MAX, limits::REASON_BYTES_MAX).expect("they are within their bounds");
+    cordon(limits::ID_BYTES_MAX, limits::REASON_BYTES_MAX).expect("the values are within their bounds");
     assert_eq!(code(cordon(limits::ID_BYTES_MAX + 1, 0)), RefusalCode::Invalid);
     assert_eq!(code(cordon(0, limits::REASON_BYTES_MAX + 1)), RefusalCode::Invalid);
 }

@@ -36,13 +36,13 @@ fn with_worker() -> Group {
 fn broken_worker_gets_stop_only_run_after_reconnecting() {
     let mut group = with_worker();
     let (id, epoch) = group.acquire("j1");
-    group.return_worker(&id, epoch, JobOutcome::Broken).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Broken).expect("the holder's return is accepted");
     assert_eq!(group.row("w1").declared(), Some(Declaration::Broken));
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
     assert_eq!(group.kind("w1"), StateKind::Lost);
     group.open(&[("w1", Labels::new())]);
-    let cleaning = group.row("w1").cleaning().expect("it reconnects through Cleaning");
+    let cleaning = group.row("w1").cleaning().expect("a reconnected worker is cleaned first");
     assert_eq!((cleaning.cause, cleaning.stop_only), (Cause::Reconnected, Some(StopOnly::Broken)));
     group.report("w1");
     assert_eq!(reason(&group), Some(&MaintenanceReason::DeclaredBroken));
@@ -53,7 +53,7 @@ fn a_held_worker_that_was_lost_keeps_its_evidence() {
     let mut group = with_worker();
     group.acquire("j1");
     group.operate("w1", Operation::Hold { now: true });
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
     group.open(&[("w1", Labels::new())]);
     assert_eq!(group.row("w1").cleaning().and_then(|cleaning| cleaning.stop_only), Some(StopOnly::Held));
@@ -71,7 +71,7 @@ fn no_renewal_moves_a_deadline_back() {
     let mut renew = |ttl| {
         let renewal = Renewal { worker: id.clone(), epoch, secret: SecretHash([1; 32]), ttl };
         match group.ok(Command::RenewLeases { renewals: vec![renewal] }) {
-            Outcome::Renewed { results } => results.into_iter().next().expect("one each").expect("it is held").granted,
+            Outcome::Renewed { results } => results.into_iter().next().unwrap().expect("the lease is still held").granted,
             other => panic!("{other}"),
         }
     };
@@ -104,7 +104,7 @@ fn cancelled_grant_does_not_shorten_probation() {
     assert_eq!((group.row("w1").retries, group.row("w1").failures().probation), (1, 3), "it was not leased");
     for left in [2, 1, 0] {
         let (id, epoch) = group.acquire("j2");
-        group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+        group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
         assert_eq!(
             (group.row("w1").retries, group.row("w1").failures().probation),
             (1, left + 1),
@@ -153,13 +153,13 @@ fn later_mark_resolves_dispute_after_lost_report() {
     group.now += limits::DIGEST_MARK_EVERY.0;
     group.ok(Command::Tick);
     let report = |group: &mut Group, replica, value| {
-        let mark = group.state.newest_mark().expect("there is one");
+        let mark = group.state.newest_mark().unwrap();
         group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest: Digest([value; 16]) });
     };
     // Replica 2 agrees with replica 1, but its report is lost.
     report(&mut group, 1, 1);
     report(&mut group, 3, 3);
-    let mark = group.state.newest_mark().expect("there is one");
+    let mark = group.state.newest_mark().unwrap();
     assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark }));
     assert_eq!(group.state.newest_mark(), Some(mark), "a refused report makes no mark");
     // Log time is frozen, but ticks still create marks.
@@ -173,13 +173,13 @@ fn later_mark_resolves_dispute_after_lost_report() {
 #[test]
 fn resume_clears_the_recovery_margin() {
     let mut group = with_worker();
-    let bound = PoolSpec::default().thresholds.disk_free_bytes_min.expect("there is one");
+    let bound = PoolSpec::default().thresholds.disk_free_bytes_min.unwrap();
     let (id, epoch) = group.acquire("j");
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     let with_free = |group: &mut Group, free| {
         let mut receipt = group.receipt("w1");
         receipt.measures.disk_free_bytes = Some(free);
-        group.report_with("w1", receipt).expect("it is accepted");
+        group.report_with("w1", receipt).unwrap();
     };
     with_free(&mut group, bound - 1);
     assert_eq!(group.kind("w1"), StateKind::Maintenance);
@@ -192,7 +192,7 @@ fn resume_clears_the_recovery_margin() {
 fn agent_is_removed_once_it_has_no_workers_or_session() {
     let mut group = with_worker();
     group.operate("w1", Operation::Retire { now: false });
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::AcknowledgeRetired { worker: worker("w1"), session });
     group.wait(Millis::hours(2));
     assert_eq!(group.state.worker(&worker("w1")), None);
@@ -233,7 +233,7 @@ fn a_run_keeps_the_settings_with_which_it_began() {
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Available, "the new threshold asks for what the old plan did not measure");
     let (id, epoch) = group.acquire("j");
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Cleaning, "the clock was not measured");
     let failed = |event: &crate::event::Event| matches!(&event.fact, EventKind::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_)));
@@ -302,7 +302,7 @@ fn retired_worker_is_removed_if_its_agent_never_returns() {
     let lost = PoolSpec::default().retention.lost;
     for while_lost in [true, false] {
         let mut group = with_worker();
-        let session = group.row("w1").session.expect("it is served");
+        let session = group.row("w1").session.expect("the worker has an agent session");
         if while_lost {
             group.ok(Command::EndSession { session });
             group.operate("w1", Operation::Retire { now: false });
@@ -344,7 +344,7 @@ fn events_match_selectors_by_labels_at_event_time() {
     group.report("w1");
     assert_eq!(named(&group, "plan9"), ["WorkerCleaned", "ReturnEnded", "WorkerAdmitted"]);
     group.operate("w1", Operation::Retire { now: false });
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::AcknowledgeRetired { worker: worker("w1"), session });
     group.now += Millis::secs(9).0;
     group.ok(Command::Tick);
@@ -356,7 +356,7 @@ fn events_match_selectors_by_labels_at_event_time() {
 #[test]
 fn reconnected_agent_can_acknowledge_retirement() {
     let mut group = with_worker();
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
     group.operate("w1", Operation::Retire { now: false });
     group.wait(Millis::hours(20));
@@ -390,9 +390,9 @@ fn stamp_from_another_term_does_not_advance_log_time() {
 fn refusal_for_detached_worker_names_agents_live_session() {
     let mut group = with_worker();
     let (id, epoch) = group.acquire("j1");
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     let row = group.row("w1");
-    let session = row.session.expect("it is served");
+    let session = row.session.expect("the worker has an agent session");
     let run = row.token;
     let receipt = group.receipt("w1").into();
     let command = Command::Operate {
@@ -415,14 +415,14 @@ fn refusal_for_detached_worker_names_agents_live_session() {
 fn corruption_of_any_row_is_detected_on_load() {
     let mut group = with_worker();
     let (id, epoch) = group.acquire("j1");
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
     let load = |rows: &BTreeMap<Vec<u8>, Vec<u8>>| {
         State::load(rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into())))
     };
     let whole = load(&group.rows).expect("whole rows load");
     assert_eq!(whole.digest(), group.state.digest());
-    whole.check().expect("the digest is that of the rows as they would be written");
+    whole.check().expect("the digest matches the rows as they would be written");
     let mut events = 0;
     for (key, value) in &group.rows {
         if row::events_revision(key).is_some() {
@@ -493,7 +493,7 @@ fn has_deadline_while_there_is_a_waiter_or_lease() {
         group.state.deadlines.sorted_deadlines().is_empty() && crate::has_deadline(&group.state),
         "the lease's end is far"
     );
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
     assert!(!crate::has_deadline(&group.state));
     group.operate("w1", Operation::Cordon);
@@ -548,10 +548,10 @@ fn job_started_after_a_return_is_not_suspected_of_its_residue() {
     group.report("w1");
     group.report("w2");
     let (first, epoch) = group.acquire("j1");
-    group.return_worker(&first, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&first, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     let (second, _) = group.acquire("j2");
     let receipt = Receipt { shared_residue: true, ..group.receipt(&first.name) };
-    group.report_with(&first.name, receipt).expect("it is clean itself");
+    group.report_with(&first.name, receipt).expect("the worker's own receipt is accepted");
     assert!(!group.row(&second.name).suspected());
 }
 
@@ -562,7 +562,7 @@ fn half_of_the_voters_are_no_majority() {
     crate::apply::apply_membership(&mut group.state, [1, 2].map(ReplicaId).into());
     group.now += limits::DIGEST_MARK_EVERY.0;
     group.ok(Command::Tick);
-    let mark = group.state.newest_mark().expect("there is one");
+    let mark = group.state.newest_mark().unwrap();
     for (replica, agreed) in [(1, None), (2, Some(Digest([7; 16])))] {
         group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest: Digest([7; 16]) });
         assert_eq!(group.state.reported(mark), agreed);
@@ -580,7 +580,7 @@ fn mark_limit_never_evicts_the_disputed_mark() {
         assert_eq!(group.state.marks.len(), limits::DIGEST_MARKS_MAX);
     };
     add_marks(&mut group);
-    let mark = group.state.newest_mark().expect("there is one");
+    let mark = group.state.newest_mark().unwrap();
     for replica in [1, 2] {
         let digest = Digest([replica as u8; 16]);
         group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest });

@@ -27,7 +27,7 @@ fn dirty_worker(group: &mut Group, key: &str) {
     let Outcome::Granted(grant) = group.ok(acquire_with_key(&format!("job-{key}"), key, Millis(0))) else {
         panic!("not granted")
     };
-    group.return_worker(&grant.worker, grant.epoch, JobOutcome::Broken).expect("it is held");
+    group.return_worker(&grant.worker, grant.epoch, JobOutcome::Broken).expect("the lease is still held");
     group.report("w1");
     group.operate("w1", Operation::Resume);
     group.report("w1");
@@ -65,10 +65,10 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
     group.operate("w1", Operation::Cordon);
     group.report("w2");
-    let granted = group.row("w2").lease().map(|lease| (lease.job.clone(), lease.epoch)).expect("the first has it");
+    let granted = group.row("w2").lease().map(|lease| (lease.job.clone(), lease.epoch)).expect("the first request holds the lease");
     assert_eq!(granted.0, "w0".into());
     let id = worker("w2");
-    group.return_worker(&id, granted.1, JobOutcome::Broken).expect("it is held");
+    group.return_worker(&id, granted.1, JobOutcome::Broken).expect("the lease is still held");
     assert!(group.state.job_key(&(PoolId::from("ci"), "nightly".into())).is_some_and(|row| row.blocked.is_some()));
     group.report("w2");
     group.operate("w2", Operation::Resume);

@@ -30,14 +30,14 @@ fn group(level: u32) -> Group {
 
 fn run(group: &mut Group, job: &str, outcome: JobOutcome) {
     let (id, epoch) = group.acquire(job);
-    group.return_worker(&id, epoch, outcome).expect("it is held");
+    group.return_worker(&id, epoch, outcome).expect("the lease is still held");
     group.report("w");
 }
 
 /// Returns the ended jobs in durable storage, newest first.
 fn ended(group: &Group) -> Vec<EndedJob> {
     let rows = group.rows.iter().filter(|(key, _)| key[0] == Table::Job as u8);
-    rows.map(|(key, value)| decode_ended_job(key, value).expect("a job").1).collect()
+    rows.map(|(key, value)| decode_ended_job(key, value).unwrap().1).collect()
 }
 
 fn stop(epoch: Token) -> Command {
@@ -75,7 +75,7 @@ fn described_job_keeps_name_and_result_without_blaming_worker() {
     let mut group = group(limits::JOBS_LEVEL);
     for (result, end) in [("failed", "Failed"), ("cancelled", "Stopped"), ("succeeded", "Succeeded")] {
         let (id, epoch) = group.acquire("runner");
-        let secret = group.state.worker(&id).and_then(|worker| worker.lease()).expect("it is held").secret;
+        let secret = group.state.worker(&id).and_then(|worker| worker.lease()).expect("the lease is still held").secret;
         let describe = |secret, job: &str| {
             let labels = [("job-result", result), ("team", "other"), ("job-key", "other"), ("acquired-as", "other")];
             let labels = Box::new(labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
@@ -103,7 +103,7 @@ fn described_job_keeps_name_and_result_without_blaming_worker() {
         let labels: Vec<_> = job.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         assert_eq!(labels, ["acquired-as=runner".to_owned(), format!("job-result={result}")]);
         assert!(job.job.as_str() == "build (1)" && format!("{:?}", job.end).starts_with(end), "{job:?}");
-        assert!(group.state.worker(&id).expect("it stays").failures().failed_jobs.causes().is_empty());
+        assert!(group.state.worker(&id).unwrap().failures().failed_jobs.causes().is_empty());
     }
 }
 
@@ -124,10 +124,10 @@ fn running_job_cannot_relabel_its_way_out_of_preemption_limits_or_its_share() {
         spec.placement.sharing = sharing.clone();
         group.update(spec);
         let epoch = group.lease("w", acquired).expect("the worker is free");
-        let secret = group.row("w").lease().expect("it is held").secret;
+        let secret = group.row("w").lease().expect("the lease is still held").secret;
         let labels = Box::new(described.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect());
         group.ok(Command::DescribeJob { worker: worker("w"), epoch, secret, job: None, labels });
-        let labels = group.row("w").lease().expect("it is held").job_labels.clone();
+        let labels = group.row("w").lease().expect("the lease is still held").job_labels.clone();
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
     };
     let acquired = [("env", "prod"), ("nightly", "yes"), ("user", "ann")];
@@ -166,7 +166,7 @@ fn job_index_matches_the_stored_rows_after_trimming_and_reloading() {
 
     fn assert_index_matches_rows(group: &Group) {
         let rows = group.rows.iter().filter(|(key, _)| key[0] == Table::Job as u8);
-        let jobs: Vec<_> = rows.map(|(key, value)| decode_ended_job(key, value).expect("a job")).collect();
+        let jobs: Vec<_> = rows.map(|(key, value)| decode_ended_job(key, value).unwrap()).collect();
         let any = EndedJobFilter::default();
         let filters: [(_, Predicate); 6] = [
             (EndedJobFilter { job: Some("job-1"), ..any }, |job| job.job.as_str() == "job-1"),
@@ -194,7 +194,7 @@ fn job_index_matches_the_stored_rows_after_trimming_and_reloading() {
     group.settle();
     // This job's worker is still being cleaned.
     let (id, epoch) = group.acquire("job-1");
-    group.return_worker(&id, epoch, JobOutcome::Failure).expect("it is held");
+    group.return_worker(&id, epoch, JobOutcome::Failure).expect("the lease is still held");
     assert_eq!(ended(&group).len(), limits::RETURNS_MAX + 1);
     assert_index_matches_rows(&group);
     group.reload();

@@ -165,12 +165,12 @@ fn shared_residue_is_cleaned_before_multi_acquire_is_granted() {
     let mut group = Group::with_workers();
     let (first, held) = group.acquire("first");
     let (second, epoch) = group.acquire("second");
-    group.return_worker(&second, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&second, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report(&second.name);
     enqueue(&mut group, acquire_many("pair", 2));
-    group.return_worker(&first, held, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&first, held, JobOutcome::Success).expect("the holder's return is accepted");
     let receipt = Receipt { shared_residue: true, ..group.receipt(&first.name) };
-    group.report_with(&first.name, receipt).expect("it is clean itself");
+    group.report_with(&first.name, receipt).expect("the worker's own receipt is accepted");
     let kinds = |group: &Group| (group.kind(&first.name), group.kind(&second.name));
     assert_eq!(kinds(&group), (StateKind::Available, StateKind::Cleaning));
     group.report(&second.name);

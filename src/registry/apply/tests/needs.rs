@@ -23,7 +23,7 @@ fn waiting_jobs_are_reported_as_small_pool_or_unsatisfiable() {
     group.acquire("j2");
     assert!(needs(&group).is_empty(), "a pool that is in use is not too small");
     group.now += 1_000;
-    group.run(acquire("j3", Millis::mins(30))).expect("it waits");
+    group.run(acquire("j3", Millis::mins(30))).expect("the request is queued");
     assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)]);
     assert_eq!(needs(&group)[0].since, Some(LogTime(1_000)));
     let Command::AcquireWorker(mut unsatisfiable) = acquire("j4", Millis::mins(30)) else {
@@ -31,7 +31,7 @@ fn waiting_jobs_are_reported_as_small_pool_or_unsatisfiable() {
     };
     let moon = Selector::new(vec![Requirement { key: "moon".into(), condition: Condition::Exists }]);
     unsatisfiable.selector = moon.clone();
-    group.run(Command::AcquireWorker(unsatisfiable)).expect("it waits");
+    group.run(Command::AcquireWorker(unsatisfiable)).expect("the request is queued");
     assert_eq!(counted(&group), [(NeedKind::WaitsInVain, 1), (NeedKind::PoolTooSmall, 1)]);
     let unsatisfiable = &needs(&group)[0];
     assert_eq!((&*unsatisfiable.subject, &unsatisfiable.detail), ("j4", &Detail::Wanted((None, moon.into()), 1)));
@@ -46,12 +46,12 @@ fn acquire_for_too_many_or_unknown_workers_is_unsatisfiable() {
         Command::AcquireWorkers { acquire, count }
     };
     let (first, epoch) = group.acquire("j1");
-    group.run(wanting("pair", 2)).expect("it waits");
+    group.run(wanting("pair", 2)).expect("the request is queued");
     assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)], "the free worker is kept for it");
-    group.return_worker(&first, epoch, JobOutcome::Success).expect("it is held");
+    group.return_worker(&first, epoch, JobOutcome::Success).expect("the lease is still held");
     group.report(&first.name);
     assert!(needs(&group).is_empty(), "it has both");
-    group.run(wanting("trio", 3)).expect("it waits");
+    group.run(wanting("trio", 3)).expect("the request is queued");
     assert_eq!(counted(&group), [(NeedKind::WaitsInVain, 1)], "there are two workers");
     assert!(matches!(&needs(&group)[0].detail, Detail::Wanted((None, _), 3)));
 
@@ -60,7 +60,7 @@ fn acquire_for_too_many_or_unknown_workers_is_unsatisfiable() {
             unreachable!("it is an acquire")
         };
         named.name = Some(name.into());
-        group.run(Command::AcquireWorker(named)).expect("it waits");
+        group.run(Command::AcquireWorker(named)).expect("the request is queued");
         assert_eq!(counted(&group), vec![(NeedKind::WaitsInVain, 1); found], "only the other worker does not exist");
     }
 }
@@ -75,7 +75,7 @@ fn cordoned_worker_is_reported_after_a_day() {
     assert_eq!(counted(&group), [(NeedKind::WorkersHeldBack, 1)]);
     assert_eq!(found[0].worker, Some(worker("w1")));
     assert!(matches!(&found[0].detail, Detail::Ordered(audit) if &*audit.reason == "because"), "{found:?}");
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
     assert_eq!(counted(&group), [(NeedKind::AgentSilent, 2)]);
     assert_eq!(&*needs(&group)[0].subject, "a");

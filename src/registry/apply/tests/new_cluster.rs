@@ -84,7 +84,7 @@ fn lease_survives_restore_only_if_agent_reports_its_epoch() {
     assert_eq!((group.kind("w1"), group.row("w1").token), (StateKind::Busy, epoch("w1")));
     assert!(group.renew_lease(&worker("w1"), epoch("w1")).is_ok_and(|granted| granted > Millis(0)));
     for name in ["w2", "w3"] {
-        let cleaning = group.row(name).cleaning().expect("it is cleaned");
+        let cleaning = group.row(name).cleaning().unwrap();
         assert_eq!((cleaning.cause, cleaning.epoch), (Cause::Reconnected, Some(epoch(name))), "{name}");
         assert_eq!(group.renew_lease(&worker(name), epoch(name)), Err(RefusalCode::LeaseEnded));
     }
@@ -115,7 +115,7 @@ fn confirmed_lease_survives_the_end_of_the_session() {
     assert!(group.state.awaits_agent(group.row("w1")));
     group.reconnect_agent(&[("w1", Some(epoch))]);
     assert!(!group.state.awaits_agent(group.row("w1")));
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
     assert!(!group.state.awaits_agent(group.row("w1")), "it is silent as any other");
     assert!(group.renew_lease(&id, epoch).is_ok());
@@ -136,7 +136,7 @@ fn restored_lease_ends_if_agent_never_reconnects() {
 fn no_worker_is_offered_before_the_new_cluster_has_cleaned_it() {
     let mut group = group(&["w1", "w2"]);
     let (id, epoch) = group.acquire("j");
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("it is held");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the lease is still held");
     group.restore();
     assert_eq!(["w1", "w2"].map(|name| group.kind(name)), [StateKind::Lost; 2], "one was free, one being cleaned");
     let refused = group.run(acquire("k", Millis(0))).map_err(|refusal| refusal.code());
@@ -153,7 +153,7 @@ fn restore_drops_outcomes_and_refuses_earlier_requests() {
     let done = numbered(&group, 1, 0);
     let waits = numbered(&group, 2, 0);
     group.marked(done.clone(), acquire("j", Millis(0))).expect("a worker is free");
-    group.marked(waits, acquire("k", Millis::mins(30))).expect("it waits");
+    group.marked(waits, acquire("k", Millis::mins(30))).expect("the request is queued");
     // The latest `not_after` that any request to the old cluster can have.
     let latest = LogTime(group.now) + limits::REQUEST_WINDOW_MAX.plus(limits::REQUEST_TIME_AGE_MAX).plus(BACKUP_AGE);
     group.restore();
@@ -189,8 +189,8 @@ fn restore_preserves_remaining_account_lifetime() {
     let Command::CreateAccount(new) = create("bot", Role::Client) else { panic!("it makes an account") };
     group.ok(Command::CreateAccount(Box::new(NewAccount { lifetime: Some(Millis::mins(30)), ..*new })));
     let left = |group: &Group| {
-        let account = group.state.account(&"bot".into()).expect("it is there");
-        account.expires_at.expect("it ends").since(group.state.log_time())
+        let account = group.state.account(&"bot".into()).unwrap();
+        account.expires_at.unwrap().since(group.state.log_time())
     };
     let before = left(&group);
     group.restore();
@@ -292,7 +292,7 @@ fn restore_preserves_remaining_time_of_deadlines() {
     receipt.measures.disk_free_bytes = Some(1);
     group.report_with("w2", receipt).expect("a failing receipt is accepted");
     group.operate("w4", Operation::Retire { now: false });
-    let session = group.row("w1").session.expect("it is served");
+    let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
     let before = left(&group);
     assert_eq!(before.len(), 6, "w1 and w2 have two each: {before:?}");

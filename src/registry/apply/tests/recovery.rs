@@ -20,9 +20,9 @@ fn group() -> Group {
 /// Runs a successful job whose cleaning then finds leftover files. Returns the delay until the retry, if there is one.
 fn run_dirty_job(group: &mut Group, job: &str) -> Option<Millis> {
     let (id, epoch) = group.acquire(job);
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("it is held");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the lease is still held");
     let mut receipt = group.receipt("w1");
-    let files = receipt.steps.iter_mut().find(|step| &*step.name == "files").expect("the default plan has it");
+    let files = receipt.steps.iter_mut().find(|step| &*step.name == "files").expect("the default plan has this step");
     files.observed = false;
     group.report_with("w1", receipt).expect("the run is open");
     let WorkerState::Maintenance(maintenance) = &group.row("w1").state else { panic!("{}", group.kind("w1")) };
@@ -32,7 +32,7 @@ fn run_dirty_job(group: &mut Group, job: &str) -> Option<Millis> {
 #[test]
 fn recovery_does_not_reset_backoff_of_repeatedly_dirty_worker() {
     let mut group = group();
-    let first = run_dirty_job(&mut group, "j1").expect("it is retried");
+    let first = run_dirty_job(&mut group, "j1").unwrap();
     group.wait(first);
     group.report("w1");
     let second = run_dirty_job(&mut group, "j2");

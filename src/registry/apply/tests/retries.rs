@@ -183,7 +183,7 @@ fn request_refused_for_full_table_executes_once_on_retry() {
         let actor: std::sync::Arc<str> = "op".into();
         let reason: std::sync::Arc<str> = "because".into();
         let cordon = Command::Operate { worker: worker("w2"), operation: Operation::Cordon, actor, reason, etag: None };
-        group.marked(mark, cordon).expect("there is room");
+        group.marked(mark, cordon).unwrap();
     }
     group.checked = true;
     let asked = numbered(&group, seqs, 0);
@@ -223,7 +223,7 @@ fn cancellation_with_long_window_is_not_recorded() {
     group.now += Millis::mins(8).0;
     let later =
         RequestMark { not_after: asked.not_after.max(group.state.log_time() + Millis::mins(9)), ..retry(&asked) };
-    group.marked(later, cancel()).expect("now it can be");
+    group.marked(later, cancel()).expect("the request can now be cancelled");
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
 fn retried_refusal_of_return_keeps_its_details() {
     let mut group = ready();
     let (id, epoch) = group.acquire("j1");
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     let secret = SecretHash([1; 32]);
     let outcome = JobOutcome::Success;
     let back = Command::BeginReturn { worker: id.clone(), job: "j1".into(), epoch, secret, outcome, exit_code: None };
@@ -278,7 +278,7 @@ fn retried_refusal_of_return_keeps_its_details() {
     group.report(cleaned);
     for job in ["j2", "j3"] {
         let (id, epoch) = group.acquire(job);
-        group.return_worker(&id, epoch, JobOutcome::Success).expect("its holder returns it");
+        group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     }
     group.reload();
     for ((mark, command), answer) in asked.iter().zip(&answers) {

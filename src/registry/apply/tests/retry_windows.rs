@@ -85,9 +85,9 @@ fn multi_acquire_outcome_survives_a_long_wait() {
     let mut group = after_a_second();
     let (first, epoch) = group.acquire("first");
     let mark = named(&group, "r", 0);
-    group.marked(mark.clone(), pair(Millis::mins(30))).expect("it waits");
+    group.marked(mark.clone(), pair(Millis::mins(30))).expect("the request is queued");
     group.now += Millis::mins(10).0;
-    group.return_worker(&first, epoch, JobOutcome::Success).expect("its holder returns it");
+    group.return_worker(&first, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report(&first.name);
     let answer = group.marked(mark, pair(Millis::mins(30)));
     assert!(matches!(&answer, Ok(Outcome::GrantedAll(grants)) if grants.len() == 2), "{answer:?}");

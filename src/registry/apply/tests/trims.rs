@@ -65,7 +65,7 @@ fn only_expired_rows_are_trimmed_and_in_batches() {
 fn client_with_waiting_request_is_not_trimmed() {
     let mut group = Group::new(PoolSpec::default());
     let mark = numbered(&group, 1, 0);
-    group.marked(mark, acquire("j", Millis::mins(30))).expect("it waits");
+    group.marked(mark, acquire("j", Millis::mins(30))).expect("the request is queued");
     group.now += Millis::mins(2).0;
     let trim = Command::Trim { table: TrimTable::Outcomes };
     assert_eq!(group.ok(trim.clone()), Outcome::Trimmed { rows: 1 });

@@ -77,7 +77,7 @@ fn each_measurement_has_a_unique_bit_and_is_checked() {
         let verdict = |value| thresholds.assess_health(&measured(measure, value), MissedThresholds::default());
         assert_eq!(verdict(Some(10)).first, None, "{}", measure.name());
         let missed = if measure.threshold_kind() == ThresholdKind::AtMost { 11 } else { 9 };
-        let first = verdict(Some(missed)).first.expect("it is beyond its bound");
+        let first = verdict(Some(missed)).first.expect("the measurement exceeds its threshold");
         assert!(first.measure == measure && !first.unmeasured && first.description.contains(measure.name()));
         assert!(verdict(None).first.is_some_and(|first| first.unmeasured));
     }
@@ -92,7 +92,7 @@ fn defaults_accept_healthy_host_and_reject_read_only_disk() {
     );
     let read_only = Measures { read_only: Some(1), ..healthy() };
     let first =
-        thresholds.assess_health(&read_only, MissedThresholds::default()).first.expect("a job could write nothing");
+        thresholds.assess_health(&read_only, MissedThresholds::default()).first.expect("a read-only file system is unhealthy");
     assert_eq!(first.measure.reason(), MaintenanceReason::FilesystemReadOnly);
 }
 
@@ -101,10 +101,10 @@ fn all_misses_are_recorded_and_the_first_is_reported() {
     let sick = Measures { disk_free_permille: Some(1), memory_available_bytes: Some(0), ..healthy() };
     let first = Thresholds::default().assess_health(&sick, MissedThresholds::default());
     assert_eq!(first.missed.to_string(), "disk free permille, memory available bytes");
-    assert_eq!(first.first.expect("two are").description, "disk free permille 1, wanted at least 20");
+    assert_eq!(first.first.unwrap().description, "disk free permille 1, wanted at least 20");
     let edge = Measures { disk_free_permille: Some(21), ..healthy() };
     let second = Thresholds::default().assess_health(&edge, first.missed);
-    assert_eq!(second.first.expect("it is not 22 yet").description, "disk free permille 21, wanted at least 22 again");
+    assert_eq!(second.first.expect("the recovery margin has not been reached").description, "disk free permille 21, wanted at least 22 again");
     assert_eq!(second.missed.to_string(), "disk free permille");
     let unmeasured = Measures { disk_free_permille: None, ..healthy() };
     assert_eq!(

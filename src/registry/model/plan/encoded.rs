@@ -181,7 +181,7 @@ mod tests {
     fn measures() -> Measures {
         let parts: Vec<u8> =
             (0..16).flat_map(|place| if place % 5 == 3 { vec![0] } else { vec![1, place + 1] }).collect();
-        postcard::from_bytes(&parts).expect("there are sixteen")
+        postcard::from_bytes(&parts).unwrap()
     }
 
     /// Decodes a receipt from `bytes` plus a trailing byte, and asserts that the trailing byte is not consumed.
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn corrupt_or_truncated_receipt_fails_to_decode() {
         let mut bytes = encode(&receipt());
-        let letter = bytes.iter().position(|byte| *byte == 0xc3).expect("it has a letter of two bytes");
+        let letter = bytes.iter().position(|byte| *byte == 0xc3).expect("the text has a two-byte character");
         bytes[letter] = 0xff;
         assert!(read(bytes).is_err());
         let bytes = encode(&receipt());

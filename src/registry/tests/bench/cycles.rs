@@ -105,8 +105,8 @@ fn day() {
             cluster.cycles();
             kept += cluster.new_ended_jobs();
         }
-        let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
-        let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("this is Linux").trim();
+        let status = std::fs::read_to_string("/proc/self/status").expect("the file in /proc can be read and parsed");
+        let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("the file in /proc can be read and parsed").trim();
         println!("{hours} h: {} jobs, {kept} ended ones kept, {memory} of memory", cluster.requests / 2);
     }
 }
@@ -132,7 +132,7 @@ impl Cluster {
             cluster.entry(vec![Request::unmarked(Command::OpenSession(Box::new(opening(number, workers))))]);
         }
         for workers in workers.chunks(FRAME_COMMANDS_MAX) {
-            let token = |id: &WorkerId| cluster.state.worker(id).expect("it was registered").token;
+            let token = |id: &WorkerId| cluster.state.worker(id).expect("the worker was registered").token;
             let reports = workers.iter().map(|worker| cluster.report(worker.clone(), token(worker))).collect();
             cluster.entry(reports);
         }
@@ -153,14 +153,14 @@ impl Cluster {
             let command = acquire(self.requests);
             requests.push(self.marked(command));
             if self.held.len() >= IN_FLIGHT {
-                let Grant { worker, epoch, job, .. } = self.held.pop_front().expect("there are many");
+                let Grant { worker, epoch, job, .. } = self.held.pop_front().unwrap();
                 let secret = SecretHash([7; 32]);
                 let outcome = JobOutcome::Success;
                 let command = Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code: Some(0) };
                 requests.push(self.marked(command));
             }
             if self.returned.len() >= IN_FLIGHT {
-                let (worker, run) = self.returned.pop_front().expect("there are many");
+                let (worker, run) = self.returned.pop_front().unwrap();
                 requests.push(self.report(worker, run));
             }
         }
@@ -193,7 +193,7 @@ impl Cluster {
 
     /// Builds the report of a successful cleaning run.
     fn report(&self, worker: WorkerId, run: Token) -> Request {
-        let session = self.state.worker(&worker).and_then(|worker| worker.session).expect("its agent is present");
+        let session = self.state.worker(&worker).and_then(|worker| worker.session).expect("the worker's agent is connected");
         let mut receipt = receipt::clean(&CleaningPlan::default(), 1);
         receipt.steps.iter_mut().for_each(|step| step.evidence = Evidence::new("simulated"));
         Request::unmarked(Command::CompleteCleaning { worker, run, session, receipt: receipt.into() })
@@ -214,7 +214,7 @@ impl Cluster {
         let wall_ms = 1_700_000_000_000 + self.revision * self.frame_ms;
         let bytes = Frame::join(1, now, wall_ms, false, &[encoded]);
         times.push(cpu_time());
-        let frame = Frame::decode(&bytes).expect("it was encoded here");
+        let frame = Frame::decode(&bytes).expect("the frame was just encoded");
         times.push(cpu_time());
         self.revision += 1;
         let applied = apply(&mut self.state, Revision(self.revision), 1, &frame);

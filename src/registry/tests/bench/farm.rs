@@ -147,7 +147,7 @@ impl Farm {
 
     /// Opens a session for the agent of `kind`, which reports its workers with the kind `label`.
     pub(crate) fn connect(&mut self, kind: &str, label: &str) {
-        let count = self.kinds.iter().find(|(name, _)| name == kind).expect("there is such a kind").1;
+        let count = self.kinds.iter().find(|(name, _)| name == kind).unwrap().1;
         let presence = |number| WorkerPresence {
             worker: WorkerId::new(pool(), format!("{kind}-{number}")),
             labels: [("kind".into(), label.into()), ("host".into(), kind.into())].into(),

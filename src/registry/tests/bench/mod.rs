@@ -209,7 +209,7 @@ impl Bench {
         let mut state = State::new();
         let mut rows = BTreeMap::new();
         for (revision, term, content) in &self.log {
-            content.apply(&mut state, *revision, *term).expect("it was encoded here");
+            content.apply(&mut state, *revision, *term).expect("the frame was just encoded");
             // Settle the digest between writes too, which must not hide unwritten changes.
             if revision % 3 == 0 {
                 state.settle_digest();

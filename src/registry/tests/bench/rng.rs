@@ -23,7 +23,7 @@ impl Rng {
 
     /// Returns a random index into a slice of this length.
     pub(crate) fn index(&mut self, length: usize) -> usize {
-        usize::try_from(self.below(length as u64)).expect("an index of a slice")
+        usize::try_from(self.below(length as u64)).expect("an index fits in a usize")
     }
 
     /// Returns `true` with a probability of `permille` in a thousand.

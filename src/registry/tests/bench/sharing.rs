@@ -240,9 +240,9 @@ mod cost {
         fn cycle(&mut self) -> (f64, f64) {
             // Skip the first five workers, whose jobs fill the limit.
             let worker = self.workers[5 + self.rng.index(self.workers.len() - 5)].clone();
-            let row = self.farm.state.worker(&worker).expect("it was listed");
-            let lease = row.lease().expect("all are busy");
-            let session = row.session.expect("all are served");
+            let row = self.farm.state.worker(&worker).unwrap();
+            let lease = row.lease().unwrap();
+            let session = row.session.unwrap();
             let job = lease.job.clone();
             let epoch = lease.epoch;
             let secret = SecretHash([7; 32]);
@@ -270,7 +270,7 @@ fn cpu_time() -> Duration {
 
 /// Returns the anonymous resident memory of this process, in kB.
 fn memory() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("this is Linux");
-    line.trim().trim_end_matches(" kB").parse().expect("it is a number")
+    let status = std::fs::read_to_string("/proc/self/status").expect("the file in /proc can be read and parsed");
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("the file in /proc can be read and parsed");
+    line.trim().trim_end_matches(" kB").parse().unwrap()
 }

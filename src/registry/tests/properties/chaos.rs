@@ -350,7 +350,7 @@ impl Chaos {
         let workers: Vec<_> = workers.collect();
         self.entry(vec![open_crowd_session(1, &workers, &Labels::new())]);
         let reports = workers.iter().map(|worker| {
-            let row = self.bench.worker(worker).expect("it was registered");
+            let row = self.bench.worker(worker).expect("the worker was registered");
             let receipt = receipt::clean(&CleaningPlan::default(), 1).into();
             let worker = worker.clone();
             let run = row.token;

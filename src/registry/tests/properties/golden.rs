@@ -115,10 +115,10 @@ fn generate_log() -> String {
 #[test]
 fn log_spanning_all_feature_levels_replays_to_its_digests() {
     let text = generate_log();
-    let log = parse_log(&text).expect("it was written a moment ago");
+    let log = parse_log(&text).unwrap();
     let mut state = State::new();
     let levels = log.iter().map(|(revision, term, content)| {
-        content.apply(&mut state, *revision, *term).expect("it can be replayed");
+        content.apply(&mut state, *revision, *term).unwrap();
         state.feature_level()
     });
     let mut levels: Vec<_> = levels.collect();
@@ -139,7 +139,7 @@ fn every_release_s_log_replays_to_its_digests() {
     }
     assert!(own.is_file(), "{} is missing: `make golden` writes it", own.display());
     let files = fs::read_dir(golden_dir()).expect("the directory of logs can be read");
-    let files = files.map(|file| file.expect("its entries too").path());
+    let files = files.map(|file| file.expect("the directory's entries can be read").path());
     // The directory also holds each release's data directory, which the cluster tests open.
     let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).collect();
     files.sort();

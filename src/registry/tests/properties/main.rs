@@ -136,7 +136,7 @@ fn restarted_replica_reaches_the_same_digest() {
     }
     let (from, mut state) = restarted.expect("the run is long enough");
     for (revision, term, content) in &chaos.bench.log[from..] {
-        content.apply(&mut state, *revision, *term).expect("it was encoded here");
+        content.apply(&mut state, *revision, *term).expect("the frame was just encoded");
     }
     assert_eq!(state.digest(), chaos.bench.state.digest());
 }
@@ -172,7 +172,7 @@ fn old_and_new_releases_agree_below_level_2() {
     let mut earlier = State::new();
     for (revision, term, content) in chaos.bench.log.iter().filter(|(.., content)| matches!(content, Content::Frame(_)))
     {
-        content.apply(&mut earlier, *revision, *term).expect("it was encoded here");
+        content.apply(&mut earlier, *revision, *term).expect("the frame was just encoded");
     }
     assert_eq!(earlier.digest(), chaos.bench.state.digest());
 }

@@ -57,7 +57,7 @@ fn operate(farm: &mut Farm, worker: &str, operation: Operation) {
 }
 
 fn lose_host(farm: &mut Farm, kind: &str) {
-    let session = farm.state.agent(&kind.into()).and_then(|agent| agent.session).expect("it is there");
+    let session = farm.state.agent(&kind.into()).and_then(|agent| agent.session).unwrap();
     farm.ok(Command::EndSession { session });
 }
 
@@ -87,7 +87,7 @@ fn team_with_fewer_workers_goes_first_until_equal() {
     (0..30).for_each(|number| _ = farm.add(Job::of("web", 0, if number < 10 { 100 + 10 * number } else { HOUR })));
     let mobile = add(&mut farm, 8, &Job::of("mobile", 20, HOUR));
     farm.run_until(30);
-    let [(_, web), (_, last)] = farm.standings(&[10, mobile[7]]).try_into().expect("both wait");
+    let [(_, web), (_, last)] = farm.standings(&[10, mobile[7]]).try_into().unwrap();
     let summarize = |standing: &remuda_registry::queue::Standing| {
         let team = standing.team.as_ref().expect("the pool has teams");
         (standing.ahead, team.own.has, team.others.iter().map(|rival| (rival.has, rival.jobs)).collect::<Vec<_>>())
@@ -104,7 +104,7 @@ fn one_team_is_served_as_without_share_by() {
         let mut farm = farm(sharing, &[("std", 3)]);
         let mut rng = crate::bench::rng::Rng::new(1);
         for _ in 0..60 {
-            let priority = u32::try_from(rng.below(4)).expect("a small number");
+            let priority = u32::try_from(rng.below(4)).expect("the number fits in the target type");
             farm.add(Job { priority, ..Job::of("web", rng.below(200), 10 + rng.below(30)) });
         }
         farm.run_until(900);
@@ -210,8 +210,8 @@ fn jobs_held_by_a_limit_do_not_block_others() {
     let others = add(&mut farm, 2, &Job::of("web", 20, 10).with("group", "b"));
     farm.run_until(40);
     assert_eq!((started(&farm, &held), started(&farm, &others)), (2, 2));
-    let [(_, standing)] = farm.standings(&held[2..3]).try_into().expect("it waits");
-    let limit = standing.held_back_by.expect("it is held back");
+    let [(_, standing)] = farm.standings(&held[2..3]).try_into().expect("the request is queued");
+    let limit = standing.held_back_by.expect("a limit holds the job back");
     assert_eq!((limit.to_string(), standing.expected), ("at most 2 workers for group=a".to_owned(), None));
     assert!(farm.state.needs_of(&pool()).iter().all(|need| need.kind != NeedKind::PoolTooSmall));
     let refused = farm.run(farm.acquire(held[5], Millis(0)));
@@ -227,7 +227,7 @@ fn any_lease_end_frees_limit_capacity_for_one_job() {
     let next = add(&mut farm, 4, &Job::of("web", 12, HOUR).on(&["b"]));
     farm.run_until(20);
     let stop = |farm: &Farm| {
-        let worker = farm.state.workers().find(|worker| worker.lease().is_some()).expect("one runs");
+        let worker = farm.state.workers().find(|worker| worker.lease().is_some()).unwrap();
         let job = LiveJob::Running(worker.id.clone(), worker.token);
         Command::StopJob { job, actor: "bob".into(), reason: "".into() }
     };
@@ -269,7 +269,7 @@ fn only_the_newest_preemptible_job_is_preempted() {
     farm.add(Job::of("nightly", 16, HOUR));
     let urgent = farm.add(Job::of("deploy", 100, 50));
     farm.run_until(101);
-    let [(_, standing)] = farm.standings(&[urgent]).try_into().expect("it waits");
+    let [(_, standing)] = farm.standings(&[urgent]).try_into().expect("the request is queued");
     assert!(standing.gets_way && standing.ahead == 0 && standing.expected == Some(Millis::secs(59)), "{standing:?}");
     farm.run_until(300);
     assert_eq!(stopped(&farm), [1]);

@@ -28,7 +28,7 @@ fn scripts() -> Vec<PathBuf> {
     let root = Path::new(&package).join("testscripts");
     let entries = |directory: &Path| {
         let entries = fs::read_dir(directory).expect("the directory of scripts can be read");
-        entries.map(|entry| entry.expect("its entries too").path()).collect::<Vec<_>>()
+        entries.map(|entry| entry.expect("the directory's entries can be read").path()).collect::<Vec<_>>()
     };
     let mut scripts: Vec<_> = entries(&root).iter().flat_map(|area| entries(area)).collect();
     scripts.sort();

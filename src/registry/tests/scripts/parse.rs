@@ -61,7 +61,7 @@ fn request_id(text: &str) -> Parsed<RequestId> {
 fn identity(text: &str) -> Identity {
     let mut identity = [0; 16];
     for (index, byte) in text.bytes().enumerate() {
-        identity[index % 16] ^= byte.rotate_left(u32::try_from(index % 7).expect("below seven"));
+        identity[index % 16] ^= byte.rotate_left(u32::try_from(index % 7).unwrap());
     }
     Identity(identity)
 }

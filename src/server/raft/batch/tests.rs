@@ -91,15 +91,15 @@ fn forwarded_frames_are_grouped_like_local_proposals() {
 fn frame_waits_until_it_matches_the_commands_in_flight() {
     let pipeline = Arc::new(TermPipeline::default());
     let try_acquire_slot = |commands| TermPipeline::try_acquire_slot(&pipeline, commands);
-    let first = try_acquire_slot(1).expect("nothing is under way");
+    let first = try_acquire_slot(1).expect("no proposal is in flight");
     let second = try_acquire_slot(1).expect("a second caller does not wait");
     assert_eq!(try_acquire_slot(1).err(), Some(FrameDelayReason::TooFewCommands));
-    let third = try_acquire_slot(2).expect("as many as are under way");
+    let third = try_acquire_slot(2).expect("the batch is as large as those in flight");
     assert_eq!(try_acquire_slot(3).err(), Some(FrameDelayReason::TooFewCommands));
     drop((first, second));
-    let fourth = try_acquire_slot(2).expect("the first have ended");
-    let full = try_acquire_slot(FRAME_COMMANDS_MAX).expect("it cannot hold more");
-    let last = try_acquire_slot(FRAME_COMMANDS_MAX).expect("more are under way than it can hold");
+    let fourth = try_acquire_slot(2).expect("the first proposals have finished");
+    let full = try_acquire_slot(FRAME_COMMANDS_MAX).expect("a full batch is proposed immediately");
+    let last = try_acquire_slot(FRAME_COMMANDS_MAX).expect("more commands are in flight than one batch holds");
     assert_eq!(try_acquire_slot(FRAME_COMMANDS_MAX).err(), Some(FrameDelayReason::NoFreeSlot));
     drop((third, fourth, full, last));
     assert!(try_acquire_slot(1).is_ok());

@@ -363,7 +363,7 @@ mod tests {
         };
         let writing = shared.written.lock();
         *shared.taken_at.lock() = Instant::now();
-        apply(1).expect("it is not time").unwrap();
+        apply(1).expect("no sync is due yet").unwrap();
         *shared.taken_at.lock() -= limits::WRITE_INTERVAL;
         assert!(apply(2).is_err(), "a write that hangs would go unnoticed");
         drop(writing);
@@ -406,7 +406,7 @@ mod tests {
                 tokio::spawn(async move { done.send(()).unwrap() });
                 if writes { drop(waits.lock_for_write()) } else { waits.read_blocking(|_| ()) }
             });
-            is_done.recv_timeout(std::time::Duration::from_secs(10)).expect("its only thread waits");
+            is_done.recv_timeout(std::time::Duration::from_secs(10)).expect("the pool's only thread is waiting");
             drop(taken);
             raft.block_on(task).unwrap();
         }

@@ -208,7 +208,7 @@ impl Cluster {
     pub(super) async fn start(&mut self, ids: &[u64]) {
         let starts: Vec<_> = ids.iter().map(|id| (*id, tokio::spawn(self.starting(*id)))).collect();
         for (id, start) in starts {
-            let node = tokio::time::timeout(TEST_TIMEOUT, start).await.expect("starts in time").unwrap().unwrap();
+            let node = tokio::time::timeout(TEST_TIMEOUT, start).await.unwrap().unwrap().unwrap();
             self.nodes.insert(id, node);
         }
     }
@@ -229,7 +229,7 @@ impl Cluster {
         self.retry_on_leader(async |raft| raft.add_learner(id, member.clone(), true).await).await;
         let voters: BTreeSet<_> = (1..=id).collect();
         self.retry_on_leader(async |raft| raft.change_membership(voters.clone(), false).await).await;
-        let node = tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("it starts in time").unwrap().unwrap();
+        let node = tokio::time::timeout(TEST_TIMEOUT, starting).await.unwrap().unwrap().unwrap();
         self.nodes.insert(id, node);
         id
     }
@@ -250,7 +250,7 @@ impl Cluster {
 
     /// Stops a replica without transferring leadership, and waits until its files are closed.
     pub(super) async fn kill(&mut self, id: u64) {
-        let node = self.nodes.remove(&id).expect("it runs");
+        let node = self.nodes.remove(&id).unwrap();
         node.shutdown().await;
         let inner = Arc::downgrade(&node.inner);
         let state = Arc::downgrade(&node.inner.shared);
@@ -286,7 +286,7 @@ impl Cluster {
         let mut statuses = BTreeMap::new();
         let agreed = holds_within_timeout(|| {
             statuses = self.nodes.iter().map(|(id, node)| (*id, node.status().own)).collect();
-            let first = statuses.values().next().expect("one runs");
+            let first = statuses.values().next().unwrap();
             statuses.values().all(|own| own.applied >= revision.0)
                 && statuses.values().all(|own| own.applied == first.applied && own.digest == first.digest)
         })

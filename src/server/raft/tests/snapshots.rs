@@ -79,7 +79,7 @@ async fn follower_needs_only_one_snapshot_while_newer_ones_are_built() {
     assert_eq!(purged(&leader), sent, "the newcomer needs all that follows");
     drop(release);
     let committed = commit(&leader, Command::Tick).await;
-    let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("it starts in time").unwrap().unwrap();
+    let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.unwrap().unwrap().unwrap();
     newcomer.wait_applied(committed.revision, Instant::now() + TEST_TIMEOUT).await.unwrap();
     assert_eq!(installed(), [sent], "it was sent another one");
     eventually("nothing more is kept for it", || purged(&leader) > sent).await;
@@ -119,8 +119,8 @@ async fn a_damaged_snapshot_is_refused_and_another_is_sent() {
     cluster.start(&[behind]).await;
     cluster.wait_for_agreement(committed.revision).await;
     assert!(damaged.is_damaged(), "the leader found out");
-    let newest = node.shared().newest.lock().clone().expect("there is always one");
-    newest.verify().expect("another was built");
+    let newest = node.shared().newest.lock().clone().expect("there is always a snapshot");
+    newest.verify().expect("a new snapshot was built");
     let jumps = cluster.recorders[&behind].jumps.lock().clone();
     assert_eq!(jumps.len(), 2, "it was caught up by a snapshot: {jumps:?}");
 }

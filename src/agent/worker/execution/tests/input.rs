@@ -28,7 +28,7 @@ async fn wait_until_input_is_full(client: &mut Client, epoch: u64) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, filling).await.expect("the writer goes on until there is no room");
+    tokio::time::timeout(TEST_TIMEOUT, filling).await.expect("the writer continues until the buffer is full");
 }
 
 /// Writes input from offset `taken` until all of it is accepted or the agent stops. Returns the number of calls and of

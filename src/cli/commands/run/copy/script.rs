@@ -264,10 +264,10 @@ mod tests {
 
     #[test]
     fn stages_download_inside_the_destination_directory() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().unwrap();
         for name in [".", "out"] {
             let download =
-                StagedDownload::new(directory.path().to_str().expect("text"), name).expect("one can write there");
+                StagedDownload::new(directory.path().to_str().unwrap(), name).expect("the directory is writable");
             assert_eq!(download.part.0.parent(), Some(directory.path()), "{name}");
         }
     }

@@ -67,7 +67,7 @@ impl Chaos {
             secret: secret(1),
             ttl: self.rng.chance(300).then(|| Millis::secs(1 + self.rng.below(20))),
             wait,
-            priority: u32::try_from(self.rng.below(20)).expect("a small number"),
+            priority: u32::try_from(self.rng.below(20)).expect("the number fits in the target type"),
         }))
     }
 
@@ -86,9 +86,9 @@ impl Chaos {
             secret: secret(1),
             ttl: None,
             wait: Millis::secs(turn % 8),
-            priority: u32::try_from(turn % 20).expect("a small number"),
+            priority: u32::try_from(turn % 20).expect("the number fits in the target type"),
         };
-        let count = 2 + u32::try_from(turn % 3).expect("a small number");
+        let count = 2 + u32::try_from(turn % 3).expect("the number fits in the target type");
         let command = Command::AcquireWorkers { acquire: Box::new(acquire), count };
         let mark = RequestMark {
             id: RequestId::Named(format!("jobs-{turn}").into()),
@@ -158,7 +158,7 @@ impl Chaos {
             9 if self.bench.state.feature_level() >= limits::AVAILABILITY_LEVEL => JobOutcome::NotStarted,
             _ => JobOutcome::Success,
         };
-        let exit_code = self.rng.chance(100).then(|| u8::try_from(74 + self.rng.below(3)).expect("a small number"));
+        let exit_code = self.rng.chance(100).then(|| u8::try_from(74 + self.rng.below(3)).expect("the number fits in the target type"));
         let job = worker.lease().map_or_else(|| "none".into(), |lease| lease.job.clone());
         Some(Command::BeginReturn { worker: worker.id, job, epoch, secret: secret(1), outcome, exit_code })
     }
@@ -213,7 +213,7 @@ impl Chaos {
         use StateKind::{Available, Busy, Cleaning, Lost, Maintenance, Ready};
         let now = self.rng.chance(500);
         let then = [TargetState::Ready, TargetState::Maintenance, TargetState::Retired, TargetState::Held];
-        let then = *self.rng.pick(&then).expect("there are four");
+        let then = *self.rng.pick(&then).unwrap();
         let (operation, states) = match self.rng.below(38) {
             0..=2 => (Operation::Cordon, vec![Available]),
             3 => (Operation::Cordon, vec![Busy, Cleaning]),
@@ -267,7 +267,7 @@ impl Chaos {
         let number = self.rng.below(POOLS);
         let mut spec = spec(number);
         spec.placement.policy = [Policy::LeastRecentlyUsed, Policy::MostRecentlyUsed, Policy::LeastUsed]
-            [usize::try_from(self.rng.below(3)).expect("below three")];
+            [usize::try_from(self.rng.below(3)).unwrap()];
         // Use no random numbers here, so that the sequence of other commands is unaffected.
         if self.seq.is_multiple_of(3) {
             spec.placement.policy = Policy::Warm;
@@ -391,7 +391,7 @@ impl Chaos {
         *self
             .rng
             .pick(&[TrimTable::Events, TrimTable::Returns, TrimTable::Outcomes, TrimTable::JobKeys])
-            .expect("there are four")
+            .unwrap()
     }
 
     pub(super) fn report_digest(&mut self) -> Option<Command> {

@@ -53,7 +53,7 @@ fn job(rng: &mut Rng, at: u64) -> Job {
 
 /// Asserts that no grant exceeds a limit and that only preemptible jobs are preempted.
 fn check_events(state: &State, events: &[Event], seen: &Seen) {
-    let sharing = &state.pool(&pool()).expect("it is there").spec.placement.sharing;
+    let sharing = &state.pool(&pool()).unwrap().spec.placement.sharing;
     let note = |what| *seen.borrow_mut().entry(what).or_default() += 1;
     let labels = |id: &WorkerId| Some(&state.worker(id)?.lease()?.job_labels);
     for event in events {
@@ -130,7 +130,7 @@ fn run(seed: u64, seen: &Seen) {
 /// Runs eight seeds by default. Set `REMUDA_SHARING_SEEDS=n` to run more.
 #[test]
 fn a_busy_pool_keeps_its_rules_under_faults_and_nobody_starves() {
-    let seeds = std::env::var("REMUDA_SHARING_SEEDS").map_or(8, |seeds| seeds.parse().expect("it is a number"));
+    let seeds = std::env::var("REMUDA_SHARING_SEEDS").map_or(8, |seeds| seeds.parse().unwrap());
     let seen = Seen::default();
     (1..=seeds).for_each(|seed| run(seed, &seen));
     for what in ["asked", "late", "filled", "had"] {

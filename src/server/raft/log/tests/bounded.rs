@@ -47,7 +47,7 @@ fn closing_the_log_wakes_a_blocked_append() {
         let queue = std::sync::Arc::clone(&store.inner.queue);
         let waits = tokio::spawn(async move { queue.wait_for_room().await });
         drop(store);
-        tokio::time::timeout(Duration::from_secs(10), waits).await.expect("it is let go").unwrap();
+        tokio::time::timeout(Duration::from_secs(10), waits).await.expect("the waiting task is released").unwrap();
     });
 }
 

@@ -134,7 +134,7 @@ fn replay_preserves_a_batch_that_bypassed_the_journal() {
 fn seal_detects_a_missing_journal() {
     let PowerFailure { before, .. } = simulate_power_failure(0);
     fs::remove_file(before.path().join("journal")).unwrap();
-    let error = open(before.path()).err().expect("it must not open");
+    let error = open(before.path()).err().unwrap();
     assert!(matches!(error.problem, Problem::BatchesLost { .. }), "{error}");
 }
 
@@ -148,6 +148,6 @@ fn detects_a_batch_missing_from_journal_and_database() {
     let first = 24 + u32::from_le_bytes(*bytes[4..].first_chunk().unwrap()) as usize;
     let rest = [&bytes[first..half], &vec![0; first], &bytes[half..]].concat();
     fs::write(&journal, rest).unwrap();
-    let error = open(before.path()).err().expect("it must not open");
+    let error = open(before.path()).err().unwrap();
     assert!(matches!(error.problem, Problem::BatchesLost { .. }), "{error}");
 }

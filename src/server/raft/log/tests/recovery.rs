@@ -75,7 +75,7 @@ fn compaction_is_deferred_only_during_startup() {
         let mut store = LogStore::open(directory.path(), &starts).unwrap();
         let mut appends = (0..1_000).map(|index| Op::Append(vec![entry(1, index, 20_000)]));
         while files(&store) < 10 {
-            let append = appends.next().expect("files gather while a replica starts");
+            let append = appends.next().expect("files accumulate while a replica starts");
             run(&mut store, &[append], |_| {}).await;
         }
         drop(store);
@@ -113,7 +113,7 @@ fn only_a_fresh_log_is_empty() {
 }
 
 fn problem(opened: Result<LogStore, OpenError>) -> Problem {
-    opened.err().expect("it must not open").problem
+    opened.err().unwrap().problem
 }
 
 fn copy(from: &Path, to: &Path) {
