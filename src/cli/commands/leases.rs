@@ -40,7 +40,7 @@ pub(crate) async fn build_acquire_request(
     client: &Client,
     wanted: &LeaseRequestArgs,
     program: &OsStr,
-    (wait, ttl): (Duration, Option<Duration>),
+    wait: Duration, ttl: Option<Duration>,
 ) -> Result<Acquire, Failure> {
     let job = wanted.job.clone().unwrap_or_else(|| names::generate_job_name(program)).parse()?;
     let job_labels = names::parse_labels(&wanted.job_label)?;
@@ -59,11 +59,9 @@ pub(crate) async fn build_acquire_request(
 pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&user_at_host());
     let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
-    let times = (
-        waiting::wait_timeout(args.wait, Duration::ZERO),
-        if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl },
-    );
-    let request = build_acquire_request(&client, &args.wanted, "acquire".as_ref(), times).await?;
+    let wait = waiting::wait_timeout(args.wait, Duration::ZERO);
+    let ttl = if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl };
+    let request = build_acquire_request(&client, &args.wanted, "acquire".as_ref(), wait, ttl).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
     }

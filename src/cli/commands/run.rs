@@ -113,9 +113,9 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let client = context.client()?.held_by(&user_at_host());
     let mut wanted = args.wanted;
     report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
-    let times = (waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT), args.ttl);
+    let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
     let lease = tokio::select! {
-        lease = acquire_worker(&client, &wanted, &files, times) => lease?,
+        lease = acquire_worker(&client, &wanted, &files, wait_timeout, args.ttl) => lease?,
         signal = signals.next() => {
             signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
@@ -199,9 +199,9 @@ async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,
     files: &JobFiles,
-    times: (Duration, Option<Duration>),
+    wait: Duration, ttl: Option<Duration>,
 ) -> Result<Lease, Failure> {
-    let mut request = leases::build_acquire_request(client, wanted, OsStr::new(""), times).await?;
+    let mut request = leases::build_acquire_request(client, wanted, OsStr::new(""), wait, ttl).await?;
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }

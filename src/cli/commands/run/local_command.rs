@@ -81,9 +81,9 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let directory = directory.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
     let mut signals = TerminationSignals::new()?;
     let acquired = async {
-        let times = (waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT), args.ttl);
+        let wait = waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT);
         let root = args.wanted.root.options()?;
-        let request = build_acquire_request(client, &args.wanted, program_name(&args.command), times).await?;
+        let request = build_acquire_request(client, &args.wanted, program_name(&args.command), wait, args.ttl).await?;
         let held = acquire_without_renewal(client, &request, args.count).await?;
         prepare_roots_or_return(client, &held, &root).await.map(|()| held)
     };
