@@ -358,29 +358,23 @@ const SERVER_LAYERS: [&str; 28] = [
 
 #[test]
 fn the_servers_modules_import_only_those_before_them() {
-    let layer_index = |name: &str| SERVER_LAYERS.iter().position(|module| *module == name);
-    let first_word =
-        |text: &str| text.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next().map(str::to_owned);
-    let mut imports = 0;
+    let mut imports = Imports::default();
+    imports.read("src/server/lib.rs", &[]);
+    let layer_of = |path: &[String]| {
+        let name = path.iter().find(|part| *part != "tasks")?;
+        SERVER_LAYERS.iter().position(|layer| *layer == name.as_str())
+    };
     for source in sources().iter().filter(|source| source.starts_with("src/server/") && !source.contains("/tests")) {
         let module =
             source["src/server/".len()..].trim_start_matches("tasks/").split(['/', '.']).next().unwrap_or_default();
-        if module == "lib" || module == "mod" {
-            continue;
-        }
-        let own = layer_index(module).unwrap_or_else(|| panic!("{source} has no place in SERVER_LAYERS"));
-        let text = read(source);
-        let code = text.split("#[cfg(test)]").next().unwrap_or_default();
-        let code = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-        for path in code.flat_map(|line| line.split("crate::").skip(1)) {
-            let path = path.trim_start_matches("tasks::");
-            // The import is either one path or several in braces.
-            let paths = path.strip_prefix('{').map_or_else(|| vec![path], |paths| paths.split(',').collect());
-            for used in paths.into_iter().filter_map(first_word).filter_map(|name| layer_index(&name)) {
-                assert!(used <= own, "{source} must not import `{}`", SERVER_LAYERS[used]);
-                imports += usize::from(used < own);
-            }
-        }
+        let is_root = module == "lib" || module == "mod";
+        assert!(is_root || SERVER_LAYERS.contains(&module), "{source} has no place in SERVER_LAYERS");
     }
-    assert!(imports > 50, "only {imports} imports were found: the scan is broken");
+    let mut crossings = 0;
+    for (module, path) in &imports.paths {
+        let (Some(own), Some(used)) = (layer_of(module), layer_of(path)) else { continue };
+        assert!(used <= own, "{} must not use crate::{}", module.join("::"), path.join("::"));
+        crossings += usize::from(used < own);
+    }
+    assert!(crossings > 50, "only {crossings} imports were found: the scan is broken");
 }
