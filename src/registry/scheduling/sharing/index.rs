@@ -88,7 +88,13 @@ impl FairShareIndex {
     }
 
     /// Adds a queued request to the index, or removes it if `insert` is false.
-    pub(crate) fn update_waiter(&mut self, pool: &PoolIndex, waiter: &Waiter, count: u32, insert: bool) -> FirstWaiterChange {
+    pub(crate) fn update_waiter(
+        &mut self,
+        pool: &PoolIndex,
+        waiter: &Waiter,
+        count: u32,
+        insert: bool,
+    ) -> FirstWaiterChange {
         let party = self.party(&waiter.job_labels);
         let counters = self.sharing.counters(&waiter.job_labels);
         let key = (waiter.key.clone(), count);
@@ -149,8 +155,11 @@ impl FairShareIndex {
             counters.iter().for_each(|counter| adjust_count(&mut self.promised, counter, by));
             return;
         }
-        let preemptors =
-            &mut self.lanes.get_mut(&(waiter.key.clone(), count)).expect("every queued request has an entry in the sharing index")[0].preemptors;
+        let preemptors = &mut self
+            .lanes
+            .get_mut(&(waiter.key.clone(), count))
+            .expect("every queued request has an entry in the sharing index")[0]
+            .preemptors;
         if insert {
             preemptors.insert(&(), &counters, (waiter.queued_at, waiter.id));
         } else {
@@ -159,15 +168,15 @@ impl FairShareIndex {
     }
 
     /// Records that a worker is being freed for a queued request, or removes that record if `insert` is false.
-    pub(crate) fn update_promised_worker(&mut self, waiter: (&Waiter, u32), worker: &Arc<str>, insert: bool) {
-        self.update_preempting_waiter(waiter, false);
-        let pair = (waiter.0.id, worker.clone());
+    pub(crate) fn update_promised_worker(&mut self, waiter: &Waiter, count: u32, worker: &Arc<str>, insert: bool) {
+        self.update_preempting_waiter(waiter, count, false);
+        let pair = (waiter.id, worker.clone());
         if insert {
             self.asked.insert(pair);
         } else {
             self.asked.remove(&pair);
         }
-        self.update_preempting_waiter(waiter, true);
+        self.update_preempting_waiter(waiter, count, true);
     }
 
     /// Returns the workers that are being freed for a queued request by preemption.
@@ -177,7 +186,13 @@ impl FairShareIndex {
 
     /// Lists a worker's lease as preemptible, with `leaving` saying whether it is already draining. `None` removes the
     /// lease from the list.
-    pub(crate) fn update_preemptible_lease(&mut self, class: u32, epoch: Token, name: &Arc<str>, leaving: Option<bool>) {
+    pub(crate) fn update_preemptible_lease(
+        &mut self,
+        class: u32,
+        epoch: Token,
+        name: &Arc<str>,
+        leaving: Option<bool>,
+    ) {
         let leases = self.yielding.entry(class).or_default();
         leases.remove(&(false, epoch));
         leases.remove(&(true, epoch));

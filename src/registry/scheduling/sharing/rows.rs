@@ -86,7 +86,7 @@ impl State {
                 let Some(waiter) = waiter else { continue };
                 let count = self.counts.get(&waiter).copied().unwrap_or(1);
                 let row = self.waiters.get(&waiter).expect("workers are only preempted for queued requests");
-                share.update_promised_worker((row, count), &id.name, insert);
+                share.update_promised_worker(row, count, &id.name, insert);
             }
             to.into_iter().for_each(|waiter| self.asked.put(id.clone(), waiter));
         }
