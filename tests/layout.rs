@@ -175,7 +175,8 @@ fn cargo_install_includes_the_supervisor() {
     let metadata = cargo(&["metadata", "--format-version", "1", "--no-deps"]);
     let metadata: serde_json::Value = serde_json::from_str(&metadata).expect("cargo writes JSON");
     let packages = metadata["packages"].as_array().expect("there are packages");
-    let command = packages.iter().find(|package| package["name"] == "remuda").expect("the workspace has the package `remuda`");
+    let command =
+        packages.iter().find(|package| package["name"] == "remuda").expect("the workspace has the package `remuda`");
     let targets = command["targets"].as_array().expect("a package has targets").iter();
     // `cargo install` skips binaries that require a feature which is not a default one.
     let has_features = |required: &serde_json::Value| required.is_null() || *required == command["features"]["default"];

@@ -276,7 +276,8 @@ mod tests {
     fn flags_select_measurements_and_identify_the_run() {
         Args::command().debug_assert();
         let chosen = |arguments: &str| {
-            let args = Args::try_parse_from(format!("remuda-bench{arguments}").split(' ')).expect("the arguments are valid");
+            let args =
+                Args::try_parse_from(format!("remuda-bench{arguments}").split(' ')).expect("the arguments are valid");
             let slots = slots(args.lines(), 1, |figure, clients, system| args.wants(figure, clients, system));
             let systems: BTreeSet<String> = slots.iter().map(|(_, slot)| slot.system.clone()).collect();
             assert_eq!(args.choice(), arguments);

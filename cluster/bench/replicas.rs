@@ -167,7 +167,7 @@ impl Replicas {
     /// Returns the value of one of a replica's metrics.
     pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
         let address = self.ports.admin(u16::try_from(replica)? + 1);
-let (_, text) = remuda_testbed::http::get_within(&address, "/metrics", Duration::from_secs(5))?;
+        let (_, text) = remuda_testbed::http::get_within(&address, "/metrics", Duration::from_secs(5))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.with_context(|| format!("replica {} has no metric {name}", replica + 1))
     }

@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use remuda_client::{Client, CallOptions, Secret};
+use remuda_client::{CallOptions, Client, Secret};
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
 use remuda_tests::guarantees::in_turn;
 use remuda_wire::v1;

@@ -33,7 +33,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use remuda_wire::v1;
 
 pub(crate) use disk::{Disk, throttle};
@@ -345,7 +345,8 @@ impl Cluster {
 
     /// Transfers leadership to another replica and returns the new leader's slot.
     pub(crate) async fn transfer(&self) -> Result<u64> {
-        let ask = self.client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), v1::TransferLeaderRequest { to: 0 });
+        let ask =
+            self.client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), v1::TransferLeaderRequest { to: 0 });
         self.slot_of(ask.await?.answer.leader_id).context("the new leader has an unknown replica id")
     }
 

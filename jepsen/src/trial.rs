@@ -219,10 +219,15 @@ impl Trial {
         let jobs = Names::of(events.iter().map(|event| event.job.as_str()).chain(ops.iter().map(job_in)));
         let agents = Names::of(events.iter().map(|event| event.agent.as_str()));
         let pool_of = (0..workers.len())
-            .map(|index| pools.id(pool_of(workers.name(u32::try_from(index).expect("the number of interned names fits in a u32")))))
+            .map(|index| {
+                pools.id(pool_of(
+                    workers.name(u32::try_from(index).expect("the number of interned names fits in a u32")),
+                ))
+            })
             .collect();
-        let zones =
-            (0..workers.len()).map(|index| zone_of(workers.name(u32::try_from(index).expect("the number of interned names fits in a u32"))));
+        let zones = (0..workers.len()).map(|index| {
+            zone_of(workers.name(u32::try_from(index).expect("the number of interned names fits in a u32")))
+        });
         let zones = zones.collect();
         let fake_agent_pool = pools.id(FAKE_AGENT_POOL);
         let mut trial = Self { workers, pools, jobs, agents, pool_of, zones, fake_agent_pool, ..Self::default() };

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
-use remuda_client::{Client, WatchStart, WatchItem as ClientWatchItem, WatchOptions};
+use remuda_client::{Client, WatchItem as ClientWatchItem, WatchOptions, WatchStart};
 use remuda_tests::guarantees::history::WatchItem;
 use remuda_wire::json::to_json;
 use tokio::time::{Instant, timeout_at};

@@ -430,7 +430,8 @@ mod tests {
 
     #[test]
     fn flags_after_double_dash_go_to_the_job() {
-        let cli = Cli::try_parse_from(["remuda", "run", "--pool", "p", "--", "ls", "-o", "json"]).expect("the arguments are valid");
+        let cli = Cli::try_parse_from(["remuda", "run", "--pool", "p", "--", "ls", "-o", "json"])
+            .expect("the arguments are valid");
         let Command::Run(run) = cli.command else { panic!("run is run") };
         assert_eq!(run.command, ["ls", "-o", "json"]);
         assert_eq!(cli.output, Format::Table);
@@ -438,7 +439,8 @@ mod tests {
 
     #[test]
     fn endpoints_are_separated_by_commas() {
-        let cli = Cli::try_parse_from(["remuda", "pool", "list", "--endpoints", "a:1,b:2"]).expect("the arguments are valid");
+        let cli =
+            Cli::try_parse_from(["remuda", "pool", "list", "--endpoints", "a:1,b:2"]).expect("the arguments are valid");
         assert_eq!(cli.endpoints, ["a:1", "b:2"]);
     }
 

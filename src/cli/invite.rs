@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use remuda_client::{Error, Login, CallOptions, reason};
+use remuda_client::{CallOptions, Error, Login, reason};
 use remuda_daemon::files;
 use remuda_transport::make;
 use remuda_wire::reasons;

@@ -220,9 +220,7 @@ mod tests {
     fn all_formats_round_trip_and_escape_control_characters() {
         let description = "a\u{9b}31m\u{202e}b\n\u{1b}c".to_owned();
         let value = to_json(&v1::PoolSpec { description, ..Default::default() });
-        for text in
-            [to_pretty_json(&value), to_yaml(&value), Ok(to_compact_json(&value))].map(|text| text.unwrap())
-        {
+        for text in [to_pretty_json(&value), to_yaml(&value), Ok(to_compact_json(&value))].map(|text| text.unwrap()) {
             assert_eq!(escape::lines(&text), text);
             assert_eq!(yaml::parse_documents(&text), std::slice::from_ref(&value), "{text}");
         }

@@ -18,7 +18,7 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::LeaseTable;
 use crate::requests::{self, RequestIdAllocator, RequestTicket};
-use crate::retry::{self, CallResponse, Attempt, HasHeader, CallOptions};
+use crate::retry::{self, Attempt, CallOptions, CallResponse, HasHeader};
 use crate::rpc::{Call, Paged, Write};
 use crate::streams::LeaseCallStreams;
 
@@ -186,7 +186,11 @@ impl Client {
     ///
     /// # Errors
     /// Returns the same errors as [`Client::request`].
-    pub async fn request_with<R: Call>(&self, timeouts: CallOptions, request: R) -> Result<CallResponse<R::Answer>, Error> {
+    pub async fn request_with<R: Call>(
+        &self,
+        timeouts: CallOptions,
+        request: R,
+    ) -> Result<CallResponse<R::Answer>, Error> {
         self.call_with_purpose(request.purpose(), &timeouts, |attempt| self.send(request.clone(), attempt)).await
     }
 
@@ -206,7 +210,11 @@ impl Client {
     ///
     /// # Errors
     /// Returns the same errors as [`Client::write`].
-    pub async fn write_with<R: Write>(&self, timeouts: CallOptions, request: R) -> Result<CallResponse<R::Answer>, Error> {
+    pub async fn write_with<R: Write>(
+        &self,
+        timeouts: CallOptions,
+        request: R,
+    ) -> Result<CallResponse<R::Answer>, Error> {
         let deadline = deadline_after(timeouts.total);
         let window = requests::limits::REQUEST_LIFETIME.max(timeouts.total);
         let mut attempts = 0;

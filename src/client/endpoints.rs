@@ -261,7 +261,6 @@ impl Endpoints {
         let set = self.set.lock();
         set.leader.and_then(|i| set.members.get(i)).map(|m| m.url.clone()).filter(|url| set.identity.is_accepted(url))
     }
-
 }
 
 /// How long the client skips a failed endpoint while others are available.
@@ -275,5 +274,6 @@ pub const PASSED_OVER: Duration = FAILED_ENDPOINT_COOLDOWN;
 /// The former name of [`is_empty_list`].
 #[doc(hidden)]
 #[deprecated(since = "0.3.0", note = "renamed to `is_empty_list`")]
-pub fn names_none(text: &str) -> bool { is_empty_list(text) }
-
+pub fn names_none(text: &str) -> bool {
+    is_empty_list(text)
+}

@@ -237,24 +237,24 @@ impl Error {
     /// The client has already retried such a failure until the call's timeout. Check [`Error::outcome`] before you
     /// repeat a write.
     pub fn is_transient(&self) -> bool {
-    match self.code() {
-        Code::Unavailable | Code::DeadlineExceeded => true,
-        // Unless the cluster sent them, these codes come from the transport: a broken connection, a reset stream or
-        // load shedding.
-        Code::Cancelled | Code::Unknown | Code::Internal | Code::ResourceExhausted => !self.is_from_cluster(),
-        Code::Ok
-        | Code::InvalidArgument
-        | Code::NotFound
-        | Code::AlreadyExists
-        | Code::PermissionDenied
-        | Code::FailedPrecondition
-        | Code::Aborted
-        | Code::OutOfRange
-        | Code::Unimplemented
-        | Code::DataLoss
-        | Code::Unauthenticated => false,
+        match self.code() {
+            Code::Unavailable | Code::DeadlineExceeded => true,
+            // Unless the cluster sent them, these codes come from the transport: a broken connection, a reset stream or
+            // load shedding.
+            Code::Cancelled | Code::Unknown | Code::Internal | Code::ResourceExhausted => !self.is_from_cluster(),
+            Code::Ok
+            | Code::InvalidArgument
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::PermissionDenied
+            | Code::FailedPrecondition
+            | Code::Aborted
+            | Code::OutOfRange
+            | Code::Unimplemented
+            | Code::DataLoss
+            | Code::Unauthenticated => false,
+        }
     }
-}
 
     /// Prefixes the message with the endpoint's URL, unless the error came from a replica or an agent.
     #[must_use]

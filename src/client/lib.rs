@@ -88,17 +88,17 @@ pub use clock::BootInstant;
 pub use confidentiality::transport_is_private;
 pub use connections::Purpose;
 pub use error::{DOMAIN, Error, Outcome, Violation, reason};
-pub use lease::{Ended, Lease, LeaseKey, Secret, LeaseStatus, safe_lease_deadline};
+pub use lease::{Ended, Lease, LeaseKey, LeaseStatus, Secret, safe_lease_deadline};
 pub use login::Login;
 pub use name::{JobId, WorkerId};
 pub use remuda_wire as wire;
 pub use remuda_wire::token::AccessToken;
-pub use retry::{CallResponse, Attempt, HasHeader, CallOptions};
+pub use retry::{Attempt, CallOptions, CallResponse, HasHeader};
 pub use returning::WorkerReturnError;
 pub use rpc::{Call, Paged, Write};
 pub use signal::worker_signal_number;
 pub use token::with_access_token;
-pub use watch::{WatchStream, WatchStart, WatchItem, WatchOptions};
+pub use watch::{WatchItem, WatchOptions, WatchStart, WatchStream};
 
 // The names that earlier releases used.
 #[doc(hidden)]

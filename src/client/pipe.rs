@@ -193,7 +193,9 @@ pub fn failure_to_status(failure: CallFailure) -> Status {
 /// The former name of [`failure_to_status`].
 #[doc(hidden)]
 #[deprecated(since = "0.3.0", note = "renamed to `failure_to_status`")]
-pub fn status_of(failure: CallFailure) -> Status { failure_to_status(failure) }
+pub fn status_of(failure: CallFailure) -> Status {
+    failure_to_status(failure)
+}
 
 /// The former name of [`StreamState`].
 #[doc(hidden)]

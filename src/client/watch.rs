@@ -300,7 +300,9 @@ impl WatchStream {
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
         let request = self.build_watch_request();
         self.access_token = self.client.inner.endpoints.token();
-        let opening = with_task_token(self.access_token.clone(), async { service.watch_events(with_access_token(request)).await });
+        let opening = with_task_token(self.access_token.clone(), async {
+            service.watch_events(with_access_token(request)).await
+        });
         let opened = tokio::time::timeout(limits::STREAM_OPEN_TIMEOUT, opening).await;
         let failed = match opened {
             Ok(Ok(response)) => {

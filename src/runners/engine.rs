@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape::line;
 use remuda_wire::v1::GetPoolStatsRequest;
@@ -399,8 +399,14 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     /// visibly in the pool.
     async fn count_workers(&self) -> Option<usize> {
         let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
-        let workers =
-            self.client.request_with(CallOptions::once(RECONCILE_INTERVAL), request).await.ok()?.answer.stats?.workers?;
+        let workers = self
+            .client
+            .request_with(CallOptions::once(RECONCILE_INTERVAL), request)
+            .await
+            .ok()?
+            .answer
+            .stats?
+            .workers?;
         usize::try_from((workers.available + workers.ready + workers.busy + workers.cleaning).max(1)).ok()
     }
 }

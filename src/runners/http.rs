@@ -186,7 +186,12 @@ impl HttpClient {
 
     /// Sends a request and parses the JSON response, treating an empty body as `null`. Adds `Authorization: SCHEME
     /// SECRET` unless `scheme` is empty.
-    pub(crate) async fn send<T: DeserializeOwned>(&self, request: RequestBuilder, scheme: &str, secret: &str) -> Result<T, CiServerError> {
+    pub(crate) async fn send<T: DeserializeOwned>(
+        &self,
+        request: RequestBuilder,
+        scheme: &str,
+        secret: &str,
+    ) -> Result<T, CiServerError> {
         let mut request = request.build().map_err(|error| CiServerError::refusal(root_cause(&error.without_url())))?;
         self.check_url_is_secure(request.url())?;
         if !scheme.is_empty() {

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use remuda_wire::v1::GetPoolStatsRequest;
 
 /// How long a readiness check waits for the cluster. This is long enough to outlast a leader election.

@@ -21,7 +21,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_daemon::escape;
 use remuda_registry::Revision;
 use remuda_registry::limits::DIGEST_MARK_REVISIONS;
-use remuda_transport::{Connection, Acceptor};
+use remuda_transport::{Acceptor, Connection};
 use remuda_wire::json::to_json;
 use remuda_wire::reasons;
 use serde::Deserialize;

@@ -415,7 +415,8 @@ mod tests {
             end: WaiterEnd::Granted { worker: WorkerId::new("ci", "w-1"), epoch: Token(7) },
             waited: Millis(waited),
         };
-        let queued = EventKind::WaiterQueued { pool: pool.clone(), waiter: WaiterId(1), job: "j".into(), request: None };
+        let queued =
+            EventKind::WaiterQueued { pool: pool.clone(), waiter: WaiterId(1), job: "j".into(), request: None };
         counted.add(&[moved(100, Available, Busy), moved(100, Available, Busy)]);
         counted.add(&[event(101, queued)]);
         counted.add(&[moved(102, Cleaning, Available), moved(102, Available, Busy), event(102, wait(1_500))]);

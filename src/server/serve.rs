@@ -17,7 +17,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
-use remuda_transport::{CANCELLED_CALLS, CoalescedWrites, Connection, Acceptor, JointTasks};
+use remuda_transport::{Acceptor, CANCELLED_CALLS, CoalescedWrites, Connection, JointTasks};
 use remuda_wire::FILE_DESCRIPTOR_SET;
 use remuda_wire::v1::access_service_server::AccessServiceServer;
 use remuda_wire::v1::agent_service_server::AgentServiceServer;

@@ -16,7 +16,7 @@
 use std::time::{Duration, SystemTime};
 
 use remuda_transport::make::{Validity, accepted};
-use remuda_transport::{Dialer, Acceptor, Protocol, TlsError};
+use remuda_transport::{Acceptor, Dialer, Protocol, TlsError};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;

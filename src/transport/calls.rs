@@ -154,10 +154,12 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         }
     }
 
-/// The former name of [`Self::state`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `state`")]
-pub fn standing(&self) -> StreamState { self.state() }
+    /// The former name of [`Self::state`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `state`")]
+    pub fn standing(&self) -> StreamState {
+        self.state()
+    }
 }
 
 impl<C, A> Drop for CallStream<C, A> {

@@ -49,7 +49,7 @@ pub use coalesced::CoalescedWrites;
 pub use custom::{ByteStream, connect_with};
 pub use dial::{DialError, Dialer, connect, connect_with_guard, tls_mismatch};
 pub use joint_tasks::{JointTasks, own_task};
-pub use listen::{CANCELLED_CALLS, Connection, Acceptor, Protocol, incoming};
+pub use listen::{Acceptor, CANCELLED_CALLS, Connection, Protocol, incoming};
 
 /// The default DNS name that the certificates of all replicas in a cluster share.
 pub const REPLICA_NAME: &str = "replica.remuda.internal";
@@ -104,4 +104,6 @@ pub type Door = Acceptor;
 /// The former name of [`tls_mismatch`].
 #[doc(hidden)]
 #[deprecated(since = "0.3.0", note = "renamed to `tls_mismatch`")]
-pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> { tls_mismatch(error) }
+pub fn misfit(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+    tls_mismatch(error)
+}

@@ -225,10 +225,12 @@ impl Acceptor {
         }
     }
 
-/// The former name of [`Self::reload_certificates`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `reload_certificates`")]
-pub async fn look(&self) { self.reload_certificates().await; }
+    /// The former name of [`Self::reload_certificates`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `reload_certificates`")]
+    pub async fn look(&self) {
+        self.reload_certificates().await;
+    }
 
     /// Sets up an accepted TCP connection, performing the TLS handshake if there is one.
     ///
@@ -350,8 +352,9 @@ fn http2_goaway_frames(reason: &str) -> Vec<u8> {
     const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const GOAWAY_HEADER_AFTER_LENGTH: [u8; 6] = [7, 0, 0, 0, 0, 0];
     const GOAWAY_LAST_STREAM_AND_ERROR_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 0xc];
-    let length =
-        u32::try_from(GOAWAY_LAST_STREAM_AND_ERROR_CODE.len() + reason.len()).expect("the short reason fits in an HTTP/2 frame").to_be_bytes();
+    let length = u32::try_from(GOAWAY_LAST_STREAM_AND_ERROR_CODE.len() + reason.len())
+        .expect("the short reason fits in an HTTP/2 frame")
+        .to_be_bytes();
     [
         &EMPTY_SETTINGS_FRAME[..],
         &length[1..],

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::make::{self, Pair, Validity};
 use crate::pem_file::PemFile;
-use crate::{Connection, Dialer, Acceptor, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
+use crate::{Acceptor, Connection, Dialer, Protocol, REPLICA_NAME, ReplicaFiles, incoming, provider};
 
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -270,7 +270,10 @@ async fn send_plaintext(uri: &Uri, request: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
     stream.write_all(request).await.unwrap();
     let mut response = Vec::new();
-    tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response)).await.expect("the operation finishes in time").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut response))
+        .await
+        .expect("the operation finishes in time")
+        .unwrap();
     response
 }
 

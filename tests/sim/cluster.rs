@@ -30,8 +30,8 @@ use remuda_registry::plan::{Probe, ProbeAction};
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::worker::{Maintenance, WorkerState};
 use remuda_registry::{
-    Applied, ClusterId, Command, Digest, EventKind, Frame, LogTime, Millis, PoolId, ReplicaId, Request, Revision, SessionId,
-    State, WaiterId, apply,
+    Applied, ClusterId, Command, Digest, EventKind, Frame, LogTime, Millis, PoolId, ReplicaId, Request, Revision,
+    SessionId, State, WaiterId, apply,
 };
 use remuda_tests::guarantees::history::Statement;
 
@@ -313,7 +313,8 @@ impl World {
     fn apply_next(&mut self, number: usize) -> Applied {
         let loses_event = self.injected_bug == Some(InjectedBug::DropEvent) && self.rng.chance(100);
         let replica = &mut self.cluster.replicas[number];
-        let (term, frame) = &self.cluster.log[usize::try_from(replica.applied).expect("the number fits in the target type")];
+        let (term, frame) =
+            &self.cluster.log[usize::try_from(replica.applied).expect("the number fits in the target type")];
         replica.applied += 1;
         let revision = replica.applied;
         let Some(frame) = frame else { return Applied::default() };

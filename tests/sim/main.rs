@@ -233,8 +233,7 @@ fn every_promise_holds_under_every_seed() {
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                while let Some(seed) = seeds.get(usize::try_from(next.fetch_add(1, Ordering::Relaxed)).unwrap())
-                {
+                while let Some(seed) = seeds.get(usize::try_from(next.fetch_add(1, Ordering::Relaxed)).unwrap()) {
                     let failures = failures(*seed, &totals);
                     found.lock().expect("no thread panics while it holds the lock").extend(failures);
                 }

@@ -166,7 +166,9 @@ impl Record {
                 judged.agent = moved.agent.to_string();
                 judged.verdict = moved.verdict.as_ref().map(ToString::to_string).unwrap_or_default();
             }
-            EventKind::SessionOpened { agent, .. } | EventKind::SessionEnded { agent, .. } => judged.agent = agent.to_string(),
+            EventKind::SessionOpened { agent, .. } | EventKind::SessionEnded { agent, .. } => {
+                judged.agent = agent.to_string()
+            }
             EventKind::WorkerNoted { note: Note::Draining { actor, .. }, .. } => judged.actor = actor.to_string(),
             EventKind::WaiterQueued { waiter, .. } | EventKind::WaiterEnded { waiter, .. } => {
                 judged.job = self.waiters.get(waiter).cloned().unwrap_or_default();

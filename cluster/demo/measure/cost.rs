@@ -16,8 +16,8 @@ use procfs::{CurrentSI as _, KernelStats};
 use remuda_client::Client;
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, DevChild};
 use super::{figures, load};
+use crate::cluster::{Cluster, DevChild};
 
 /// The duration of each phase. Including cluster startup and shutdown, the benchmark takes less than a minute.
 const PHASE_DURATION: Duration = Duration::from_secs(12);

@@ -15,9 +15,9 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
+use super::{figures, load};
 use crate::answers::{Replica, Worker, list};
 use crate::cluster::{Cluster, beside_me, wait_for};
-use super::{figures, load};
 
 const USAGE: &str =
     "usage: remuda-demo failover [--kills NUMBER] [--fault crash|hang] [--rate JOBS_PER_SECOND] [--earlier DIRECTORY]";

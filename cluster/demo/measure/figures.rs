@@ -12,10 +12,10 @@ use procfs::CurrentSI as _;
 use remuda_client::Client;
 use tokio::runtime::Runtime;
 
-use crate::answers::{PoolStats, one};
-use crate::cluster::{Cluster, beside_me};
 use super::failover::{self, Fault};
 use super::{load, logs, rest};
+use crate::answers::{PoolStats, one};
+use crate::cluster::{Cluster, beside_me};
 
 /// The number of returns to measure. The p99 is then based on ten samples.
 const RETURN_COUNT: usize = 1_000;

@@ -24,9 +24,9 @@ use rustix::fs::{CWD, Mode, OFlags, fcntl_setfl, mkfifoat};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde::Deserialize;
 
+use super::figures::percentile;
 use crate::answers::list;
 use crate::cluster::{Cluster, DevChild};
-use super::figures::percentile;
 
 /// The number of rounds for each kind of reader.
 const ROUNDS: usize = 5;

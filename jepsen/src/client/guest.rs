@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use remuda_wire::v1;
 
 use super::{AcquireParams, Worker, limits};

@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use remuda_client::{Client, CallOptions, Secret, Write};
+use remuda_client::{CallOptions, Client, Secret, Write};
 use remuda_tests::guarantees::history::{Answer, Call, Effect};
 use remuda_wire::v1::{self, RequestOptions};
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use remuda_client::{Client, Error, CallOptions};
+use remuda_client::{CallOptions, Client, Error};
 use remuda_tests::guarantees::history::{Answer, Call};
 use remuda_wire::v1::{self, worker::State};
 

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use remuda_client::{Error, CallOptions};
+use remuda_client::{CallOptions, Error};
 use remuda_wire::v1;
 
 use super::shape::PROBE_NAME;

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{AccessToken, Client, ClientBuilder, CallOptions, Secret};
+use remuda_client::{AccessToken, CallOptions, Client, ClientBuilder, Secret};
 use remuda_wire::v1;
 
 use super::{admin_link_address, limits, node};
@@ -100,7 +100,9 @@ impl Security {
         std::fs::write(file(JOIN_ACCOUNT), join.text())?;
         for request in [&self.request, &agents] {
             let began = Instant::now();
-            while let Err(error) = client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), request.clone()).await {
+            while let Err(error) =
+                client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), request.clone()).await
+            {
                 ensure!(
                     began.elapsed() < limits::SETTLE_TIMEOUT,
                     "timed out creating the account {}: {error}",

@@ -101,7 +101,9 @@ impl Registry {
     }
 
     fn place(&self, name: &str) -> usize {
-        self.workers.binary_search_by(|worker| worker.name.as_str().cmp(name)).expect("clients only name workers that the model has")
+        self.workers
+            .binary_search_by(|worker| worker.name.as_str().cmp(name))
+            .expect("clients only name workers that the model has")
     }
 
     fn ok(&self, effect: Effect) -> Answer {

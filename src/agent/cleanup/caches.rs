@@ -157,7 +157,13 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
 
 /// Adds the size and last use of a file or directory tree to the totals of the cache directory that contains it.
 /// Entries that disappear during the scan are ignored.
-fn add_tree_disk_usage(piece: &mut CacheEvictionUnit, parent: BorrowedFd<'_>, name: &std::ffi::CStr, depth: usize, control: &StepControl) -> Result<(), StepError> {
+fn add_tree_disk_usage(
+    piece: &mut CacheEvictionUnit,
+    parent: BorrowedFd<'_>,
+    name: &std::ffi::CStr,
+    depth: usize,
+    control: &StepControl,
+) -> Result<(), StepError> {
     let Ok(stat) = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) else { return Ok(()) };
     let bytes = u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
     if FileType::from_raw_mode(stat.st_mode) != FileType::Directory {

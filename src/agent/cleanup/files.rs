@@ -63,7 +63,13 @@ pub(crate) enum DeletionWait {
 
 /// Removes the directories of ended leases, and any unexpected entries in the worker's directory. Leases with an epoch
 /// above `run_token`, the cleaning run's fencing token, are left alone.
-pub(crate) fn remove_lease_directories(worker_paths: &WorkerPaths, run_token: u64, control: &StepControl, wait: DeletionWait, tally: &mut StepTally) -> Result<(), StepError> {
+pub(crate) fn remove_lease_directories(
+    worker_paths: &WorkerPaths,
+    run_token: u64,
+    control: &StepControl,
+    wait: DeletionWait,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     let openat2 = worker_paths.host().capabilities().openat2;
     for (directory, original) in baseline::recorded_directory_attributes(worker_paths, &[])? {
         attributes::restore_attributes(&directory, &original, openat2, &mut tally.evidence)
@@ -80,7 +86,15 @@ pub(crate) fn remove_lease_directories(worker_paths: &WorkerPaths, run_token: u6
 
 /// Removes the temporary directories of ended leases, and empties the extra directories that the pool configures.
 /// Leases with an epoch above `run_token`, the cleaning run's fencing token, are left alone.
-pub(crate) fn remove_temporary_files(worker_paths: &WorkerPaths, run_token: u64, directories: &[PathBuf], baseline_mounts: &Stacks, control: &StepControl, wait: DeletionWait, tally: &mut StepTally) -> Result<(), StepError> {
+pub(crate) fn remove_temporary_files(
+    worker_paths: &WorkerPaths,
+    run_token: u64,
+    directories: &[PathBuf],
+    baseline_mounts: &Stacks,
+    control: &StepControl,
+    wait: DeletionWait,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
     let mut removal = LeaseFileRemoval::begin(worker_paths, run_token, control, wait)?;
     removal.set_aside_ended_leases("tmp", tally)?;
     removal.delete_and_count_leftovers(Some("tmp"), &|_| false, tally)?;
@@ -162,7 +176,12 @@ struct LeaseFileRemoval<'a> {
 }
 
 impl<'a> LeaseFileRemoval<'a> {
-    fn begin(worker_paths: &'a WorkerPaths, run_token: u64, control: &'a StepControl, wait: DeletionWait) -> Result<Self, StepError> {
+    fn begin(
+        worker_paths: &'a WorkerPaths,
+        run_token: u64,
+        control: &'a StepControl,
+        wait: DeletionWait,
+    ) -> Result<Self, StepError> {
         let openat2 = worker_paths.host().capabilities().openat2;
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's directory does not exist");
         let worker = open::open_directory(&worker_paths.folder(), openat2)?.ok_or_else(missing)?;

@@ -138,7 +138,12 @@ fn list_leases(worker: &WorkerPaths) -> std::io::Result<Vec<u64>> {
 }
 
 /// Runs a cleaning plan on the current thread, which must be allowed to block.
-async fn run_plan_blocking(plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, cancel: &CancellationToken) -> Result<CleaningReceipt, CleaningError> {
+async fn run_plan_blocking(
+    plan: &CleaningPlan,
+    templates: Option<&TemplateManager>,
+    target: &Target,
+    cancel: &CancellationToken,
+) -> Result<CleaningReceipt, CleaningError> {
     let started = Instant::now();
     match list_leases(&target.roots) {
         Ok(epochs) => {
@@ -210,7 +215,13 @@ async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant
 
 /// Runs the cleaning plan's steps, concurrently where they are independent. Returns their results, and `true` if
 /// another worker of this agent may be responsible for a leftover.
-async fn run_steps(plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, deadline: Instant, cancel: &CancellationToken) -> Result<(Vec<StepResult>, bool), CleaningError> {
+async fn run_steps(
+    plan: &CleaningPlan,
+    templates: Option<&TemplateManager>,
+    target: &Target,
+    deadline: Instant,
+    cancel: &CancellationToken,
+) -> Result<(Vec<StepResult>, bool), CleaningError> {
     let mut results: Vec<Option<StepResult>> = vec![None; plan.steps.len()];
     let mut failed: Option<&str> = None;
     let mut shared: bool = false;

@@ -52,7 +52,15 @@ pub(super) struct FinishedStep {
 }
 
 /// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
-pub(super) async fn run_step(step: &Step, concurrent: bool, plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, deadline: Instant, cancel: &CancellationToken) -> FinishedStep {
+pub(super) async fn run_step(
+    step: &Step,
+    concurrent: bool,
+    plan: &CleaningPlan,
+    templates: Option<&TemplateManager>,
+    target: &Target,
+    deadline: Instant,
+    cancel: &CancellationToken,
+) -> FinishedStep {
     let started = Instant::now();
     let step_timeout = crate::processes::duration_or(step.timeout.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
     let new_control = || StepControl::new(step_timeout.min(deadline.saturating_duration_since(Instant::now())), cancel);
@@ -134,7 +142,14 @@ async fn collect_results(
     results::end_job_and_collect_results(&lease, grace, deadline, cancel).await
 }
 
-async fn attempt_step(step: &Step, concurrent: bool, plan: &CleaningPlan, templates: Option<&TemplateManager>, target: &Target, control: &StepControl) -> (Result<(), StepError>, StepTally) {
+async fn attempt_step(
+    step: &Step,
+    concurrent: bool,
+    plan: &CleaningPlan,
+    templates: Option<&TemplateManager>,
+    target: &Target,
+    control: &StepControl,
+) -> (Result<(), StepError>, StepTally) {
     match Kind::try_from(step.kind) {
         Ok(Kind::Hook) => {
             failpoint::hit("agent.clean.before_hook");
@@ -254,7 +269,15 @@ impl BlockingStep {
             Kind::Temp => {
                 failpoint::hit("agent.clean.before_temp");
                 let baseline_mounts = baseline::operator_mounts(roots, &directories)?;
-                files::remove_temporary_files(roots, run, &directories, &baseline_mounts, &self.control, self.wait, tally)?;
+                files::remove_temporary_files(
+                    roots,
+                    run,
+                    &directories,
+                    &baseline_mounts,
+                    &self.control,
+                    self.wait,
+                    tally,
+                )?;
                 owned_files::remove_owned_files(roots, &directories, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_temp");
             }

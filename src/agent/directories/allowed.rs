@@ -20,11 +20,16 @@ use crate::supervisor;
 
 /// Expands `{worker}` in a pool's extra directories and returns their real paths for this worker. Fails if any of them
 /// is not allowed.
-pub(crate) fn resolve_extra_directories(configured_paths: &[String], worker_paths: &WorkerPaths) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn resolve_extra_directories(
+    configured_paths: &[String],
+    worker_paths: &WorkerPaths,
+) -> io::Result<Vec<PathBuf>> {
     if configured_paths.is_empty() {
         return Ok(Vec::new());
     }
-    let own = |worker_paths: &WorkerPaths| configured_paths.iter().map(|name| worker_paths.extra_directory(name)).collect::<Vec<_>>();
+    let own = |worker_paths: &WorkerPaths| {
+        configured_paths.iter().map(|name| worker_paths.extra_directory(name)).collect::<Vec<_>>()
+    };
     let names = own(worker_paths);
     names.iter().try_for_each(|name| check_absolute(name))?;
     let directories = links::resolve_real_paths(&names, worker_paths)?;

@@ -126,7 +126,13 @@ pub(crate) fn supports_caches(worker_paths: &WorkerPaths) -> bool {
 ///
 /// If `is_wanted` is `false`, the stored cache is discarded and the lease starts with an empty one. `uid` is the job's
 /// user.
-pub(crate) fn move_cache_to_lease(lease: &LeasePaths, name: &str, uid: Option<u32>, is_wanted: bool, has_project: bool) -> io::Result<()> {
+pub(crate) fn move_cache_to_lease(
+    lease: &LeasePaths,
+    name: &str,
+    uid: Option<u32>,
+    is_wanted: bool,
+    has_project: bool,
+) -> io::Result<()> {
     let roots = lease.roots();
     let leased_cache = leased_cache_path(lease);
     let boot_id = process::boot_id()?;

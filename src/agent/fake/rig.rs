@@ -24,7 +24,7 @@ use crate::host::fixtures::launcher;
 use crate::metrics::Metrics;
 use crate::sandbox::Launcher;
 use crate::worker::link::Link;
-use crate::worker::session::{RetirementAcks, HostDescription, Joining, SessionManager};
+use crate::worker::session::{HostDescription, Joining, RetirementAcks, SessionManager};
 use crate::worker::state::Facts;
 use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, Cleaner, CleaningSlots, Workers};
@@ -198,6 +198,10 @@ impl HostAgent {
 
     /// Waits for the agent to exit without asking it to.
     pub(crate) async fn ended(self) {
-        tokio::time::timeout(Duration::from_secs(10), self.task).await.expect("the operation finishes in time").unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(10), self.task)
+            .await
+            .expect("the operation finishes in time")
+            .unwrap()
+            .unwrap();
     }
 }

@@ -16,7 +16,7 @@ use std::{fs, io};
 
 use rustix::fs::{Mode, OFlags};
 
-use super::{Host, WorkerPaths, WORKER_SUBDIRECTORIES};
+use super::{Host, WORKER_SUBDIRECTORIES, WorkerPaths};
 use crate::os::mounts::Mount;
 use crate::os::{mounts, open, record};
 

@@ -345,10 +345,12 @@ impl WorkerPaths {
         PathBuf::from(directory.replace("{worker}", id))
     }
 
-/// The former name of [`Self::extra_directory`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `extra_directory`")]
-pub fn further(&self, directory: &str) -> PathBuf { self.extra_directory(directory) }
+    /// The former name of [`Self::extra_directory`].
+    #[doc(hidden)]
+    #[deprecated(since = "0.3.0", note = "renamed to `extra_directory`")]
+    pub fn further(&self, directory: &str) -> PathBuf {
+        self.extra_directory(directory)
+    }
 
     /// Returns the worker's existing cgroups, each with the fencing token of the lease or cleaning run that it belongs
     /// to.

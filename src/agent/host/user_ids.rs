@@ -93,7 +93,14 @@ impl UserIds {
     ///
     /// The range starts at `configured` if that is set. Otherwise the agent keeps its current range, unless a better
     /// one is free. The lock must be held until the agent's record matches the claim.
-    fn claim_range_in(claims: &Path, _lock: &File, state: &Path, instance: &str, configured: Option<u32>, id_space: &HostUidSpace) -> io::Result<Self> {
+    fn claim_range_in(
+        claims: &Path,
+        _lock: &File,
+        state: &Path,
+        instance: &str,
+        configured: Option<u32>,
+        id_space: &HostUidSpace,
+    ) -> io::Result<Self> {
         let file = state.join("users.json");
         let before = record::read::<UserIdRecord>(&file)?.filter(|record| record.instance == instance);
         let others = other_claimed_ranges(claims, instance)?;

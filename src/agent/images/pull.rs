@@ -314,7 +314,14 @@ impl Pull<'_> {
     }
 
     /// Pins one layer, and returns its size. If the store lacks it, fetches it or waits for the job that is doing so.
-    async fn fetch_layer(&mut self, layer: &Layer, parents: &[Layer], blob: &Blob, owner: u32, max_bytes: u64) -> Result<u64, PullError> {
+    async fn fetch_layer(
+        &mut self,
+        layer: &Layer,
+        parents: &[Layer],
+        blob: &Blob,
+        owner: u32,
+        max_bytes: u64,
+    ) -> Result<u64, PullError> {
         let marker = layer.repository_marker(&self.setup.repository);
         let mut lock = None;
         loop {

@@ -237,7 +237,11 @@ mod tests {
     }
 
     /// Attributes one change on a host with the given activity and no other running programs.
-    fn attribute_one(worker_paths: &WorkerPaths, found: SnapshotDifference, activity: HostActivity) -> ChangeAttribution {
+    fn attribute_one(
+        worker_paths: &WorkerPaths,
+        found: SnapshotDifference,
+        activity: HostActivity,
+    ) -> ChangeAttribution {
         attribute_with_activity(worker_paths, vec![found], baseline::stored_host_snapshot, || activity, |_| false)
             .unwrap()
     }

@@ -352,7 +352,14 @@ pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &WorkerPaths) -> 
 ///
 /// If there is none, the current state becomes the baseline. The host's part is updated after any plan, but the
 /// worker's only after a plan with full coverage.
-pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(worker_paths: &WorkerPaths, run_token: u64, directories: &[PathBuf], coverage: PlanCoverage, scope: &SnapshotScope, should_retry: impl FnMut() -> Result<bool, E>) -> Result<Residue, E> {
+pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(
+    worker_paths: &WorkerPaths,
+    run_token: u64,
+    directories: &[PathBuf],
+    coverage: PlanCoverage,
+    scope: &SnapshotScope,
+    should_retry: impl FnMut() -> Result<bool, E>,
+) -> Result<Residue, E> {
     let file = worker_paths.folder().join("baseline.json");
     let stored = record::read::<Baseline>(&file)?;
     let mut before = stored.clone().unwrap_or_else(pristine_baseline);

@@ -436,7 +436,13 @@ fn as_one_line(error: &impl ToString) -> String {
 
 /// Pulls the image that the pool's `root.image` now refers to. Returns `None` if the pool has no image. While the
 /// registry is down, this returns the image of the `newest` template, unless the tag is known to have moved.
-async fn current_image(builder: &TemplateBuilder, settings: &RootSettings, puller: &ImagePuller, status: &watch::Sender<TemplateStatus>, newest: Option<&Template>) -> Result<Option<Image>, StepError> {
+async fn current_image(
+    builder: &TemplateBuilder,
+    settings: &RootSettings,
+    puller: &ImagePuller,
+    status: &watch::Sender<TemplateStatus>,
+    newest: Option<&Template>,
+) -> Result<Option<Image>, StepError> {
     if settings.image.is_empty() {
         return Ok(None);
     }

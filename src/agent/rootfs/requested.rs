@@ -129,7 +129,15 @@ impl TemplateManager {
     }
 
     /// Pulls an image and starts to create the lease's root from it. Returns the root's specification.
-    async fn start_image_root(&self, lease: &LeasePaths, name: &ImageName, login: Option<RegistryLogin>, timeout: Duration, spec_of: impl Fn(Image) -> io::Result<RootSpec>, progress: &watch::Sender<PullProgress>) -> Result<RootSpec, RootRequestError> {
+    async fn start_image_root(
+        &self,
+        lease: &LeasePaths,
+        name: &ImageName,
+        login: Option<RegistryLogin>,
+        timeout: Duration,
+        spec_of: impl Fn(Image) -> io::Result<RootSpec>,
+        progress: &watch::Sender<PullProgress>,
+    ) -> Result<RootSpec, RootRequestError> {
         let deadline = tokio::time::Instant::now() + timeout;
         let pull = || async {
             let pulled =

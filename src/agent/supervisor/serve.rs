@@ -97,7 +97,13 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    fn start(directory: &Path, lease: &Path, spec: &ExecutionSpec, mut record: SupervisorRecord, mut slots: ReservedRecords) -> io::Result<Self> {
+    fn start(
+        directory: &Path,
+        lease: &Path,
+        spec: &ExecutionSpec,
+        mut record: SupervisorRecord,
+        mut slots: ReservedRecords,
+    ) -> io::Result<Self> {
         let (out, err) = OutputPump::pair(directory, spec.output_bytes)?;
         let mut this = Self {
             folder: directory.to_path_buf(),

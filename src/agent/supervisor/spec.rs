@@ -23,7 +23,7 @@ use super::{
     JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers, terminal,
 };
 use crate::config::is_reserved_variable;
-use crate::host::{LeasePaths, MARK, WorkerPaths, ShortPaths, job_access, outcome_file};
+use crate::host::{LeasePaths, MARK, ShortPaths, WorkerPaths, job_access, outcome_file};
 use crate::os::process::Id;
 use crate::os::{open, process, record};
 use crate::sandbox;

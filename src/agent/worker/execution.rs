@@ -17,19 +17,24 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_wire::agent::v1::execution_service_server::ExecutionService;
-use remuda_wire::agent::v1::{AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, GetExecutionRequest, GetExecutionResponse, LeaseProof, OutOfMemory, PrepareRootRequest, PrepareRootResponse, RemoveOutputRequest, RemoveOutputResponse, ResizeTerminalRequest, ResizeTerminalResponse, SignalExecutionRequest, SignalExecutionResponse, WriteInputRequest, WriteInputResponse};
 use remuda_wire::agent::v1::attach_execution_response::Part;
+use remuda_wire::agent::v1::execution_service_server::ExecutionService;
+use remuda_wire::agent::v1::{
+    AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, GetExecutionRequest,
+    GetExecutionResponse, LeaseProof, OutOfMemory, PrepareRootRequest, PrepareRootResponse, RemoveOutputRequest,
+    RemoveOutputResponse, ResizeTerminalRequest, ResizeTerminalResponse, SignalExecutionRequest,
+    SignalExecutionResponse, WriteInputRequest, WriteInputResponse,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use crate::host::{Host, LeasePaths};
+use crate::supervisor;
 use crate::supervisor::{ExecutionState, Exit, StartOutcome, Stream, TerminalSize};
 use crate::worker::state::Facts;
 use crate::worker::{WorkerHandle, Workers};
-use crate::supervisor;
 
 mod authorize;
 mod check;
@@ -45,12 +50,12 @@ mod start;
 mod tests;
 mod visits;
 
+use authorize::AuthorizedExecution;
 use input::InputWriteResult;
 use output::send_output;
-use refusal::{internal_error, refusal_error, not_found_error, job_lost_error};
-use visits::Visits;
-use authorize::AuthorizedExecution;
+use refusal::{internal_error, job_lost_error, not_found_error, refusal_error};
 pub(super) use root::RootPreparation;
+use visits::Visits;
 
 /// Limits on executions.
 mod limits {
@@ -143,7 +148,6 @@ impl Executions {
             }
         }
     }
-
 }
 
 #[tonic::async_trait]
@@ -349,4 +353,3 @@ fn exit_to_proto(exit: &Exit) -> ExitStatus {
         exit.out_of_memory.map(|oom| OutOfMemory { kills: oom.kills, limit_bytes: oom.limit_bytes.unwrap_or(0) });
     ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes, out_of_memory }
 }
-

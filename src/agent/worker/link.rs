@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use remuda_client::pipe::limits::ANSWER_BYTES;
-use remuda_client::{CallResponse, Attempt, Backoff, Call, Client, Error, HasHeader, Outcome, CallOptions, reason, with_access_token};
+use remuda_client::{
+    Attempt, Backoff, Call, CallOptions, CallResponse, Client, Error, HasHeader, Outcome, reason, with_access_token,
+};
 use remuda_wire::v1;
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use tokio::sync::watch;

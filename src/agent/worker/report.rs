@@ -4,7 +4,7 @@
 //! ends the retries, and the watch then delivers the next assignment. If the refusal says that the session has ended,
 //! the session's loops are notified. The worker's task drops this future if the run is superseded.
 
-use remuda_client::{CallResponse, Call as _};
+use remuda_client::{Call as _, CallResponse};
 use remuda_wire::reasons::SESSION_ENDED;
 use remuda_wire::v1;
 

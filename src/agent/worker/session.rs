@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use remuda_client::{CallResponse, Backoff, Call as _, Error};
+use remuda_client::{Backoff, Call as _, CallResponse, Error};
 use remuda_wire::reasons::{
     self, AGENT_DUPLICATED, AGENT_KEY_MISMATCH, AGENT_NOT_ENROLLED, SESSION_ENDED, TOKEN_EXPIRED,
 };

@@ -5,7 +5,7 @@ use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use remuda_client::endpoints::is_empty_list;
-use remuda_client::{AccessToken, Client, ClientBuilder, Login, CallOptions, reason};
+use remuda_client::{AccessToken, CallOptions, Client, ClientBuilder, Login, reason};
 use remuda_daemon::address::missing_brackets;
 use remuda_daemon::{escape, files};
 use remuda_wire::v1::GetTimeRequest;

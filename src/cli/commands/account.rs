@@ -8,7 +8,7 @@ mod secret_file;
 
 use std::time::Duration;
 
-use remuda_client::{AccessToken, Client, CallOptions};
+use remuda_client::{AccessToken, CallOptions, Client};
 use remuda_daemon::files;
 use remuda_wire::v1::{
     CreateAccountRequest, ListAccountsRequest, RemoveAccountRequest, RemoveAccountResponse, Role, WhoAmIRequest,

@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind, IsTerminal as _, Read, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_client::{Error, CallOptions};
+use remuda_client::{CallOptions, Error};
 use remuda_daemon::atomic_file::folder_of;
 use remuda_daemon::files;
 use remuda_server::raft::new_cluster::{self, BackupSummary};

@@ -7,7 +7,7 @@ pub(crate) mod members;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use remuda_client::{Client, Error, Outcome, CallOptions};
+use remuda_client::{CallOptions, Client, Error, Outcome};
 use remuda_wire::reasons;
 use remuda_wire::v1::health_check::Result::Failed;
 use remuda_wire::v1::{
@@ -80,7 +80,8 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
             let total = FINISH_UPGRADE_TIMEOUT;
             let attempt = FINISH_UPGRADE_TIMEOUT / 2;
             let timeouts = CallOptions { total, attempt, ..CallOptions::default() }.with_effect();
-            let answered = context.client()?.request_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
+            let answered =
+                context.client()?.request_with(timeouts, FinishUpgradeRequest { without: args.without }).await?;
             output::print(context.output, &answered.answer)
         }
     }
@@ -120,7 +121,8 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
     for url in urls.iter().filter(|_| urls.len() > 1).cloned() {
         let client = context.client_builder(std::slice::from_ref(&url)).ok()?.fixed().build().ok()?;
         requests.spawn(async move {
-            let cluster = match client.request_with(CallOptions::once(CLUSTER_ID_QUERY_TIMEOUT), WhoAmIRequest {}).await {
+            let cluster = match client.request_with(CallOptions::once(CLUSTER_ID_QUERY_TIMEOUT), WhoAmIRequest {}).await
+            {
                 Ok(response) => response.answer.header?.cluster_id,
                 Err(error) => error.fact("cluster_id")?.to_owned(),
             };

@@ -8,7 +8,7 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
-use remuda_client::{WatchStream, Client, Error, WatchItem, WatchOptions};
+use remuda_client::{Client, Error, WatchItem, WatchOptions, WatchStream};
 use remuda_wire::v1::{ListEventsRequest, ListEventsResponse, WatchEventsResponse};
 
 use crate::args::{Context, EventsArgs};

@@ -40,7 +40,8 @@ pub(crate) async fn build_acquire_request(
     client: &Client,
     wanted: &LeaseRequestArgs,
     program: &OsStr,
-    wait: Duration, ttl: Option<Duration>,
+    wait: Duration,
+    ttl: Option<Duration>,
 ) -> Result<Acquire, Failure> {
     let job = wanted.job.clone().unwrap_or_else(|| names::generate_job_name(program)).parse()?;
     let job_labels = names::parse_labels(&wanted.job_label)?;

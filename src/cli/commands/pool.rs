@@ -109,8 +109,11 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
     check_pool_settings_supported(&client, &spec).await?;
     let mut before = None;
     if output::is_interactive(context.output) {
-        before =
-            client.request(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool.and_then(|pool| pool.spec);
+        before = client
+            .request(v1::GetPoolRequest { name: name.clone(), read: None })
+            .await?
+            .pool
+            .and_then(|pool| pool.spec);
     }
     let pool = Some(v1::Pool { name, etag: args.etag, spec: Some(spec), ..Default::default() });
     let update_mask = Some(FieldMask { paths });

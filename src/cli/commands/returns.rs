@@ -1,7 +1,7 @@
 //! The `remuda returns` commands, which show how workers were cleaned and checked after their leases. The `remuda
 //! return` command is in `leases.rs`.
 
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use remuda_wire::v1;
 
 use crate::args::{Context, ReturnGetArgs, ReturnsCommand};

@@ -199,14 +199,14 @@ async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,
     files: &JobFiles,
-    wait: Duration, ttl: Option<Duration>,
+    wait: Duration,
+    ttl: Option<Duration>,
 ) -> Result<Lease, Failure> {
     let mut request = leases::build_acquire_request(client, wanted, OsStr::new(""), wait, ttl).await?;
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await)
-        .await
+    waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await).await
 }
 
 /// Prepares the job's root, uploads the project and runs the command. Returns `None` if the job was detached and the

@@ -54,7 +54,12 @@ pub(crate) fn wait_timeout(requested: Option<Duration>, default: Duration) -> Du
 
 /// Waits for a request for `count` workers to complete. Shows the queue status on a terminal meanwhile, and adds an
 /// explanation to any error.
-pub(crate) async fn acquire_with_status<T>(client: &Client, request: &Acquire, count: u32, acquire: impl AsyncFn(&Acquire) -> Result<T, Error>) -> Result<T, Failure> {
+pub(crate) async fn acquire_with_status<T>(
+    client: &Client,
+    request: &Acquire,
+    count: u32,
+    acquire: impl AsyncFn(&Acquire) -> Result<T, Error>,
+) -> Result<T, Failure> {
     let is_too_long = |error: &Error| error.violations().iter().any(|violation| violation.field == "wait");
     let acquired = async {
         match acquire(request).await {
@@ -150,7 +155,8 @@ async fn first_page_of_workers(
     let selector = selector.to_owned();
     let page_size = limits::PAGE_SIZE;
     let read_mask = Some(FieldMask { paths: vec![field.to_owned()] });
-    let page = client.request(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
+    let page =
+        client.request(ListWorkersRequest { parent, selector, page_size, read_mask, ..Default::default() }).await;
     page.ok().map(|page| (page.workers, page.next_page_token.is_empty()))
 }
 
@@ -195,7 +201,8 @@ async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, 
 
 /// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.
 async fn explain_blocking_limit(client: &Client, request: &Acquire) -> Option<String> {
-    let pool = client.request(GetPoolRequest { name: requested_pool(request).to_owned(), read: None }).await.ok()?.pool?;
+    let pool =
+        client.request(GetPoolRequest { name: requested_pool(request).to_owned(), read: None }).await.ok()?.pool?;
     let mut labels = request.job_labels.clone();
     if pool.spec.as_ref()?.limits.is_empty() {
         return None;

@@ -13,7 +13,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_client::{Client, Error, LeaseKey, Outcome, CallOptions};
+use remuda_client::{CallOptions, Client, Error, LeaseKey, Outcome};
 use remuda_wire::reasons;
 use remuda_wire::v1::{Consistency, GetLeaseRequest, ReadOptions};
 use tonic::Code;
@@ -78,7 +78,10 @@ pub(crate) async fn find_lease(
         candidates = retain_active_leases(client, candidates).await;
     }
     match (candidates.len(), worker) {
-        (1, _) => Ok(candidates.pop().map(|candidate| (candidate.path, candidate.key)).expect("the list has exactly one candidate")),
+        (1, _) => Ok(candidates
+            .pop()
+            .map(|candidate| (candidate.path, candidate.key))
+            .expect("the list has exactly one candidate")),
         (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker_error(worker))),
         (0, None) => Err(no_lease_held_error()),
         (_, Some(worker)) => {

@@ -116,7 +116,8 @@ impl AgentConnector {
     async fn connect_through_replica(&self) -> Connected {
         let tunnel = Box::pin(tunnel::open(&self.client, &self.proof)).await?;
         let secured = self.dialer.handshake_over(self.endpoint.uri(), tunnel).await;
-        secured.map_err(|error| Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, error.to_string()))
+        secured
+            .map_err(|error| Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, error.to_string()))
     }
 
     /// Combines the errors of both attempts. The result is transient even if the replica refused to relay, because the
@@ -130,7 +131,8 @@ impl AgentConnector {
         } else {
             relayed.message()
         };
-        let reason = if remuda_transport::tls_mismatch(direct).is_some() { reason::TLS_FAILED } else { reason::UNREACHABLE };
+        let reason =
+            if remuda_transport::tls_mismatch(direct).is_some() { reason::TLS_FAILED } else { reason::UNREACHABLE };
         let message = format!(
             "cannot connect to the agent of {} at {}, either directly ({direct}) or through a replica ({relay_failure})",
             self.proof.worker, self.address

@@ -19,7 +19,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::retry::{HasHeader, CallOptions};
+use crate::retry::{CallOptions, HasHeader};
 use crate::token::with_access_token;
 
 /// The timeout for opening a tunnel, which is enough to move on from one unresponsive replica. It is shorter than the

@@ -5,9 +5,9 @@ use std::time::Instant;
 use rand::seq::IteratorRandom as _;
 use tonic::transport::Channel;
 
+use super::{Chosen, Endpoints, ReplicaEndpoint, limits};
 use crate::confidentiality::is_loopback;
 use crate::connections::{InFlightGuard, Purpose};
-use super::{Chosen, Endpoints, ReplicaEndpoint, limits};
 
 impl Endpoints {
     /// Chooses an endpoint whose URL is not in `tried`, or returns `None` if all endpoints have been tried.
@@ -31,7 +31,12 @@ impl Endpoints {
         self.choose_at(purpose, tried, Instant::now())
     }
 
-    pub(super) fn choose_at(&self, purpose: Purpose, tried: &[String], now: Instant) -> Option<(Chosen, InFlightGuard)> {
+    pub(super) fn choose_at(
+        &self,
+        purpose: Purpose,
+        tried: &[String],
+        now: Instant,
+    ) -> Option<(Chosen, InFlightGuard)> {
         let mut set = self.set.lock();
         let untried = |m: &ReplicaEndpoint| !tried.contains(&m.url);
         let is_preferred = |m: &ReplicaEndpoint| set.is_preferred(m, now);
@@ -96,5 +101,4 @@ impl Endpoints {
         let is_local = url.split_once("://").is_none_or(|(_, address)| is_loopback(address));
         !is_local && !self.set.lock().sticky
     }
-
 }

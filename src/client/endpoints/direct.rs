@@ -4,9 +4,9 @@ use remuda_transport::Dialer;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use tonic::transport::Channel;
 
+use super::limits;
 use crate::error::Error;
 use crate::route::{EndpointConnector, normalize_url};
-use super::limits;
 
 /// Creates a gRPC channel to `url` that connects on first use. Must be called within a Tokio runtime.
 ///
@@ -31,4 +31,3 @@ pub(crate) fn agent_route(url: &str) -> Result<EndpointConnector, Error> {
     route.endpoint = route.endpoint.max_frame_size(limits::MAX_FRAME_SIZE);
     Ok(route)
 }
-

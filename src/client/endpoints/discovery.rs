@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::{Endpoints, ReplicaEndpoint, limits};
 use crate::confidentiality::transport_is_private;
 use crate::identity::{ClusterCheckLock, SenderInfo};
 use crate::route::normalize_url;
-use super::{Endpoints, ReplicaEndpoint, limits};
 
 impl Endpoints {
     /// Returns the id of the client's cluster, or an empty string until a replica has responded.
@@ -84,5 +84,4 @@ impl Endpoints {
             set.leader_term = term;
         }
     }
-
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::probe::ProbeLock;
 use super::{Endpoints, ReplicaEndpoint, limits};
+use crate::probe::ProbeLock;
 
 impl Endpoints {
     /// Returns the lock that concurrent calls share while they probe `url`.
@@ -56,5 +56,4 @@ impl Endpoints {
     fn with_member<T>(&self, url: &str, action: impl FnOnce(&mut ReplicaEndpoint) -> T) -> Option<T> {
         self.set.lock().members.iter_mut().find(|member| member.url == url).map(action)
     }
-
 }

@@ -19,4 +19,3 @@ fn is_separator(c: char) -> bool {
 pub fn is_empty_list(text: &str) -> bool {
     text.chars().all(is_separator)
 }
-

@@ -97,7 +97,9 @@ async fn chooses_each_endpoint_once() {
 async fn never_sends_a_token_unencrypted_to_another_machine() {
     let token = || Credentials::from_token(&AccessToken::new("ci".into(), [1; 32]));
     assert!(three_endpoints().with_token(token()).is_err());
-    let set = Endpoints::new(["127.0.0.1:1"]).and_then(|set| set.with_token(token())).expect("a token may be sent to a loopback address");
+    let set = Endpoints::new(["127.0.0.1:1"])
+        .and_then(|set| set.with_token(token()))
+        .expect("a token may be sent to a loopback address");
     set.hint("a:1", 5);
     assert_eq!((set.urls().len(), set.leader()), (1, None));
     set.hint("127.0.0.1:2", 5);

@@ -18,7 +18,7 @@ use super::{HeldLease, Lease, LeaseKey, LeaseTable, duration_to_proto};
 use crate::client::{Client, ClientInner};
 use crate::clock::BootInstant;
 use crate::error::{Error, reason};
-use crate::retry::{CallResponse, CallOptions};
+use crate::retry::{CallOptions, CallResponse};
 
 /// Timeouts and limits for renewals.
 mod limits {
@@ -102,8 +102,9 @@ impl Client {
     ) -> Result<CallResponse<RenewLeasesResponse>, Error> {
         let mut call_options = CallOptions::within(limits::RENEWAL_TIMEOUT).with_effect();
         if let Some(remaining) = remaining {
-            call_options.attempt =
-                call_options.attempt.min((remaining / limits::ATTEMPT_TIMEOUT_DIVISOR).max(limits::MIN_ATTEMPT_TIMEOUT));
+            call_options.attempt = call_options
+                .attempt
+                .min((remaining / limits::ATTEMPT_TIMEOUT_DIVISOR).max(limits::MIN_ATTEMPT_TIMEOUT));
         }
         self.request_with(call_options, RenewLeasesRequest { renewals }).await
     }

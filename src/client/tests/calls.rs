@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use fake::{Replica, error, error_with, header};
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, BootInstant, Client, Lease, LeaseKey, Outcome, CallOptions, Secret, WorkerReturnError};
+use remuda_client::{Acquire, BootInstant, CallOptions, Client, Lease, LeaseKey, Outcome, Secret, WorkerReturnError};
 use tonic::Code;
 
 const WORKER: &str = "pools/ci/workers/w-1";

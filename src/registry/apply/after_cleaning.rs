@@ -17,8 +17,8 @@ use crate::limits;
 use crate::model::failure_policy::NoRetryReason;
 use crate::model::plan::Evidence;
 use crate::model::worker::{
-    AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, TargetState, Verdict, Worker,
-    WorkerState,
+    AuditInfo, Maintenance, MaintenanceReason, ReasonClass, RetiredReason, Step, StopOnly, TargetState, Verdict,
+    Worker, WorkerState,
 };
 
 use super::cleaning::{CleaningExit, CleaningRunResult};

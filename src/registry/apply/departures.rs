@@ -77,8 +77,11 @@ impl Entry<'_> {
             return self.retire_immediately(id, next.by, next.audit);
         }
         if is_new {
-            let note =
-                Note::NextOrdered { then: TargetState::Retired, actor: audit.actor.clone(), because: audit.reason.clone() };
+            let note = Note::NextOrdered {
+                then: TargetState::Retired,
+                actor: audit.actor.clone(),
+                because: audit.reason.clone(),
+            };
             self.emit_worker_note(id, note);
             self.state.change_worker(id, |worker| worker.pending_move = Some(Box::new(next)));
             self.restart_run_if_scope_changed(id);

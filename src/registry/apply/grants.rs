@@ -314,7 +314,13 @@ impl State {
 
     /// Returns `true` if no earlier queued request has a claim on the free workers of this label class. Only a
     /// multi-worker acquire that is still collecting workers can have such a claim.
-    fn has_first_claim_on_class(&self, pool: &PoolId, index: &PoolIndex, class: u32, (makes_way, place): RequesterPriority) -> bool {
+    fn has_first_claim_on_class(
+        &self,
+        pool: &PoolId,
+        index: &PoolIndex,
+        class: u32,
+        (makes_way, place): RequesterPriority,
+    ) -> bool {
         if !self.has_multi_worker_waiters() {
             return true;
         }

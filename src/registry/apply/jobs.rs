@@ -50,7 +50,14 @@ impl Entry<'_> {
         })
     }
 
-    pub(super) fn describe_job(&mut self, id: &WorkerId, epoch: Token, secret: &SecretHash, job: Option<&JobId>, new_labels: &Labels) -> Result<Outcome, Refusal> {
+    pub(super) fn describe_job(
+        &mut self,
+        id: &WorkerId,
+        epoch: Token,
+        secret: &SecretHash,
+        job: Option<&JobId>,
+        new_labels: &Labels,
+    ) -> Result<Outcome, Refusal> {
         self.require_feature_level(limits::JOBS_LEVEL)?;
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;

@@ -74,7 +74,15 @@ impl Entry<'_> {
         Ok(GrantedRenewal { worker: id.clone(), epoch: *epoch, granted, deadline, agent_silent, drain_at })
     }
 
-    pub(super) fn begin_return(&mut self, id: &WorkerId, epoch: Token, job: &JobId, secret: &SecretHash, outcome: JobOutcome, exit_code: Option<u8>) -> Result<Outcome, Refusal> {
+    pub(super) fn begin_return(
+        &mut self,
+        id: &WorkerId,
+        epoch: Token,
+        job: &JobId,
+        secret: &SecretHash,
+        outcome: JobOutcome,
+        exit_code: Option<u8>,
+    ) -> Result<Outcome, Refusal> {
         if outcome == JobOutcome::NotStarted {
             self.require_feature_level(limits::AVAILABILITY_LEVEL)?;
         }

@@ -18,8 +18,8 @@ use crate::event::Note;
 use crate::id::WorkerId;
 use crate::limits;
 use crate::model::worker::{
-    AuditInfo, Cause, Drain, MaintenanceReason, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, TargetState, Worker,
-    WorkerState,
+    AuditInfo, Cause, Drain, MaintenanceReason, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, TargetState,
+    Worker, WorkerState,
 };
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
@@ -198,7 +198,10 @@ impl Entry<'_> {
             return;
         }
         self.state.change_worker(id, |worker| worker.pending_move = None);
-        self.emit_worker_note(id, Note::NextOrdered { then: TargetState::Ready, actor: audit.actor, because: audit.reason });
+        self.emit_worker_note(
+            id,
+            Note::NextOrdered { then: TargetState::Ready, actor: audit.actor, because: audit.reason },
+        );
         self.restart_run_if_scope_changed(id);
     }
 }

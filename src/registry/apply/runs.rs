@@ -112,7 +112,12 @@ impl Entry<'_> {
     }
 
     /// Responds to a repeated report as to the first one. Refuses a different receipt for the same run.
-    fn repeat_completion(&mut self, id: &WorkerId, closed: ClosedRun, receipt: &EncodedReceipt) -> Result<Outcome, Refusal> {
+    fn repeat_completion(
+        &mut self,
+        id: &WorkerId,
+        closed: ClosedRun,
+        receipt: &EncodedReceipt,
+    ) -> Result<Outcome, Refusal> {
         let ClosedRun { run, verdict, to, revision, .. } = closed;
         if closed.receipt != receipt.digest().first_half() {
             return Err(Refusal::ReceiptConflict { worker: id.clone(), run });
@@ -130,7 +135,13 @@ impl Entry<'_> {
 
     /// Closes a run with its evaluated receipt, and remembers the result for repeated reports. Returns the worker's new
     /// state.
-    fn record_receipt(&mut self, id: &WorkerId, cleaning: &Cleaning, encoded: &EncodedReceipt, evaluation: ReceiptEvaluation) -> StateKind {
+    fn record_receipt(
+        &mut self,
+        id: &WorkerId,
+        cleaning: &Cleaning,
+        encoded: &EncodedReceipt,
+        evaluation: ReceiptEvaluation,
+    ) -> StateKind {
         let ReceiptEvaluation { verdict, evidence, missed, .. } = evaluation;
         let receipt = encoded.view();
         let digest = encoded.digest();

@@ -162,7 +162,13 @@ impl State {
     }
 
     /// Returns the number of workers in each state that match a queue.
-    pub(crate) fn matching_worker_counts(&self, pool: &PoolId, index: &PoolIndex, key: &WaitKey, queue: &WaitQueue) -> [u64; 7] {
+    pub(crate) fn matching_worker_counts(
+        &self,
+        pool: &PoolId,
+        index: &PoolIndex,
+        key: &WaitKey,
+        queue: &WaitQueue,
+    ) -> [u64; 7] {
         let Some(name) = &key.0 else { return index.matching_workers_by_state(queue) };
         let mut one = [0; 7];
         if let Some(worker) = self.requested_worker(pool, name, queue) {
@@ -284,7 +290,13 @@ impl Outlook {
         parties.into_iter().map(competitor).collect()
     }
 
-    fn waiter_status(&self, competitors: &[CompetingTeam<'_>], position: usize, wanting: &Wanting, party: &TeamJobGroup) -> Standing {
+    fn waiter_status(
+        &self,
+        competitors: &[CompetingTeam<'_>],
+        position: usize,
+        wanting: &Wanting,
+        party: &TeamJobGroup,
+    ) -> Standing {
         let (waiter, count) = wanting;
         let none = Fitting::default();
         let fitting = self.fitting.get(&waiter.key).unwrap_or(&none);
@@ -318,7 +330,12 @@ impl Outlook {
 
 /// Estimates how long a team must wait for the workers that it wants, given the number that it already holds. This is
 /// the work to be done until then, divided among the matching workers.
-fn estimate_wait<'a>(has: u64, wanted: WorkerDemand, rivals: impl Iterator<Item = &'a CompetingTeam<'a>> + Clone, workers: u64) -> Millis {
+fn estimate_wait<'a>(
+    has: u64,
+    wanted: WorkerDemand,
+    rivals: impl Iterator<Item = &'a CompetingTeam<'a>> + Clone,
+    workers: u64,
+) -> Millis {
     let usual = wanted.work / wanted.workers;
     // Each other team gets as much worker time as this one, minus its current lead, for as long as it has jobs.
     let share = |rival: &CompetingTeam<'_>| (has + wanted.workers).saturating_sub(rival.has) * usual;

@@ -285,7 +285,8 @@ impl Index {
             }
             pool.idle = idle.into_iter().collect();
             for (class, free) in free {
-                pool.classes.get_mut(&class).expect("the entry was just found in this collection").free = free.into_iter().collect();
+                pool.classes.get_mut(&class).expect("the entry was just found in this collection").free =
+                    free.into_iter().collect();
             }
         }
         self.admissions = admissions.into_iter().collect();
@@ -391,7 +392,8 @@ impl PoolIndex {
     fn remove_failure_keys(&mut self, id: &WorkerId, keys: &FailureIndexKeys) {
         for strike in keys.strikes.iter() {
             let slots = self.strikes.get_mut(&strike.cause).expect("every strike is counted");
-            let workers = slots.get_mut(&breaker_time_slot(strike.at)).expect("every strike is listed in its time slot");
+            let workers =
+                slots.get_mut(&breaker_time_slot(strike.at)).expect("every strike is listed in its time slot");
             *workers -= 1;
             if *workers == 0 {
                 slots.remove(&breaker_time_slot(strike.at));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use remuda_client::{Lease, CallOptions, WorkerReturnError};
+use remuda_client::{CallOptions, Lease, WorkerReturnError};
 use remuda_daemon::display::short_name;
 use remuda_daemon::escape::line;
 use remuda_wire::v1::{JobOutcome, StopJobRequest};

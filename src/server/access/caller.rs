@@ -149,9 +149,9 @@ pub async fn check_holder(node: &Node, renewals: &[Renewal], deadline: Instant) 
     }
     let held = |state: &State| {
         let now = node.log_time(state);
-        renewals.iter().try_for_each(|lease| {
-            caller.authorize_lease_holder(state, now, &lease.worker, lease.epoch, &lease.secret)
-        })
+        renewals
+            .iter()
+            .try_for_each(|lease| caller.authorize_lease_holder(state, now, &lease.worker, lease.epoch, &lease.secret))
     };
     caller.authorize_unless_trusted(|| node.read(held))
 }
@@ -300,7 +300,14 @@ impl Caller {
 
     /// Checks that the caller presents the lease's secret or has the client role. For a client, the registry checks the
     /// secret later. A removed or expired account is rejected, even on a stream that it opened earlier.
-    fn authorize_lease_holder(&self, state: &State, now: LogTime, worker: &WorkerId, epoch: Token, secret: &SecretHash) -> Result<(), Failure> {
+    fn authorize_lease_holder(
+        &self,
+        state: &State,
+        now: LogTime,
+        worker: &WorkerId,
+        epoch: Token,
+        secret: &SecretHash,
+    ) -> Result<(), Failure> {
         self.authorize(state, now, Rule::Anybody, About::None)?;
         let has_secret = state.worker(worker).is_some_and(|row| {
             let live = row.lease().is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret);

@@ -80,7 +80,14 @@ fn check_method_allowed(service: &str, method: &str, write: bool) -> Result<(), 
     }
 }
 
-async fn dispatch_json_call(backend: &Backend, write: bool, service: &str, method: &str, token: Option<HeaderValue>, request: Request) -> Result<String, Status> {
+async fn dispatch_json_call(
+    backend: &Backend,
+    write: bool,
+    service: &str,
+    method: &str,
+    token: Option<HeaderValue>,
+    request: Request,
+) -> Result<String, Status> {
     let refused = |reason: &'static Reason, message: String| backend.replica.status(Failure::new(reason, message));
     let known = UnaryCall::find(service, method);
     let known = known.ok_or_else(|| refused(reasons::UNKNOWN_METHOD, format!("no call {service}/{method}")))?;

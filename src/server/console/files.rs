@@ -78,7 +78,8 @@ mod tests {
     fn imports(file: &EmbeddedFile) -> Vec<String> {
         let text = std::str::from_utf8(file.bytes).expect("modules are text");
         let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
-        let named = text.split(" from \"").skip(1).map(|rest| rest.split('"').next().expect("the name has a closing quote"));
+        let named =
+            text.split(" from \"").skip(1).map(|rest| rest.split('"').next().expect("the name has a closing quote"));
         named
             .map(|name| match (name.strip_prefix("../"), name.strip_prefix("./")) {
                 (Some(above), _) => above.to_owned(),

@@ -107,7 +107,13 @@ fn cookie_name(prefix: &str, cluster: &str) -> String {
 
 /// Builds a response that sets the cookie to `text` for the duration `time`, and clears its secure or plain
 /// counterpart. If `earlier` is true, it also clears the cookies of earlier releases.
-fn set_cookie_response(cluster: &str, secure: bool, text: &str, lifetime: Duration, clear_legacy_cookies: bool) -> Response {
+fn set_cookie_response(
+    cluster: &str,
+    secure: bool,
+    text: &str,
+    lifetime: Duration,
+    clear_legacy_cookies: bool,
+) -> Response {
     let cookie = |prefix: &str, cluster: &str, text: &str, lifetime: Duration| {
         let name = cookie_name(prefix, cluster);
         let lifetime = lifetime.as_secs();

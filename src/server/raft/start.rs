@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use openraft::Config;
-use remuda_transport::{CANCELLED_CALLS, Acceptor};
+use remuda_transport::{Acceptor, CANCELLED_CALLS};
 use remuda_wire::raft::v1::peer_service_server::PeerServiceServer;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -332,7 +332,12 @@ async fn build_node(
     Ok(node)
 }
 
-pub(super) async fn serve(listener: TcpListener, acceptor: Acceptor, service: Service, mut stopping: mpsc::Receiver<()>) {
+pub(super) async fn serve(
+    listener: TcpListener,
+    acceptor: Acceptor,
+    service: Service,
+    mut stopping: mpsc::Receiver<()>,
+) {
     let service = PeerServiceServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

@@ -292,7 +292,13 @@ async fn check_visit(
 
 /// Returns the visit (a grant of temporary access to a job) that `secret` identifies. Fails if the visit has ended,
 /// taking into account every write that preceded the call.
-async fn find_active_visit(replica: &Replica, worker: &str, epoch: u64, secret: &[u8], deadline: Instant) -> Result<(WorkerId, remuda_registry::job::Visit, Revision), Failure> {
+async fn find_active_visit(
+    replica: &Replica,
+    worker: &str,
+    epoch: u64,
+    secret: &[u8],
+    deadline: Instant,
+) -> Result<(WorkerId, remuda_registry::job::Visit, Revision), Failure> {
     let mut found = Violations::default();
     let lease = lease_in(&mut found, worker, epoch);
     let secret = found.secret("secret", secret);

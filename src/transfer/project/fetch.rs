@@ -135,7 +135,14 @@ fn stays_inside_project(link: &Path, target: &Path) -> bool {
 }
 
 /// Moves a fetched file to its destination and returns its path, or `None` if an identical file is already there.
-fn place_result(wanted: &Wanted, tree: &mut ProjectTree, file: &ProjectFile, hash: ContentHash, new: &Path, report: &mut Report) -> io::Result<Option<PathBuf>> {
+fn place_result(
+    wanted: &Wanted,
+    tree: &mut ProjectTree,
+    file: &ProjectFile,
+    hash: ContentHash,
+    new: &Path,
+    report: &mut Report,
+) -> io::Result<Option<PathBuf>> {
     let mut path = file.path.clone();
     let place = tree.path(&file.path);
     // Compare only the file type and the owner's executable bit.

@@ -184,7 +184,13 @@ pub(super) fn hash_file(path: &Path, metadata: &Metadata) -> io::Result<ContentH
 
 /// Sends a file with its contents, calling `sent` for each chunk. The inner error is from reading the file, and the
 /// outer one from the stream.
-pub(super) fn send(to: &mut SyncStreamWriter<impl Write>, file: ProjectFile, path: &Path, found: &Metadata, mut sent: impl FnMut(&[u8])) -> io::Result<io::Result<()>> {
+pub(super) fn send(
+    to: &mut SyncStreamWriter<impl Write>,
+    file: ProjectFile,
+    path: &Path,
+    found: &Metadata,
+    mut sent: impl FnMut(&[u8]),
+) -> io::Result<io::Result<()>> {
     to.add(Part::File(file))?;
     let read = read(path, found, |data| {
         sent(&data);
@@ -196,7 +202,13 @@ pub(super) fn send(to: &mut SyncStreamWriter<impl Write>, file: ProjectFile, pat
 
 /// Sends a file like [`send`], but stops and marks it as incomplete once the stream is longer than `limit` bytes. The
 /// inner error is then `FileTooLarge`.
-pub(super) fn send_with_limit(to: &mut SyncStreamWriter<impl Write>, file: ProjectFile, path: &Path, found: &Metadata, limit: u64) -> io::Result<io::Result<()>> {
+pub(super) fn send_with_limit(
+    to: &mut SyncStreamWriter<impl Write>,
+    file: ProjectFile,
+    path: &Path,
+    found: &Metadata,
+    limit: u64,
+) -> io::Result<io::Result<()>> {
     to.add(Part::File(file))?;
     let mut is_over_limit = false;
     let read = read(path, found, |data| {

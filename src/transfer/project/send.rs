@@ -288,7 +288,14 @@ fn compare_file_lists(
 }
 
 /// Sends a file's current contents and returns its hash and `stat` data, or `None` if it disappeared or kept changing.
-fn send_file(tree: &mut ProjectTree, path: &[u8], rank: u32, to: &mut SyncStreamWriter<impl Write>, progress: &Progress, report: &mut Report) -> io::Result<Option<FileHashEntry>> {
+fn send_file(
+    tree: &mut ProjectTree,
+    path: &[u8],
+    rank: u32,
+    to: &mut SyncStreamWriter<impl Write>,
+    progress: &Progress,
+    report: &mut Report,
+) -> io::Result<Option<FileHashEntry>> {
     for _ in 0..MAX_SEND_ATTEMPTS {
         let now = SystemTime::now();
         let found = tree.metadata(path)?;

@@ -11,14 +11,18 @@ use crate::{name, state_reasons, v1};
 /// Returns the pool that an event (`fact`) concerns, or `None` if the event is not specific to a pool.
 pub fn pool_of(fact: &EventKind) -> Option<&PoolId> {
     match fact {
-        EventKind::PoolCreated { pool, .. } | EventKind::PoolUpdated { pool, .. } | EventKind::PoolDeleted { pool, .. } => Some(pool),
+        EventKind::PoolCreated { pool, .. }
+        | EventKind::PoolUpdated { pool, .. }
+        | EventKind::PoolDeleted { pool, .. } => Some(pool),
         EventKind::JobKeyFenced { pool, .. } | EventKind::JobKeyUnfenced { pool, .. } => Some(pool),
-        EventKind::ProbeSuspended { pool, .. } | EventKind::ProbeResumed { pool, .. } | EventKind::StepSuspect { pool, .. } => {
-            Some(pool)
-        }
+        EventKind::ProbeSuspended { pool, .. }
+        | EventKind::ProbeResumed { pool, .. }
+        | EventKind::StepSuspect { pool, .. } => Some(pool),
         EventKind::PoolOutageBegan { pool, .. } | EventKind::PoolOutageEnded { pool, .. } => Some(pool),
         EventKind::WaiterQueued { pool, .. } | EventKind::WaiterEnded { pool, .. } => Some(pool),
-        EventKind::Worker(_) | EventKind::WorkerNoted { .. } | EventKind::ReturnEnded(_) => fact.worker().map(|worker| &worker.pool),
+        EventKind::Worker(_) | EventKind::WorkerNoted { .. } | EventKind::ReturnEnded(_) => {
+            fact.worker().map(|worker| &worker.pool)
+        }
         EventKind::SessionOpened { .. }
         | EventKind::SessionEnded { .. }
         | EventKind::Bootstrapped { .. }
@@ -63,7 +67,9 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
             made.detail = format!("generation {generation}");
         }
         EventKind::PoolDeleted { actor, .. } => made.actor = actor.to_string(),
-        EventKind::JobKeyFenced { key, workers, .. } => made.detail = format!("key {key}, workers {}", workers.join(" ")),
+        EventKind::JobKeyFenced { key, workers, .. } => {
+            made.detail = format!("key {key}, workers {}", workers.join(" "))
+        }
         EventKind::JobKeyUnfenced { key, actor, because, .. } => {
             made.actor = actor.to_string();
             made.detail = format!("key {key}; {because}").trim_end_matches("; ").to_owned();

@@ -93,8 +93,12 @@ fn worker_state_after_return(result: &ReturnResult) -> StateKind {
     match result {
         ReturnResult::Clean => StateKind::Available,
         ReturnResult::Diverted(TargetState::Ready) => StateKind::Ready,
-        ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(TargetState::Retired) => StateKind::Retired,
-        ReturnResult::Failed(_) | ReturnResult::Diverted(TargetState::Maintenance | TargetState::Held) => StateKind::Maintenance,
+        ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(TargetState::Retired) => {
+            StateKind::Retired
+        }
+        ReturnResult::Failed(_) | ReturnResult::Diverted(TargetState::Maintenance | TargetState::Held) => {
+            StateKind::Maintenance
+        }
         ReturnResult::Lost => StateKind::Lost,
     }
 }

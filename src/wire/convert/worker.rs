@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use remuda_registry::command::Operation;
 use remuda_registry::selector::Labels;
-use remuda_registry::worker::{Maintenance, MaintenanceReason, RetiredReason, StateKind, TargetState, Worker, WorkerState};
+use remuda_registry::worker::{
+    Maintenance, MaintenanceReason, RetiredReason, StateKind, TargetState, Worker, WorkerState,
+};
 use remuda_registry::{Command, LogTime, Millis, Token};
 
 use super::{Violations, failure_policy, limits, map_of, timestamp, word};

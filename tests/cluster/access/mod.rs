@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{AccessToken, Client, CallOptions, WatchOptions, with_access_token};
+use remuda_client::{AccessToken, CallOptions, Client, WatchOptions, with_access_token};
 use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 use rustix::process::Signal;

@@ -3,7 +3,7 @@
 //! Unauthenticated calls are covered by `stopped_leader.rs` and `clocks.rs`.
 
 use anyhow::{Context as _, bail, ensure};
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use remuda_wire::v1;
 use rustix::process::Signal;
 

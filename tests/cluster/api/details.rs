@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::{Client, WatchItem, CallOptions, Secret, WatchOptions};
+use remuda_client::{CallOptions, Client, Secret, WatchItem, WatchOptions};
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{self, worker::State};

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use remuda_client::execution::Output;
-use remuda_client::{Acquire, Client, WatchStart, Lease, WatchItem, WatchOptions};
+use remuda_client::{Acquire, Client, Lease, WatchItem, WatchOptions, WatchStart};
 use remuda_wire::v1::JobOutcome;
 use serde::Deserialize;
 use tokio::process::Command;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_agent::worker::link::Link;
-use remuda_client::{Client, Outcome, CallOptions, Secret};
+use remuda_client::{CallOptions, Client, Outcome, Secret};
 use remuda_wire::v1::{self, worker::State};
 use tokio::task::JoinSet;
 

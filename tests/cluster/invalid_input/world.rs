@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use remuda_client::{Client, WatchStart, LeaseKey, WatchItem, Secret, WatchOptions};
+use remuda_client::{Client, LeaseKey, Secret, WatchItem, WatchOptions, WatchStart};
 use remuda_wire::json::{descriptors, to_json};
 use remuda_wire::v1;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@
 //! guarantee checkers cannot run here.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use remuda_client::{WatchStream, Client, Error, WatchStart, WatchItem, WatchOptions};
+use remuda_client::{Client, Error, WatchItem, WatchOptions, WatchStart, WatchStream};
 use remuda_wire::v1;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use tonic::transport::Endpoint;
@@ -113,7 +113,8 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
         let leader = cluster.leader(None).await?;
         let (_, before) = events_from(&cluster.client, WatchStart::Revision(1)).await.context("all events")?;
         let early = cluster.acquire().await?;
-        let mut following = cluster.client.watch(WatchOptions { from: WatchStart::Revision(1), ..WatchOptions::default() });
+        let mut following =
+            cluster.client.watch(WatchOptions { from: WatchStart::Revision(1), ..WatchOptions::default() });
         let last = next_lease(&mut following).await?;
         ensure!(last.epoch == early.epoch, "{last:?}");
 
@@ -148,7 +149,8 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
         for replica in 0..usize::from(REPLICAS) {
             let client = Client::new([cluster.endpoint(replica)])?;
             let same = until("the replica to have applied it", limits::WAIT, async || {
-                Ok(Some(events_from(&client, WatchStart::Revision(kept)).await?.0).filter(|events| events.contains(&leased)))
+                Ok(Some(events_from(&client, WatchStart::Revision(kept)).await?.0)
+                    .filter(|events| events.contains(&leased)))
             })
             .await?;
             ensure!(same.iter().all(|event| event.revision >= kept), "replica {}", replica + 1);

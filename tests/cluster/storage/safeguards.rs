@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use remuda_client::{Client, Error, LeaseKey, CallOptions, endpoints};
+use remuda_client::{CallOptions, Client, Error, LeaseKey, endpoints};
 use remuda_wire::v1;
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::lease_service_client::LeaseServiceClient;
@@ -141,7 +141,8 @@ fn paused_replica_is_not_mistaken_for_stalled() {
 
 /// Sends a single acquire request to `replica`, which must reject it, and returns the error.
 async fn acquire_at(cluster: &Cluster, replica: usize, wait: Option<Duration>) -> Result<Error> {
-    let header = cluster.client.request(v1::ListPoolsRequest::default()).await?.header.context("every answer has one")?;
+    let header =
+        cluster.client.request(v1::ListPoolsRequest::default()).await?.header.context("every answer has one")?;
     let options = v1::RequestOptions {
         request_id: format!("growing-{replica}"),
         not_after_ms: header.log_time_ms + 30_000,

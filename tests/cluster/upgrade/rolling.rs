@@ -178,7 +178,8 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
         }
         new.ok(&["cluster", "finish-upgrade"]).await?;
         new.ok(&["pool", "update", "default", "--set", "share_by=team"]).await?;
-        let told = cluster.client.request(v1::ListWaitersRequest { job_id: "web-3".into(), ..Default::default() }).await?;
+        let told =
+            cluster.client.request(v1::ListWaitersRequest { job_id: "web-3".into(), ..Default::default() }).await?;
         let told: Vec<_> = told.waiters.iter().map(|waiter| (waiter.place, waiter.ahead, waiter.team_has)).collect();
         ensure!(told == [(1, 1, 2)], "{told:?}");
         new.ok(&["stop", "web-1"]).await?;

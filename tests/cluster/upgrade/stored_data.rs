@@ -34,8 +34,7 @@ const VOLATILE_FIELDS: [&str; 3] = ["header", "remaining", "renewAfter"];
 
 #[test]
 fn opens_data_directories_of_every_release() {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     for release in releases::all() {
         let _permit = Permit::take();
         let opened = runtime.block_on(async { tokio::time::timeout(limits::TEST, check_release_data(&release)).await });

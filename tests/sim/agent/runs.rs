@@ -88,7 +88,8 @@ impl World {
         if blind {
             self.faults.blind_runs += 1;
             // Simulate a cleaning task that fails without producing a receipt.
-            self.agents[number].runs.get_mut(&(id.clone(), run)).expect("the cleaning run is in progress").cancelled = true;
+            self.agents[number].runs.get_mut(&(id.clone(), run)).expect("the cleaning run is in progress").cancelled =
+                true;
         }
         self.agent_after(number, 1, AgentTimer::Join { worker: id.clone(), run });
     }

@@ -45,7 +45,8 @@ impl World {
             ClusterCall::Read { from, op, worker, replica } => self.begin_read((from, op), worker, replica),
             ClusterCall::Write { from, op, request } if to_deposed_leader => {
                 self.faults.sent_to_deposed += 1;
-                let deposed_leader = self.cluster.deposed_leader.as_mut().expect("the entry was just found in this collection");
+                let deposed_leader =
+                    self.cluster.deposed_leader.as_mut().expect("the entry was just found in this collection");
                 deposed_leader.inbox.push((request, Requester::Op { from, op }));
             }
             ClusterCall::Write { from, op, request } if self.cluster.leader.is_some() => {

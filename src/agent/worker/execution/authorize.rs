@@ -14,14 +14,14 @@ use remuda_wire::agent::v1::LeaseProof;
 use sha2::{Digest as _, Sha256};
 use tonic::{Code, Status};
 
-use crate::host::LeasePaths;
-use crate::supervisor::ExecutionState;
-use crate::worker::state::AssignedLease;
-use crate::worker::WorkerHandle;
 use super::check::ExecutionRef;
-use super::refusal::{refusal_error, not_found_error, job_interrupted_error};
+use super::refusal::{job_interrupted_error, not_found_error, refusal_error};
 use super::visits::Visit;
 use super::{Executions, execution_state, grant};
+use crate::host::LeasePaths;
+use crate::supervisor::ExecutionState;
+use crate::worker::WorkerHandle;
+use crate::worker::state::AssignedLease;
 
 /// An execution that the caller is authorized to access.
 pub(super) struct AuthorizedExecution {
@@ -65,7 +65,10 @@ impl Executions {
 
     /// Checks that the caller may access a command of the worker's currently active lease, and that the command has
     /// been started.
-    pub(super) async fn authorize_started_execution(&self, execution_ref: ExecutionRef<'_>) -> Result<LeasePaths, Status> {
+    pub(super) async fn authorize_started_execution(
+        &self,
+        execution_ref: ExecutionRef<'_>,
+    ) -> Result<LeasePaths, Status> {
         let (.., AuthorizedExecution { execution, .. }) = self.authorize_active_lease(execution_ref).await?;
         if execution_state(&execution).await? == ExecutionState::None {
             return Err(not_found_error(execution_ref.proof));
@@ -84,7 +87,6 @@ impl Executions {
         };
         self.authorize(execution_ref, &assigned).await
     }
-
 }
 
 /// Checks that the secret in `proof` has the hash that is stored with the lease.
@@ -96,4 +98,3 @@ pub(super) fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(
     let message = "the secret does not belong to this lease";
     Err(refusal_error(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
 }
-

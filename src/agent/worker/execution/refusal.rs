@@ -83,4 +83,3 @@ pub(super) fn job_interrupted_error(proof: &LeaseProof) -> Status {
 pub(super) fn job_lost_error(why: &str) -> Status {
     refusal_error(Code::FailedPrecondition, "INTERRUPTED", &format!("the job was lost: {why}"), &[("why", why)])
 }
-

@@ -8,6 +8,10 @@ use remuda_wire::agent::v1::ExecuteRequest;
 use remuda_wire::agent::v1::file_copy::Direction;
 use tonic::{Code, Status};
 
+use super::authorize::AuthorizedExecution;
+use super::check::ExecutionRef;
+use super::refusal::{already_exists_error, internal_error, job_interrupted_error, refusal_error};
+use super::{Executions, check, detached, grant, job_lost, limits, refusal, root, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::DetachedJob;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, executions};
@@ -15,10 +19,6 @@ use crate::transfer::Task;
 use crate::worker::state::{JobFact, JobVerdict};
 use crate::worker::{WorkerHandle, start_job};
 use crate::{failpoint, supervisor, transfer};
-use super::check::ExecutionRef;
-use super::refusal::{internal_error, refusal_error, already_exists_error, job_interrupted_error};
-use super::authorize::AuthorizedExecution;
-use super::{Executions, job_lost, check, detached, grant, limits, refusal, root, visits};
 
 impl Executions {
     /// Asks the worker's state machine whether a command may start. The caller must hold the lock from
@@ -132,7 +132,6 @@ impl Executions {
             Err(StartError::Io(error)) => Err(internal_error(&error)),
         }
     }
-
 }
 
 /// Returns the arguments for a request and the task of the helper program that handles them, such as a file copy, or
@@ -186,4 +185,3 @@ pub(super) fn request_digest(request: &ExecuteRequest) -> String {
     }
     hash.finalize().to_hex().to_string()
 }
-

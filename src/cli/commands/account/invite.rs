@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_client::{AccessToken, Client, Error, Login, CallOptions, reason};
+use remuda_client::{AccessToken, CallOptions, Client, Error, Login, reason};
 use remuda_daemon::files;
 use remuda_wire::v1::GetClusterStatusRequest;
 

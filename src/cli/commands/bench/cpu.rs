@@ -111,7 +111,8 @@ mod tests {
     fn separates_leader_and_follower_cpu_time() {
         let reading = |leader, millis: [u64; 3], own_cpu_time| {
             let own_cpu_time = Duration::from_millis(own_cpu_time);
-            CpuSnapshot::from_status(&status(leader, millis.map(Some)), own_cpu_time).expect("every replica reports its CPU time")
+            CpuSnapshot::from_status(&status(leader, millis.map(Some)), own_cpu_time)
+                .expect("every replica reports its CPU time")
         };
         let before = reading(2, [10, 20, 30], 5);
         let used = before.usage_until(&reading(2, [11, 26, 33], 7)).unwrap();

@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use remuda_client::{Client, WatchStart, WatchItem, WatchOptions};
+use remuda_client::{Client, WatchItem, WatchOptions, WatchStart};
 use remuda_wire::v1::{self, worker::State};
 
 use super::ledger::{EventKind, LeaseEvent};

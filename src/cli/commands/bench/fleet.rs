@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remuda_agent::worker::link::{self, Link, duration, stood_at};
-use remuda_client::{CallResponse, Attempt, Call as _, ClientBuilder, Error};
+use remuda_client::{Attempt, Call as _, CallResponse, ClientBuilder, Error};
 use remuda_wire::reasons::SESSION_ENDED;
 use remuda_wire::v1;
 use tokio::sync::oneshot;

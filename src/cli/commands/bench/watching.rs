@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
-use remuda_client::{WatchStream, WatchStart, WatchItem, WatchOptions};
+use remuda_client::{WatchItem, WatchOptions, WatchStart, WatchStream};
 use remuda_measure::{Call, Load, LoadResult, Tally};
 use remuda_wire::v1;
 use tokio::task::JoinSet;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use remuda_client::{Client, Error, Outcome, CallOptions, Secret};
+use remuda_client::{CallOptions, Client, Error, Outcome, Secret};
 use remuda_measure::{Call, Tally};
 use remuda_wire::v1;
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use remuda_client::{Client, Error, CallOptions};
+use remuda_client::{CallOptions, Client, Error};
 use remuda_wire::reasons;
 use remuda_wire::v1::{
     AddReplicaRequest, AddReplicaResponse, GetClusterStatusRequest, GetClusterStatusResponse, RemoveReplicaRequest,
@@ -36,7 +36,10 @@ pub(crate) async fn add_replicas(context: &Context, args: AddReplicaArgs) -> Res
     let client = context.client()?;
     let request = AddReplicaRequest { peer_endpoints: args.replicas };
     if args.no_wait {
-        return output::print(context.output, &client.request_with(membership_change_timeouts(), request).await?.answer);
+        return output::print(
+            context.output,
+            &client.request_with(membership_change_timeouts(), request).await?.answer,
+        );
     }
     let added = add_when_reachable(&client, request).await?;
     wait_until_voters(&client, &added.replica_ids).await?;

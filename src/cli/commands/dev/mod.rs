@@ -30,7 +30,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use remuda_daemon::{escape, log};
 use remuda_wire::v1::{
     CreatePoolRequest, GetPoolRequest, GetTimeRequest, ListWorkersRequest, Pool, PoolSpec, RootSettings,

@@ -105,7 +105,9 @@ pub(super) fn render_page() -> String {
 /// Returns the reference table row for a pool's `name` key, which is not a field of the `PoolSpec` message and so needs
 /// a row of its own.
 fn pool_name_row() -> [String; 4] {
-    let request = API_DESCRIPTORS.get_message_by_name("remuda.v1.CreatePoolRequest").expect("the descriptors contain CreatePoolRequest");
+    let request = API_DESCRIPTORS
+        .get_message_by_name("remuda.v1.CreatePoolRequest")
+        .expect("the descriptors contain CreatePoolRequest");
     let field = request.get_field_by_name("pool_id").expect("CreatePoolRequest has the field pool_id");
     [inline_code("name"), "string".to_owned(), "required".to_owned(), to_markdown_sentence(&field_comment(&field))]
 }

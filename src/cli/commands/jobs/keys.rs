@@ -53,7 +53,8 @@ pub(crate) async fn obtain_exec_access_key(client: &Client, name: &str) -> Resul
 /// `name`.
 pub(crate) async fn latest_own_lease(client: &Client, name: Option<&str>) -> Result<Option<LeaseKey>, Failure> {
     let cluster = client.request(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
-    let is_match = |key: &LeaseKey| key.secret.is_for_cluster(&cluster) && name.is_none_or(|name| name == key.job.as_str());
+    let is_match =
+        |key: &LeaseKey| key.secret.is_for_cluster(&cluster) && name.is_none_or(|name| name == key.job.as_str());
     let held =
         lease_file::list_stored_leases(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_match);
     Ok(held.chain(lease_file::list_archived_leases().find(is_match)).max_by_key(|key| key.epoch))

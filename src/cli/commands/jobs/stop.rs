@@ -3,7 +3,7 @@
 //!
 //! The cluster decides whose jobs the caller may stop.
 
-use remuda_client::{Client, Error, CallOptions};
+use remuda_client::{CallOptions, Client, Error};
 use remuda_wire::reasons;
 use remuda_wire::v1::StopJobRequest;
 use serde_json::json;

@@ -102,7 +102,12 @@ pub(super) async fn end_remote_command(
 }
 
 /// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.
-pub(super) async fn sync_project(files: &mut JobFiles, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<Option<i32>, Failure> {
+pub(super) async fn sync_project(
+    files: &mut JobFiles,
+    client: &Client,
+    lease: &Lease,
+    signals: &mut TerminationSignals,
+) -> Result<Option<i32>, Failure> {
     match files.send(client, lease, signals).await {
         Err(Failure::Interrupted) => return Ok(Some(signals.first())),
         sent => sent?.into_iter().for_each(|sent| print_progress(lease, &sent)),

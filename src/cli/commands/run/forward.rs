@@ -45,7 +45,13 @@ pub(super) fn merge_output_if_shared(execution: Execution) -> Execution {
 }
 
 /// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
-pub(super) async fn start_and_forward(execution: &Arc<Execution>, client: &Client, lease: Lease, job: JobCommand, signals: &mut TerminationSignals) -> Result<JobEnd, Failure> {
+pub(super) async fn start_and_forward(
+    execution: &Arc<Execution>,
+    client: &Client,
+    lease: Lease,
+    job: JobCommand,
+    signals: &mut TerminationSignals,
+) -> Result<JobEnd, Failure> {
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
         started = execution.start_os(job.command, job.env, job.input) => started?,
@@ -57,7 +63,14 @@ pub(super) async fn start_and_forward(execution: &Arc<Execution>, client: &Clien
 /// Forwards the input, output and signals of a command that is already running.
 ///
 /// Standard input is only forwarded if `input` is set. If `signals` is `None`, the caller handles termination signals.
-pub(super) async fn forward_io(execution: &Arc<Execution>, client: &Client, mut lease: Lease, input: bool, mut signals: Option<&mut TerminationSignals>, relayed: &mut RelayedSignals) -> Result<JobEnd, Failure> {
+pub(super) async fn forward_io(
+    execution: &Arc<Execution>,
+    client: &Client,
+    mut lease: Lease,
+    input: bool,
+    mut signals: Option<&mut TerminationSignals>,
+    relayed: &mut RelayedSignals,
+) -> Result<JobEnd, Failure> {
     let input = input.then(|| StdinForwarder::forward_to(Arc::clone(execution)));
     let mut attachment = execution.attach();
     let (outputs, mut errors) = output_writer::start_output_writer();

@@ -48,7 +48,13 @@ pub(super) fn with_terminal_type(mut env: HashMap<String, String>) -> HashMap<St
 
 /// Starts a command, with or without a terminal, and forwards its input, output and signals until it exits or we stop
 /// waiting.
-pub(super) async fn start_and_forward_command(execution: &Arc<Execution>, client: &Client, lease: Lease, job: JobCommand, signals: &mut TerminationSignals) -> Result<JobEnd, Failure> {
+pub(super) async fn start_and_forward_command(
+    execution: &Arc<Execution>,
+    client: &Client,
+    lease: Lease,
+    job: JobCommand,
+    signals: &mut TerminationSignals,
+) -> Result<JobEnd, Failure> {
     if !job.terminal {
         return start_and_forward(execution, client, lease, job, signals).await;
     }
@@ -72,7 +78,13 @@ pub(super) async fn start_and_forward_command(execution: &Arc<Execution>, client
 /// ends. The local terminal is restored when the future completes or is dropped.
 ///
 /// If `signals` is `None`, the caller handles termination signals.
-pub(super) async fn forward_terminal(execution: &Arc<Execution>, client: &Client, lease: Lease, signals: Option<&mut TerminationSignals>, relayed: &mut RelayedSignals) -> Result<JobEnd, Failure> {
+pub(super) async fn forward_terminal(
+    execution: &Arc<Execution>,
+    client: &Client,
+    lease: Lease,
+    signals: Option<&mut TerminationSignals>,
+    relayed: &mut RelayedSignals,
+) -> Result<JobEnd, Failure> {
     let (_raw, typed_ahead) =
         RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
     let (leave, left) = oneshot::channel();

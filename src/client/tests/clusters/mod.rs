@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{AccessToken, Client, WatchStart, CallOptions, WatchOptions};
+use remuda_client::{AccessToken, CallOptions, Client, WatchOptions, WatchStart};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client, WatchStart, WatchItem, WatchOptions};
+use remuda_client::{Acquire, Client, WatchItem, WatchOptions, WatchStart};
 use tokio::task::JoinSet;
 
 use crate::fake::{Replica, header};
@@ -41,7 +41,11 @@ async fn waiting_acquires_do_not_block_renewals_returns_or_cancels() {
     let streamed = client.streamed();
     let key = key(WORKER);
     let renewed = tokio::time::timeout(Duration::from_secs(5), streamed.renew(&key, None));
-    assert_eq!(renewed.await.expect("the operation finishes in time").unwrap().epoch, 7, "a stream is opened past them as well");
+    assert_eq!(
+        renewed.await.expect("the operation finishes in time").unwrap().epoch,
+        7,
+        "a stream is opened past them as well"
+    );
     assert!(a.scripts.cancel.seen().is_empty());
     waiting.abort_all();
     until("a cancel", || !a.scripts.cancel.seen().is_empty()).await;
@@ -72,7 +76,10 @@ async fn unread_watches_do_not_block_other_calls() {
     }
     let held = client.hold(key(WORKER));
     until("a renewal", || held.status().held_until.is_some()).await;
-    tokio::time::timeout(short, client.request(v1::GetTimeRequest {})).await.expect("the operation finishes in time").expect("the call succeeds");
+    tokio::time::timeout(short, client.request(v1::GetTimeRequest {}))
+        .await
+        .expect("the operation finishes in time")
+        .expect("the call succeeds");
     let mut changes = client.watch(options());
     for expected in 1..=PARTS {
         let part = tokio::time::timeout(short, changes.next()).await.expect("another watch continues");

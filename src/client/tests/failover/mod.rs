@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Client, Outcome, CallOptions};
+use remuda_client::{CallOptions, Client, Outcome};
 use tokio::net::TcpSocket;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};

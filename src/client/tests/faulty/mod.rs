@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Client, Error, Outcome, CallOptions, WatchOptions};
+use remuda_client::{CallOptions, Client, Error, Outcome, WatchOptions};
 use tokio::net::TcpListener;
 use tonic::Code;
 
@@ -56,7 +56,8 @@ async fn reads_writes_and_watches_leave_a_frozen_replica() {
 
     let timeouts = CallOptions { first: Some(frozen.clone()), ..CallOptions::waiting(NEVER) };
     let reader = client();
-    let read = tokio::time::timeout(Duration::from_secs(60), reader.request_with(timeouts, v1::GetTimeRequest {})).await;
+    let read =
+        tokio::time::timeout(Duration::from_secs(60), reader.request_with(timeouts, v1::GetTimeRequest {})).await;
     assert_eq!(read.expect("the read moves to another replica").unwrap().url, healthy.url());
 
     let watcher = client();

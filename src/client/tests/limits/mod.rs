@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client, CallOptions};
+use remuda_client::{Acquire, CallOptions, Client};
 
 use crate::fake::{Replica, header};
 use crate::{WORKER, ended, grant_all_renewals, key};
@@ -31,7 +31,9 @@ async fn accepts_unbounded_timeouts() {
     a.scripts.get_return.set(|_, _| Ok(ended(v1::r#return::Result::Accepted, "")));
     a.scripts.return_worker.set(|_, _| Ok(v1::ReturnWorkerResponse { header: header(2), return_name: "r".into() }));
     let client = Client::new([a.url()]).unwrap();
-    for call_options in [CallOptions::once(Duration::MAX), CallOptions::within(Duration::MAX), CallOptions::waiting(Duration::MAX)] {
+    for call_options in
+        [CallOptions::once(Duration::MAX), CallOptions::within(Duration::MAX), CallOptions::waiting(Duration::MAX)]
+    {
         client.request_with(call_options, v1::GetTimeRequest {}).await.expect("the call succeeds");
     }
     client.finish_return("pools/ci/workers/w-1/returns/7", Duration::MAX).await.unwrap();

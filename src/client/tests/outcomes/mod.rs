@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client, Outcome, CallOptions, WorkerReturnError};
+use remuda_client::{Acquire, CallOptions, Client, Outcome, WorkerReturnError};
 use tonic::{Code, Status};
 
 use crate::fake::{Replica, header};

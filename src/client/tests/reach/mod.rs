@@ -137,7 +137,8 @@ async fn acquire(client: &Client) -> (Lease, Vec<WorkerId>) {
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(30));
     let mut given_up = Vec::new();
     let acquired = client.acquire_reachable(&asked, |worker| given_up.push(worker.clone()));
-    let lease = tokio::time::timeout(Duration::from_secs(15), acquired).await.expect("the operation finishes in time").unwrap();
+    let lease =
+        tokio::time::timeout(Duration::from_secs(15), acquired).await.expect("the operation finishes in time").unwrap();
     (lease, given_up)
 }
 
@@ -182,7 +183,8 @@ async fn acquire_any(a: &Replica, client: &Client, pool: &str) -> (Vec<String>, 
     let asked = Acquire::new(pool, "j".parse().unwrap()).wait(Duration::from_secs(30));
     let mut given_up = Vec::new();
     let acquired = client.acquire_preferring_reachable(&asked, 1, |worker| given_up.push(worker.bare().to_owned()));
-    let held = tokio::time::timeout(Duration::from_secs(15), acquired).await.expect("the operation finishes in time").unwrap();
+    let held =
+        tokio::time::timeout(Duration::from_secs(15), acquired).await.expect("the operation finishes in time").unwrap();
     let kept = held.iter().map(|(key, granted)| {
         assert_eq!((key.worker.as_str(), key.epoch), (granted.worker.as_str(), granted.epoch));
         key.worker.bare().to_owned()

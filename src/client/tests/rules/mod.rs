@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use remuda_client::wire::v1;
-use remuda_client::{Client, CallOptions};
+use remuda_client::{CallOptions, Client};
 use serde_json::Value;
 use tonic::{Code, Status};
 

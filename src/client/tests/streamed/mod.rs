@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use remuda_client::wire::v1;
-use remuda_client::{Acquire, Client, Outcome, CallOptions};
+use remuda_client::{Acquire, CallOptions, Client, Outcome};
 use tokio::task::JoinSet;
 use tonic::Code;
 
@@ -78,7 +78,10 @@ async fn callers_woken_together_batch_their_next_calls() {
         callers.spawn(async move {
             for _ in 0..ROUNDS {
                 let worker = format!("pools/ci/workers/w-{caller}");
-                client.write(v1::ReturnWorkerRequest { worker, ..Default::default() }).await.expect("the call succeeds");
+                client
+                    .write(v1::ReturnWorkerRequest { worker, ..Default::default() })
+                    .await
+                    .expect("the call succeeds");
             }
         });
     }

@@ -44,7 +44,10 @@ async fn paused_client_refreshes_log_time_and_retries() {
             client
         };
         let client = paused().await;
-        assert_eq!(client.write(return_request()).await.expect("the write is sent again as a new request").return_name, "r");
+        assert_eq!(
+            client.write(return_request()).await.expect("the write is sent again as a new request").return_name,
+            "r"
+        );
         assert_eq!(a.scripts.return_worker.seen().len(), 2);
         a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(1_000) }));
         let client = paused().await;

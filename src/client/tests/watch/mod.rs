@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::fake::{Replica, error, header};
 use remuda_client::wire::v1;
-use remuda_client::{Client, WatchStart, WatchItem, WatchOptions};
+use remuda_client::{Client, WatchItem, WatchOptions, WatchStart};
 use tonic::{Code, Status};
 
 fn events(revision: u64) -> Result<v1::WatchEventsResponse, Status> {

@@ -97,8 +97,10 @@ fn class_limit_refuses_new_workers_and_keeps_old_labels() {
     all[0].1 = labels(1);
     all[1].1 = labels(0);
     group.open(&all);
-    let kept =
-        group.events.iter().filter(|event| matches!(&event.fact, EventKind::WorkerNoted { note: Note::LabelsKept, .. }));
+    let kept = group
+        .events
+        .iter()
+        .filter(|event| matches!(&event.fact, EventKind::WorkerNoted { note: Note::LabelsKept, .. }));
     assert_eq!(kept.count(), 0, "moving between classes that exist needs no room");
     assert_eq!(group.state.worker(&worker(&names[limits::CLASSES_PER_POOL_MAX])), None, "one too many was refused");
     all.truncate(limits::CLASSES_PER_POOL_MAX);

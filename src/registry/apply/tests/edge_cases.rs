@@ -71,7 +71,9 @@ fn no_renewal_moves_a_deadline_back() {
     let mut renew = |ttl| {
         let renewal = Renewal { worker: id.clone(), epoch, secret: SecretHash([1; 32]), ttl };
         match group.ok(Command::RenewLeases { renewals: vec![renewal] }) {
-            Outcome::Renewed { results } => results.into_iter().next().unwrap().expect("the lease is still held").granted,
+            Outcome::Renewed { results } => {
+                results.into_iter().next().unwrap().expect("the lease is still held").granted
+            }
             other => panic!("{other}"),
         }
     };
@@ -138,11 +140,9 @@ fn writes_stay_refused_while_a_later_mark_is_disputed() {
     report(&mut group, 0, 3, 1);
     assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark: marks[1] }));
     report(&mut group, 1, 3, 2);
-    assert!(
-        group.events.iter().any(|event| {
-            matches!(&event.fact, EventKind::DigestAgreed { differing, .. } if *differing == [ReplicaId(1)])
-        })
-    );
+    assert!(group.events.iter().any(|event| {
+        matches!(&event.fact, EventKind::DigestAgreed { differing, .. } if *differing == [ReplicaId(1)])
+    }));
     group.acquire("j");
     assert_eq!(group.state.reported(marks[1]), Some(Digest([2; 16])));
 }

@@ -65,7 +65,11 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
     group.operate("w1", Operation::Cordon);
     group.report("w2");
-    let granted = group.row("w2").lease().map(|lease| (lease.job.clone(), lease.epoch)).expect("the first request holds the lease");
+    let granted = group
+        .row("w2")
+        .lease()
+        .map(|lease| (lease.job.clone(), lease.epoch))
+        .expect("the first request holds the lease");
     assert_eq!(granted.0, "w0".into());
     let id = worker("w2");
     group.return_worker(&id, granted.1, JobOutcome::Broken).expect("the lease is still held");

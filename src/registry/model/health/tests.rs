@@ -91,8 +91,10 @@ fn defaults_accept_healthy_host_and_reject_read_only_disk() {
         HealthAssessment { first: None, missed: MissedThresholds::default() }
     );
     let read_only = Measures { read_only: Some(1), ..healthy() };
-    let first =
-        thresholds.assess_health(&read_only, MissedThresholds::default()).first.expect("a read-only file system is unhealthy");
+    let first = thresholds
+        .assess_health(&read_only, MissedThresholds::default())
+        .first
+        .expect("a read-only file system is unhealthy");
     assert_eq!(first.measure.reason(), MaintenanceReason::FilesystemReadOnly);
 }
 
@@ -104,7 +106,10 @@ fn all_misses_are_recorded_and_the_first_is_reported() {
     assert_eq!(first.first.unwrap().description, "disk free permille 1, wanted at least 20");
     let edge = Measures { disk_free_permille: Some(21), ..healthy() };
     let second = Thresholds::default().assess_health(&edge, first.missed);
-    assert_eq!(second.first.expect("the recovery margin has not been reached").description, "disk free permille 21, wanted at least 22 again");
+    assert_eq!(
+        second.first.expect("the recovery margin has not been reached").description,
+        "disk free permille 21, wanted at least 22 again"
+    );
     assert_eq!(second.missed.to_string(), "disk free permille");
     let unmeasured = Measures { disk_free_permille: None, ..healthy() };
     assert_eq!(

@@ -105,7 +105,14 @@ impl SortedTeams {
 impl WaitersByTeam {
     /// Adds a queued request, or removes it if `insert` is false. Returns the state of its team's requests before and
     /// after the change.
-    pub(super) fn update_waiter(&mut self, team: &Team, counters: &LimitCounterKeys, waiter: &Waiter, insert: bool, workers_held: &dyn Fn(&Team, &WorkerScope) -> u64) -> (Option<TeamLine>, Option<TeamLine>) {
+    pub(super) fn update_waiter(
+        &mut self,
+        team: &Team,
+        counters: &LimitCounterKeys,
+        waiter: &Waiter,
+        insert: bool,
+        workers_held: &dyn Fn(&Team, &WorkerScope) -> u64,
+    ) -> (Option<TeamLine>, Option<TeamLine>) {
         let member = ((waiter.rank, waiter.id), waiter.queued_at);
         if insert {
             self.waiters.insert(team, counters, member);
@@ -206,7 +213,12 @@ impl WaitersByTeam {
         {
             return Some(turn);
         }
-        let order = self.orders.0.iter().find(|order| order.scope == *search.scope).expect("the caller has built the ordering for this scope");
+        let order = self
+            .orders
+            .0
+            .iter()
+            .find(|order| order.scope == *search.scope)
+            .expect("the caller has built the ordering for this scope");
         let in_time = order.turns.iter().map(|(workers_held, standing, place, team)| {
             (FairShareRank { makes_way, in_time: true, has: *workers_held, standing: *standing, place: *place }, team)
         });

@@ -6,8 +6,8 @@ use crate::limits;
 use crate::model::failure_policy::bounds::STRIKES_MAX;
 use crate::model::lease::Lease;
 use crate::model::worker::{
-    Cleaning, Drain, Maintenance, MaintenanceReason, MoveOrigin, RareFields, RetiredReason, StateKind, StopOnly, TargetState,
-    Verdict as RunVerdict, Worker, WorkerState,
+    Cleaning, Drain, Maintenance, MaintenanceReason, MoveOrigin, RareFields, RetiredReason, StateKind, StopOnly,
+    TargetState, Verdict as RunVerdict, Worker, WorkerState,
 };
 use crate::store::state::State;
 use crate::time::LogTime;

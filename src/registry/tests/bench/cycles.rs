@@ -106,7 +106,11 @@ fn day() {
             kept += cluster.new_ended_jobs();
         }
         let status = std::fs::read_to_string("/proc/self/status").expect("the file in /proc can be read and parsed");
-        let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("the file in /proc can be read and parsed").trim();
+        let memory = status
+            .lines()
+            .find_map(|line| line.strip_prefix("RssAnon:"))
+            .expect("the file in /proc can be read and parsed")
+            .trim();
         println!("{hours} h: {} jobs, {kept} ended ones kept, {memory} of memory", cluster.requests / 2);
     }
 }
@@ -193,7 +197,8 @@ impl Cluster {
 
     /// Builds the report of a successful cleaning run.
     fn report(&self, worker: WorkerId, run: Token) -> Request {
-        let session = self.state.worker(&worker).and_then(|worker| worker.session).expect("the worker's agent is connected");
+        let session =
+            self.state.worker(&worker).and_then(|worker| worker.session).expect("the worker's agent is connected");
         let mut receipt = receipt::clean(&CleaningPlan::default(), 1);
         receipt.steps.iter_mut().for_each(|step| step.evidence = Evidence::new("simulated"));
         Request::unmarked(Command::CompleteCleaning { worker, run, session, receipt: receipt.into() })

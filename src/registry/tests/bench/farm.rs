@@ -15,8 +15,8 @@ use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
 use remuda_registry::sharing::{MAKE_WAY_ACTOR, Sharing};
 use remuda_registry::worker::{StateKind, Step};
 use remuda_registry::{
-    ClusterId, Command, Event, EventKind, Frame, LogTime, Millis, Outcome, PoolId, Refusal, ReplicaId, Request, Revision,
-    SecretHash, State, Token, WaiterId, WorkerId, apply, due,
+    ClusterId, Command, Event, EventKind, Frame, LogTime, Millis, Outcome, PoolId, Refusal, ReplicaId, Request,
+    Revision, SecretHash, State, Token, WaiterId, WorkerId, apply, due,
 };
 
 use super::receipt;

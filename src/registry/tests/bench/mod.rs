@@ -27,8 +27,8 @@ use remuda_registry::group::ClusterState;
 use remuda_registry::row::{self, Table};
 use remuda_registry::worker::{StateKind, Step, Worker, WorkerState};
 use remuda_registry::{
-    AgentId, Applied, ClusterId, Command, Event, EventKind, Frame, LogTime, Millis, NewCluster, Outcome, Refusal, ReplicaId,
-    Request, Revision, SessionId, State, WorkerId, apply, apply_membership, renew,
+    AgentId, Applied, ClusterId, Command, Event, EventKind, Frame, LogTime, Millis, NewCluster, Outcome, Refusal,
+    ReplicaId, Request, Revision, SessionId, State, WorkerId, apply, apply_membership, renew,
 };
 
 /// The wall-clock time of every frame. It is constant because it must not affect any decision.

@@ -271,6 +271,9 @@ fn cpu_time() -> Duration {
 /// Returns the anonymous resident memory of this process, in kB.
 fn memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("the file in /proc can be read and parsed");
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("the file in /proc can be read and parsed");
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .expect("the file in /proc can be read and parsed");
     line.trim().trim_end_matches(" kB").parse().unwrap()
 }

@@ -233,7 +233,11 @@ fn any_lease_end_frees_limit_capacity_for_one_job() {
     };
     lose_host(&mut farm, "a");
     assert_eq!((started(&farm, &[first]), started(&farm, &next)), (1, 0), "its job may still run");
-    operate(&mut farm, "a-0", Operation::Drain { within: Millis(0), then: remuda_registry::worker::TargetState::Ready });
+    operate(
+        &mut farm,
+        "a-0",
+        Operation::Drain { within: Millis(0), then: remuda_registry::worker::TargetState::Ready },
+    );
     farm.run_until(21);
     assert_eq!(started(&farm, &next), 1);
     let twice = stop(&farm);

@@ -146,7 +146,9 @@ impl LogStorage {
 }
 
 fn record_count(batch: &[u8]) -> u32 {
-    u32::from_le_bytes(*batch[BATCH_HEADER_BYTES - 4..].first_chunk().expect("a write batch starts with a 12-byte header"))
+    u32::from_le_bytes(
+        *batch[BATCH_HEADER_BYTES - 4..].first_chunk().expect("a write batch starts with a 12-byte header"),
+    )
 }
 
 fn sync(db: &DB) -> io::Result<()> {

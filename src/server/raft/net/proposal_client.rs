@@ -39,13 +39,13 @@ impl Proposals {
         peer_client: impl FnOnce() -> Result<(PeerClient, peer::Caller), String>,
     ) -> Result<Option<Answer<peer::ProposalAnswer>>, String> {
         let mut current = self.0.lock();
-        let stream =
-            match current.as_ref().filter(|(to, _)| *to == leader).map(|(_, stream)| (stream.state(), stream)) {
-                Some((StreamState::Open, stream)) => stream,
-                // The leader cannot have been upgraded since, because a restarted replica leads in a different term.
-                Some((StreamState::Unserved, _)) => return Ok(None),
-                Some((StreamState::Ended, _)) | None => &current.insert((leader, open(peer_client()?))).1,
-            };
+        let stream = match current.as_ref().filter(|(to, _)| *to == leader).map(|(_, stream)| (stream.state(), stream))
+        {
+            Some((StreamState::Open, stream)) => stream,
+            // The leader cannot have been upgraded since, because a restarted replica leads in a different term.
+            Some((StreamState::Unserved, _)) => return Ok(None),
+            Some((StreamState::Ended, _)) | None => &current.insert((leader, open(peer_client()?))).1,
+        };
         let size = proposal.encoded_len();
         let Ok(answer) = stream.send(|tag| Ok::<_, Infallible>((peer::Proposal { tag, ..proposal }, size)));
         Ok(Some(answer))

@@ -23,6 +23,9 @@ async fn empty_founder_waits_if_the_other_founders_were_removed() {
     let hooks = Hooks { sink: Arc::clone(&recorder) as _, relay: recorder, progress };
     starts.spawn(crate::start_node(cluster.settings(1), hooks));
     let waits = shown.wait_for(|reason| reason.contains("was removed from a cluster that may still be running"));
-    tokio::time::timeout(TEST_TIMEOUT, waits).await.expect("the replica reports why it is waiting").expect("the replica does not form a cluster");
+    tokio::time::timeout(TEST_TIMEOUT, waits)
+        .await
+        .expect("the replica reports why it is waiting")
+        .expect("the replica does not form a cluster");
     starts.shutdown().await;
 }

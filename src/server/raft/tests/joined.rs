@@ -38,7 +38,12 @@ async fn add_retries_a_replica_that_is_still_starting() {
     let adding = tokio::spawn(async move { leader.add_replicas(&[endpoint]).await });
     for _ in 0..2 {
         // Drop the connection without responding, like a replica that has not started yet.
-        drop(tokio::time::timeout(TEST_TIMEOUT, newcomer.accept()).await.expect("the new replica is contacted again").unwrap());
+        drop(
+            tokio::time::timeout(TEST_TIMEOUT, newcomer.accept())
+                .await
+                .expect("the new replica is contacted again")
+                .unwrap(),
+        );
     }
     adding.abort();
 }
@@ -84,7 +89,8 @@ async fn adds_replica_with_a_wrong_advertised_address() {
             Err(error) => assert!(began.elapsed() < TEST_TIMEOUT, "{error}"),
         }
     };
-    let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("the leader finds the new replica").unwrap().unwrap();
+    let newcomer =
+        tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("the leader finds the new replica").unwrap().unwrap();
     assert_eq!(admitted, [newcomer.replica_id()]);
 }
 

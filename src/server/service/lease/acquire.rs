@@ -98,7 +98,8 @@ impl AcquireCall {
             count => Command::AcquireWorkers { acquire, count },
         });
         let proposal = marked("AcquireWorker", request.request.as_ref(), command)?;
-        let (pool, wanted, mut labels, holder, may_wait) = facts.expect("a valid proposal implies a valid acquire request");
+        let (pool, wanted, mut labels, holder, may_wait) =
+            facts.expect("a valid proposal implies a valid acquire request");
         let caller = access::caller();
         let holder = caller.signed(&holder);
         if caller.account().is_some() {

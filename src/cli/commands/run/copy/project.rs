@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use remuda_client::execution::Execution;
-use remuda_client::{Client, Error, Lease, LeaseKey, Outcome, CallOptions, reason};
+use remuda_client::{CallOptions, Client, Error, Lease, LeaseKey, Outcome, reason};
 use remuda_transfer::project::{self, Progress, Sent, Source, Wanted, is_in_git_directory};
 use remuda_transfer::{Report, shown};
 use remuda_wire::agent::v1::file_copy::Direction;
@@ -105,7 +105,12 @@ impl JobFiles {
     }
 
     /// Uploads the project and returns a short summary of the transfer, or `None` if there is no project.
-    pub(in crate::commands::run) async fn send(&mut self, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<Option<String>, Failure> {
+    pub(in crate::commands::run) async fn send(
+        &mut self,
+        client: &Client,
+        lease: &Lease,
+        signals: &mut TerminationSignals,
+    ) -> Result<Option<String>, Failure> {
         let (Some(project), Some((mut listing, listed))) = (&self.project, self.listed.take()) else { return Ok(None) };
         if listed.elapsed() > limits::MAX_FILE_LIST_AGE {
             self.began = SystemTime::now();
@@ -159,7 +164,12 @@ impl JobFiles {
 
     /// Tells a user at a terminal which project files the command has changed, unless they are fetched. Fails only if it
     /// is interrupted.
-    async fn print_dropped_changes(&self, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<(), Failure> {
+    async fn print_dropped_changes(
+        &self,
+        client: &Client,
+        lease: &Lease,
+        signals: &mut TerminationSignals,
+    ) -> Result<(), Failure> {
         let Some(uploaded) = self.uploaded.as_ref().filter(|_| terminal::stderr_is_terminal()) else { return Ok(()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let identity = uploaded.identity.clone();
@@ -180,7 +190,12 @@ impl JobFiles {
 
     /// Downloads the files requested with `--fetch`. A file that must not overwrite its local counterpart is saved with
     /// the job's name as a suffix.
-    pub(in crate::commands::run) async fn fetch(&self, client: &Client, lease: &Lease, signals: &mut TerminationSignals) -> Result<(), Failure> {
+    pub(in crate::commands::run) async fn fetch(
+        &self,
+        client: &Client,
+        lease: &Lease,
+        signals: &mut TerminationSignals,
+    ) -> Result<(), Failure> {
         self.print_dropped_changes(client, lease, signals).await?;
         if self.results.is_empty() {
             return Ok(());
@@ -297,7 +312,12 @@ pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source)
 type UploadPlanCallback = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
 
 /// Uploads a project. Returns `None` if the agent is too old to support projects.
-async fn upload_project(execution: &Execution, source: Source, progress: Arc<Progress>, planned: UploadPlanCallback) -> Result<Option<Sent>, Failure> {
+async fn upload_project(
+    execution: &Execution,
+    source: Source,
+    progress: Arc<Progress>,
+    planned: UploadPlanCallback,
+) -> Result<Option<Sent>, Failure> {
     exchange_project(execution, move |streams, report| project::send(source, streams, (&progress, planned), report))
         .await
 }

@@ -158,7 +158,10 @@ impl Chaos {
             9 if self.bench.state.feature_level() >= limits::AVAILABILITY_LEVEL => JobOutcome::NotStarted,
             _ => JobOutcome::Success,
         };
-        let exit_code = self.rng.chance(100).then(|| u8::try_from(74 + self.rng.below(3)).expect("the number fits in the target type"));
+        let exit_code = self
+            .rng
+            .chance(100)
+            .then(|| u8::try_from(74 + self.rng.below(3)).expect("the number fits in the target type"));
         let job = worker.lease().map_or_else(|| "none".into(), |lease| lease.job.clone());
         Some(Command::BeginReturn { worker: worker.id, job, epoch, secret: secret(1), outcome, exit_code })
     }
@@ -388,10 +391,7 @@ impl Chaos {
     }
 
     pub(super) fn trim_table(&mut self) -> TrimTable {
-        *self
-            .rng
-            .pick(&[TrimTable::Events, TrimTable::Returns, TrimTable::Outcomes, TrimTable::JobKeys])
-            .unwrap()
+        *self.rng.pick(&[TrimTable::Events, TrimTable::Returns, TrimTable::Outcomes, TrimTable::JobKeys]).unwrap()
     }
 
     pub(super) fn report_digest(&mut self) -> Option<Command> {

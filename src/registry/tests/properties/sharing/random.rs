@@ -88,7 +88,9 @@ fn inject_fault(farm: &mut Farm, rng: &mut Rng) {
         1 if farm.state.agent(&kind.into()).is_some_and(|agent| agent.session.is_some()) => lose_host(farm, kind),
         2..=9 => farm.connect(kind, if rng.chance(100) { "std" } else { kind }),
         10 => operate(farm, &worker, Operation::Cordon),
-        11 => operate(farm, &worker, Operation::Drain { within: Millis::secs(rng.below(60)), then: TargetState::Ready }),
+        11 => {
+            operate(farm, &worker, Operation::Drain { within: Millis::secs(rng.below(60)), then: TargetState::Ready })
+        }
         12..=25 => operate(farm, &worker, Operation::Uncordon),
         26..=30 => {
             let waiters: Vec<_> = farm.state.waiters().map(|waiter| waiter.id).collect();
