@@ -204,7 +204,7 @@ impl Gitea {
     async fn reject_forgejo(&self, server: &str, version: &Value) -> Result<(), CiServerError> {
         let has_own_api = async || {
             let request = self.http.request(Method::GET, &format!("{server}/api/forgejo/v1/version"));
-            let response = self.http.send::<Value>(request, ("token", &self.token.read().ok()?)).await.ok()?;
+            let response = self.http.send::<Value>(request, "token", &self.token.read().ok()?).await.ok()?;
             response.get("version").map(drop)
         };
         if version["version"].as_str().is_some_and(|text| text.contains("+gitea-")) || has_own_api().await.is_some() {

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::authorize::AuthorizedExecution;
 use super::check::ExecutionRef;
 use super::refusal::{already_exists_error, internal_error, job_interrupted_error, refusal_error};
-use super::{Executions, check, detached, grant, job_lost, limits, refusal, root, visits};
+use super::{Executions, check, detached, grant, job_lost, limits, refusal, root, terminal_size_from_proto, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::DetachedJob;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, executions};

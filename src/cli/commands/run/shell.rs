@@ -92,7 +92,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         ..LeaseRequestArgs::default()
     };
     let lease = tokio::select! {
-        lease = acquire_worker(&client, &wanted, &shell.files, (waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT), None)) => lease?,
+        lease = acquire_worker(&client, &wanted, &shell.files, waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT), None) => lease?,
         signal = signals.next() => {
             signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));

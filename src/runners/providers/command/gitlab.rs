@@ -79,7 +79,7 @@ impl GitlabRunner {
         let (Some((http, url)), Some(token)) = (&self.server, &self.token) else { return Ok(()) };
         let url = format!("{}/api/v4/runners/verify", url.as_str().trim_end_matches('/'));
         let request = http.request(Method::POST, &url).json(&json!({ "token": token, "system_id": SYSTEM_ID }));
-        match http.send::<IgnoredAny>(request, ("", token)).await {
+        match http.send::<IgnoredAny>(request, "", token).await {
             Ok(_) => Ok(()),
             Err(error) if error.has_status(StatusCode::FORBIDDEN) && error.is_refusal => {
                 Err(error.with_advice("CI_SERVER_TOKEN or --token must be the authentication token of a GitLab runner"))

@@ -77,7 +77,7 @@ impl ActionsService {
         let mut token = self.secret.read()?;
         if let Some((id, installation)) = &self.app {
             let request = post(&format!("app/installations/{installation}/access_tokens"));
-            token = self.http.send::<IssuedToken>(request, ("Bearer", &sign_app_jwt(id, &token)?)).await?.token;
+            token = self.http.send::<IssuedToken>(request, "Bearer", &sign_app_jwt(id, &token)?).await?.token;
         }
         let request = post(&format!("{}/actions/runners/registration-token", self.scope));
         let issued: IssuedToken =
@@ -85,7 +85,7 @@ impl ActionsService {
         let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
         let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
         let admin =
-            self.http.send::<AdminCredentials>(request, ("RemoteAuth", &issued.token)).await.map_err(|error| {
+            self.http.send::<AdminCredentials>(request, "RemoteAuth", &issued.token).await.map_err(|error| {
                 // A new registration token takes a moment to propagate, so an authentication error is retryable.
                 let is_early = error.has_status(StatusCode::UNAUTHORIZED) || error.has_status(StatusCode::FORBIDDEN);
                 CiServerError { is_refusal: error.is_refusal && !is_early, ..error }
