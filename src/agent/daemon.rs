@@ -342,7 +342,7 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
 fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
     let record = match state_dir.worker(&worker.name)? {
-        Some(known) if known.pool == worker.pool && known.facts.retired.as_deref() == Some(finish::DEPARTED) => {
+        Some(known) if known.pool == worker.pool && known.facts.retired.as_deref() == Some(finish::DEPARTED_REASON) => {
             WorkerRecord::new(&known.pool, Facts { retired: None, ..known.facts })
         }
         Some(known) if known.pool == worker.pool => return Ok(known),

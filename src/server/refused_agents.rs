@@ -22,7 +22,7 @@ use crate::raft::AppliedEntry;
 /// How long an agent that was refused a session is listed after its last attempt. It covers several attempts.
 const LISTED_WITHOUT_SESSION: Millis = Millis::secs(90);
 /// How long any refusal is remembered. An agent that has a session does not try again while it is cleaning a worker.
-const REMEMBERED: Millis = Millis::mins(10);
+const REFUSAL_RETENTION: Millis = Millis::mins(10);
 /// The maximum number of workers in one suggested command. Once they are dealt with, the next ones are listed.
 const MAX_NAMED_WORKERS: usize = 64;
 
@@ -33,12 +33,12 @@ pub struct RefusedAgents(Mutex<Refusals>);
 #[derive(Default)]
 struct Refusals {
     /// The last refused attempt of each agent on each machine. Copies of a state directory share the agent's ID.
-    attempts: HashMap<(AgentId, Arc<str>), Arc<Attempt>>,
+    attempts: HashMap<(AgentId, Arc<str>), Arc<RefusedSessionAttempt>>,
     pruned_at: Option<LogTime>,
 }
 
 /// An attempt to open a session in which workers were refused.
-struct Attempt {
+struct RefusedSessionAttempt {
     agent: AgentId,
     /// The host's name, or the agent's ID if its workers have no `host` label.
     host: Arc<str>,
@@ -87,7 +87,7 @@ impl RefusedAgents {
         };
         let mut refusals = self.0.lock();
         if refusals.pruned_at.is_none_or(|pruned_at| at.since(pruned_at) > LISTED_WITHOUT_SESSION) {
-            refusals.attempts.retain(|_, attempt| at.since(attempt.at) < REMEMBERED);
+            refusals.attempts.retain(|_, attempt| at.since(attempt.at) < REFUSAL_RETENTION);
             refusals.pruned_at = Some(at);
         }
         let key = (open.agent.clone(), open.machine.clone());
@@ -97,7 +97,7 @@ impl RefusedAgents {
         }
         let host = open.workers.iter().find_map(|row| row.labels.get("host")).unwrap_or(&open.agent.0).clone();
         let address = ExecutionEndpoint::parse(&open.endpoint).map(|endpoint| endpoint.address).unwrap_or_default();
-        let attempt = Attempt { agent: open.agent.clone(), host, address, session, workers, since, at };
+        let attempt = RefusedSessionAttempt { agent: open.agent.clone(), host, address, session, workers, since, at };
         refusals.attempts.insert(key, Arc::new(attempt));
     }
 

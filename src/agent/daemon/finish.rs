@@ -3,7 +3,7 @@
 //!
 //! The agent asks the registry to retire the workers. Idle workers are retired immediately, and leased ones after their
 //! job and its cleanup. No new jobs arrive, and the last ones leave nothing behind. The retirement has the reason
-//! `DEPARTED`, which lasts only until the agent registers the worker again. Below feature level 4 it is permanent.
+//! `DEPARTED_REASON`, which lasts only until the agent registers the worker again. Below feature level 4 it is permanent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::worker::session::SessionStatus;
 use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
 
 /// The reason for the retirement of a worker that its agent gave up.
-pub(super) const DEPARTED: &str = "DEPARTED";
+pub(super) const DEPARTED_REASON: &str = "DEPARTED";
 
 mod limits {
     use std::time::Duration;
@@ -144,7 +144,7 @@ impl Agent {
             let state_dir = Arc::clone(&self.workers.context().folder);
             let name = name.clone();
             let mut record = record.clone();
-            record.facts.retired = Some(DEPARTED.to_owned());
+            record.facts.retired = Some(DEPARTED_REASON.to_owned());
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || state_dir.save_worker(&name, &record)).await {
                 tracing::warn!(worker, %error, "cannot write the worker's record");
             }

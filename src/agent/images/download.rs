@@ -1,7 +1,7 @@
 //! The *downloader*: the helper process that talks to an image's registry.
 //!
-//! The agent controls the downloader through a socket that serves as standard input. It sends a [`Setup`] followed by
-//! [`Request`]s, and receives [`Reply`]s. Each message is one line of JSON. The downloader writes layers to standard
+//! The agent controls the downloader through a socket that serves as standard input. It sends a [`DownloaderSetup`] followed by
+//! [`Request`]s, and receives [`DownloaderReply`]s. Each message is one line of JSON. The downloader writes layers to standard
 //! output, where the unpacker reads them. It runs under the first user ID of the worker's fresh roots, so that the
 //! host's firewall rules for jobs apply to it.
 
@@ -35,7 +35,7 @@ mod limits {
 
 /// The first message to the downloader. It has no `Debug`, because it holds a password.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Setup {
+pub(super) struct DownloaderSetup {
     pub(super) cgroup: PathBuf,
     pub(super) uid: u32,
     pub(super) registry: String,
@@ -60,7 +60,7 @@ pub(super) enum Request {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Reply {
+pub(super) enum DownloaderReply {
     Checked {
         digest: String,
         challenge: Option<Challenge>,
@@ -76,17 +76,18 @@ pub(super) enum Reply {
 pub(crate) fn downloader_main() -> ExitCode {
     let Ok(socket) = io::stdin().as_fd().try_clone_to_owned().map(File::from) else { return ExitCode::FAILURE };
     let Err(error) = serve(&socket) else { return ExitCode::SUCCESS };
-    let _ = send_reply(&socket, &Reply::Failed(error));
+    let _ = send_reply(&socket, &DownloaderReply::Failed(error));
     ExitCode::FAILURE
 }
 
-fn send_reply(mut socket: &File, reply: &Reply) -> io::Result<()> {
+fn send_reply(mut socket: &File, reply: &DownloaderReply) -> io::Result<()> {
     socket.write_all(&[serde_json::to_vec(reply)?, b"\n".to_vec()].concat())
 }
 
 fn serve(socket: &File) -> Result<(), PullError> {
     let mut lines = BufReader::new(socket).lines();
-    let setup: Setup = serde_json::from_str(&lines.next().transpose()?.unwrap_or_default()).map_err(io::Error::from)?;
+    let setup: DownloaderSetup =
+        serde_json::from_str(&lines.next().transpose()?.unwrap_or_default()).map_err(io::Error::from)?;
     Cgroup::at(setup.cgroup.clone()).enter()?;
     super::limit_memory(limits::MEMORY_BYTES)?;
     // Load the trusted certificates first, since only root may be able to read them. No other thread exists yet.
@@ -103,7 +104,7 @@ fn serve(socket: &File) -> Result<(), PullError> {
         let write = |chunk: &[u8], received| {
             if reported_at.elapsed() > limits::PROGRESS_INTERVAL {
                 reported_at = Instant::now();
-                send_reply(socket, &Reply::Progress(received))?;
+                send_reply(socket, &DownloaderReply::Progress(received))?;
             }
             output.write_all(chunk)
         };
@@ -119,15 +120,15 @@ pub(super) async fn execute(
     request: &Request,
     fallback_policy: RetryPolicy,
     write: impl FnMut(&[u8], u64) -> io::Result<()>,
-) -> Result<Reply, PullError> {
+) -> Result<DownloaderReply, PullError> {
     match request {
         Request::Check { has_fallback, challenge } => {
             repository.registry.challenge.clone_from(challenge);
             let digest = repository.current_digest(has_fallback.then_some(fallback_policy)).await?;
-            Ok(Reply::Checked { digest, challenge: repository.registry.challenge.clone() })
+            Ok(DownloaderReply::Checked { digest, challenge: repository.registry.challenge.clone() })
         }
-        Request::Resolve { digest } => repository.resolve(digest.clone()).await.map(Reply::Resolved),
-        Request::Confirm(blob) => repository.confirm(blob).await.map(|()| Reply::Done),
-        Request::Download(blob) => repository.download(blob, write).await.map(|()| Reply::Done),
+        Request::Resolve { digest } => repository.resolve(digest.clone()).await.map(DownloaderReply::Resolved),
+        Request::Confirm(blob) => repository.confirm(blob).await.map(|()| DownloaderReply::Done),
+        Request::Download(blob) => repository.download(blob, write).await.map(|()| DownloaderReply::Done),
     }
 }

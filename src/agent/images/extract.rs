@@ -50,14 +50,14 @@ pub(super) struct ExtractLimits {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Extracted {
+pub(super) struct ExtractedLayer {
     /// The size of the unpacked layer.
     pub(super) bytes: u64,
     pub(super) warning: Option<String>,
 }
 
 /// Applies a layer, which may be compressed with gzip or zstd.
-pub(super) fn apply_layer(blob: File, limits: ExtractLimits) -> Result<Extracted, PullError> {
+pub(super) fn apply_layer(blob: File, limits: ExtractLimits) -> Result<ExtractedLayer, PullError> {
     let mut blob = blob.take(limits.blob_bytes);
     // Media types are often wrong about the compression, so go by the contents.
     let mut magic = Vec::new();
@@ -79,9 +79,9 @@ pub(super) fn apply_layer(blob: File, limits: ExtractLimits) -> Result<Extracted
 }
 
 /// Supplies the zeros that some tools, such as `umoci insert`, omit at the end of an archive, and notes that it did.
-struct Padding<'a>(&'a Cell<bool>);
+struct ArchivePadding<'a>(&'a Cell<bool>);
 
-impl Read for Padding<'_> {
+impl Read for ArchivePadding<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.set(true);
         io::repeat(0).read(buffer)
@@ -90,7 +90,7 @@ impl Read for Padding<'_> {
 
 struct Extractor {
     limits: ExtractLimits,
-    result: Extracted,
+    result: ExtractedLayer,
     /// The number of bytes written since the free disk space was last checked.
     unchecked_bytes: u64,
     /// Hashes of the paths of this layer's entries and their parents, which its own whiteouts must spare.
@@ -106,7 +106,7 @@ impl Extractor {
     fn new(limits: ExtractLimits) -> Self {
         Self {
             limits,
-            result: Extracted::default(),
+            result: ExtractedLayer::default(),
             unchecked_bytes: DISK_CHECK_BYTES,
             own_paths: HashSet::new(),
             hasher: RandomState::new(),
@@ -115,9 +115,9 @@ impl Extractor {
         }
     }
 
-    fn apply_archive(mut self, archive: impl Read) -> Result<Extracted, PullError> {
+    fn apply_archive(mut self, archive: impl Read) -> Result<ExtractedLayer, PullError> {
         let is_past_end = Cell::new(false);
-        let mut archive = tar::Archive::new(archive.chain(Padding(&is_past_end).take(MAX_PADDING_BYTES)));
+        let mut archive = tar::Archive::new(archive.chain(ArchivePadding(&is_past_end).take(MAX_PADDING_BYTES)));
         let malformed = |_| Invalid.because("a layer is not a valid tar archive");
         for entry in archive.entries().map_err(malformed)? {
             let mut entry = entry.map_err(malformed)?;

@@ -15,7 +15,7 @@ use remuda_wire::image::ImageName;
 
 use super::PullError;
 use super::PullErrorKind::{Failed, Unavailable};
-use super::download::{Reply, Request};
+use super::download::{DownloaderReply, Request};
 use super::manifest::ResolvedImage;
 use super::registry::Challenge;
 
@@ -33,7 +33,7 @@ mod limits {
 /// A way to reach the downloader of a pull.
 pub(super) trait AskDownloader {
     /// Sends a request to the downloader, and returns its final reply.
-    fn ask(&mut self, request: &Request) -> impl Future<Output = Result<Reply, PullError>> + Send;
+    fn ask(&mut self, request: &Request) -> impl Future<Output = Result<DownloaderReply, PullError>> + Send;
 }
 
 /// Identifies a registry, an image's name and a login, without revealing the password.
@@ -48,7 +48,7 @@ impl LookupKey {
 
 /// A registry's last response for one name and login.
 #[derive(Clone)]
-struct Lookup {
+struct CachedTagLookup {
     name: ImageName,
     asked_at: Instant,
     digest: String,
@@ -60,9 +60,9 @@ struct Lookup {
 
 /// The last responses of all registries.
 #[derive(Default)]
-pub(super) struct Lookups(Mutex<HashMap<LookupKey, Lookup>>);
+pub(super) struct TagLookupCache(Mutex<HashMap<LookupKey, CachedTagLookup>>);
 
-impl Lookups {
+impl TagLookupCache {
     /// Returns the image that a name refers to. If that is a remembered one because the registry is unavailable, also
     /// returns the registry's error.
     pub(super) async fn resolve(
@@ -72,7 +72,7 @@ impl Lookups {
         downloader: &mut impl AskDownloader,
     ) -> Result<(ResolvedImage, Option<PullError>), PullError> {
         let last = self.usable(key);
-        if let Some(Lookup { asked_at, image: Some(image), .. }) = &last
+        if let Some(CachedTagLookup { asked_at, image: Some(image), .. }) = &last
             && name.digest().is_some()
             && asked_at.elapsed() < limits::ACCESS_RECHECK_INTERVAL
         {
@@ -82,7 +82,7 @@ impl Lookups {
         let has_fallback = last.as_ref().is_some_and(|last| last.image.is_some());
         let request = Request::Check { has_fallback, challenge: last.as_ref().and_then(|last| last.challenge.clone()) };
         let (digest, challenge) = match downloader.ask(&request).await {
-            Ok(Reply::Checked { digest, challenge }) => (digest, challenge),
+            Ok(DownloaderReply::Checked { digest, challenge }) => (digest, challenge),
             Ok(reply) => return Err(unexpected_reply_error(&reply)),
             Err(error) => {
                 self.update(key, |last| {
@@ -97,13 +97,13 @@ impl Lookups {
         let image = last.and_then(|last| last.image).filter(|image| image.digest == digest);
         self.insert(
             key,
-            Lookup { name: name.clone(), asked_at, digest: digest.clone(), image: image.clone(), challenge },
+            CachedTagLookup { name: name.clone(), asked_at, digest: digest.clone(), image: image.clone(), challenge },
         );
         if let Some(image) = image {
             return Ok((image, None));
         }
         let image = match downloader.ask(&Request::Resolve { digest }).await? {
-            Reply::Resolved(image) => image,
+            DownloaderReply::Resolved(image) => image,
             reply => return Err(unexpected_reply_error(&reply)),
         };
         self.update(key, |last| {
@@ -124,20 +124,20 @@ impl Lookups {
         newest(&self.0.lock(), name).map(|lookup| lookup.digest.clone())
     }
 
-    fn usable(&self, key: LookupKey) -> Option<Lookup> {
+    fn usable(&self, key: LookupKey) -> Option<CachedTagLookup> {
         let lookups = self.0.lock();
         let lookup = lookups.get(&key).filter(|lookup| lookup.asked_at.elapsed() < limits::MAX_RESPONSE_AGE)?;
         (newest(&lookups, &lookup.name)?.digest == lookup.digest).then(|| lookup.clone())
     }
 
-    fn update(&self, key: LookupKey, change: impl FnOnce(&mut Lookup)) {
+    fn update(&self, key: LookupKey, change: impl FnOnce(&mut CachedTagLookup)) {
         if let Some(lookup) = self.0.lock().get_mut(&key) {
             change(lookup);
         }
     }
 
     /// Remembers a response, unless that of a later request has overtaken it.
-    fn insert(&self, key: LookupKey, lookup: Lookup) {
+    fn insert(&self, key: LookupKey, lookup: CachedTagLookup) {
         let mut lookups = self.0.lock();
         if lookups.get(&key).is_none_or(|known| known.asked_at <= lookup.asked_at) {
             lookups.insert(key, lookup);
@@ -150,10 +150,10 @@ impl Lookups {
     }
 }
 
-fn newest<'a>(lookups: &'a HashMap<LookupKey, Lookup>, name: &ImageName) -> Option<&'a Lookup> {
+fn newest<'a>(lookups: &'a HashMap<LookupKey, CachedTagLookup>, name: &ImageName) -> Option<&'a CachedTagLookup> {
     lookups.values().filter(|lookup| lookup.name == *name).max_by_key(|lookup| lookup.asked_at)
 }
 
-fn unexpected_reply_error(reply: &Reply) -> PullError {
+fn unexpected_reply_error(reply: &DownloaderReply) -> PullError {
     Failed.because(format_args!("the downloader replied with {reply:?}"))
 }

@@ -24,9 +24,9 @@ use tokio::sync::{Notify, watch};
 
 use super::PullError;
 use super::PullErrorKind::{AccessDenied, DiskFull, Failed, Invalid, NotFound, TooLarge};
-use super::download::{DOWNLOADER_ARGUMENT, Reply, Request, Setup};
-use super::extract::{ExtractLimits, Extracted};
-use super::lookups::{AskDownloader, LookupKey, Lookups};
+use super::download::{DOWNLOADER_ARGUMENT, DownloaderReply, DownloaderSetup, Request};
+use super::extract::{ExtractLimits, ExtractedLayer};
+use super::lookups::{AskDownloader, LookupKey, TagLookupCache};
 use super::manifest::{Blob, ResolvedImage};
 use super::store::{self, Layer};
 use super::unpack::{self, UnpackResult, UnpackSpec};
@@ -68,7 +68,7 @@ pub(crate) struct PullProgress {
 
 /// Pulls images for all of an agent's workers.
 pub(crate) struct ImagePuller {
-    lookups: Lookups,
+    lookups: TagLookupCache,
     /// Each pool's minimums of free disk space, in the form of [`limits::DEFAULT_MIN_FREE`].
     min_free: Mutex<HashMap<String, [u64; 3]>>,
     /// A signal that wakes the background task that syncs new layers and deletes evicted ones.
@@ -77,7 +77,7 @@ pub(crate) struct ImagePuller {
 
 impl ImagePuller {
     pub(crate) fn new(maintenance: &Arc<Notify>) -> Self {
-        Self { lookups: Lookups::default(), min_free: Mutex::default(), maintenance: Arc::clone(maintenance) }
+        Self { lookups: TagLookupCache::default(), min_free: Mutex::default(), maintenance: Arc::clone(maintenance) }
     }
 
     /// Notes how much disk space a pool's health check requires. Pulls leave twice as much free.
@@ -94,7 +94,7 @@ impl ImagePuller {
         login: Option<RegistryLogin>,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
-        if let Some(mut mirror) = Source::mirror(lease.roots().host(), name) {
+        if let Some(mut mirror) = PullSource::mirror(lease.roots().host(), name) {
             mirror.read_mirror_login(lease.roots().host()).await?;
             // The caller's login is meant for Docker Hub itself, where it is only used for images that the mirror does
             // not offer.
@@ -103,7 +103,7 @@ impl ImagePuller {
                 pulled => return pulled,
             }
         }
-        self.pull_from(Source::origin(name, login), lease, name, progress).await
+        self.pull_from(PullSource::origin(name, login), lease, name, progress).await
     }
 
     /// Returns the digest that a registry last reported for this name, even if that image could not be pulled.
@@ -120,7 +120,7 @@ impl ImagePuller {
         login: Option<&RegistryLogin>,
     ) -> Option<Image> {
         let host = lease.roots().host();
-        let mut sources = Source::mirror(host, name).into_iter().chain([Source::origin(name, login.cloned())]);
+        let mut sources = PullSource::mirror(host, name).into_iter().chain([PullSource::origin(name, login.cloned())]);
         let (resolved, source) = sources.find_map(|source| Some((self.lookups.last_image(source.key)?, source)))?;
         let (layers, image) = locate_in_store(host, &source.registry, name, &resolved).ok()?;
         let directory = create_pull_directory(lease).ok()?;
@@ -134,13 +134,13 @@ impl ImagePuller {
 
     async fn pull_from(
         &self,
-        Source { registry, repository, login, key }: Source,
+        PullSource { registry, repository, login, key }: PullSource,
         lease: &LeasePaths,
         name: &ImageName,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
         let cgroup = lease.group().ok_or_else(|| io::Error::other("no cgroup"))?.child(PULL_DIRECTORY);
-        let setup = Setup {
+        let setup = DownloaderSetup {
             cgroup: cgroup.path().to_owned(),
             uid: lease.roots().claim_fresh_root_uid_range()?,
             registry,
@@ -193,14 +193,14 @@ impl ImagePuller {
 }
 
 /// A repository from which an image can be pulled, and the login for it.
-struct Source {
+struct PullSource {
     registry: String,
     repository: String,
     login: Option<(String, String)>,
     key: LookupKey,
 }
 
-impl Source {
+impl PullSource {
     /// Returns the repository that the image's name gives.
     fn origin(name: &ImageName, login: Option<RegistryLogin>) -> Self {
         let login = login.map(|login| (login.username, login.password));
@@ -263,7 +263,7 @@ struct Pull<'a> {
     lease: &'a LeasePaths,
     directory: PathBuf,
     cgroup: Cgroup,
-    setup: Setup,
+    setup: DownloaderSetup,
     /// The downloader, which is started when it is first needed.
     downloader: Option<Downloader>,
     progress: &'a watch::Sender<PullProgress>,
@@ -350,7 +350,7 @@ impl Pull<'_> {
         };
         let staging = self.directory.join(uuid::Uuid::new_v4().simple().to_string());
         let inserted =
-            self.download_and_unpack(blob, &spec, &staging).await.and_then(|Extracted { bytes, warning }| {
+            self.download_and_unpack(blob, &spec, &staging).await.and_then(|ExtractedLayer { bytes, warning }| {
                 self.progress.send_modify(|progress| progress.warning = progress.warning.take().or(warning));
                 let holder = (self.directory.as_path(), self.lease.roots());
                 layer.insert(&staging.join(unpack::LAYER_DIRECTORY), bytes, parents.last(), holder)?;
@@ -368,7 +368,7 @@ impl Pull<'_> {
         blob: &Blob,
         spec: &UnpackSpec,
         staging: &Path,
-    ) -> Result<Extracted, PullError> {
+    ) -> Result<ExtractedLayer, PullError> {
         DirBuilder::new().mode(0o700).create(staging)?;
         fs::create_dir(staging.join(unpack::LAYER_DIRECTORY))?;
         record::write_unsynced(&staging.join(unpack::SPEC_FILE), spec)?;
@@ -415,7 +415,7 @@ impl Pull<'_> {
 
 impl AskDownloader for Pull<'_> {
     /// Sends a request to the downloader and returns its final reply, publishing its progress in the meantime.
-    async fn ask(&mut self, request: &Request) -> Result<Reply, PullError> {
+    async fn ask(&mut self, request: &Request) -> Result<DownloaderReply, PullError> {
         let progress = self.progress;
         let before = progress.borrow().downloaded_bytes;
         let downloader = self.downloader().await?;
@@ -425,8 +425,8 @@ impl AskDownloader for Pull<'_> {
             let mut line = String::new();
             let _ = downloader.socket.read_line(&mut line).await;
             match serde_json::from_str(&line) {
-                Ok(Reply::Progress(bytes)) => progress.send_modify(|it| it.downloaded_bytes = before + bytes),
-                Ok(Reply::Failed(error)) => return Err(error),
+                Ok(DownloaderReply::Progress(bytes)) => progress.send_modify(|it| it.downloaded_bytes = before + bytes),
+                Ok(DownloaderReply::Failed(error)) => return Err(error),
                 Ok(reply) => return Ok(reply),
                 Err(_) => return Err(Failed.because("the downloader was killed or ran out of memory on a response")),
             }
@@ -443,7 +443,7 @@ struct Downloader {
 }
 
 impl Downloader {
-    async fn start(setup: &Setup, lease: &LeasePaths) -> io::Result<Self> {
+    async fn start(setup: &DownloaderSetup, lease: &LeasePaths) -> io::Result<Self> {
         let (socket, theirs) = std::os::unix::net::UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         let (output, writer) = io::pipe()?;

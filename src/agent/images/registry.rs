@@ -26,7 +26,7 @@ use super::PullError;
 use super::PullErrorKind::Failed;
 pub(super) use challenge::Challenge;
 pub(super) use failure::Failure;
-use failure::Peer;
+use failure::RequestTarget;
 pub(super) use retry::{Backoff, RetryPolicy};
 
 /// The host that serves the images of [`DOCKER_HUB`].
@@ -127,7 +127,7 @@ impl Registry {
                 None => request,
             };
             let (response, peer) =
-                self.follow_redirects((&method, &url), headers, authorize, Peer::Registry, timeout).await?;
+                self.follow_redirects((&method, &url), headers, authorize, RequestTarget::Registry, timeout).await?;
             if response.status().is_success() {
                 return Ok(response);
             }
@@ -145,7 +145,7 @@ impl Registry {
     async fn challenge_for(
         &mut self,
         response: &Response,
-        peer: &Peer,
+        peer: &RequestTarget,
         timeout: Duration,
     ) -> Result<Option<Challenge>, Failure> {
         if failure::is_temporary(response.status()) {
@@ -160,8 +160,9 @@ impl Registry {
         }
         // Some registries send their challenge only here, and respond to other anonymous requests with 403 or 404.
         let request = (&Method::GET, &self.api);
-        let (response, peer) =
-            self.follow_redirects(request, &HeaderMap::new(), |request| request, Peer::Registry, timeout).await?;
+        let (response, peer) = self
+            .follow_redirects(request, &HeaderMap::new(), |request| request, RequestTarget::Registry, timeout)
+            .await?;
         if failure::is_temporary(response.status()) {
             return Err(Failure::from_response(response, &peer, timeout).await);
         }
@@ -170,8 +171,8 @@ impl Registry {
     }
 
     /// Returns the challenge in a response, if it comes from the registry itself and this client can answer it.
-    fn challenge_in(&self, response: &Response, peer: &Peer) -> Option<Challenge> {
-        let is_challenge = response.status() == StatusCode::UNAUTHORIZED && *peer == Peer::Registry;
+    fn challenge_in(&self, response: &Response, peer: &RequestTarget) -> Option<Challenge> {
+        let is_challenge = response.status() == StatusCode::UNAUTHORIZED && *peer == RequestTarget::Registry;
         let challenge = is_challenge.then(|| Challenge::parse(response.headers(), &self.scope()))??;
         (challenge != Challenge::Basic || self.login.is_some()).then_some(challenge)
     }
@@ -224,8 +225,9 @@ impl Registry {
             Some((username, password)) => request.basic_auth(username, Some(password)),
             None => request,
         };
-        let (response, peer) =
-            self.follow_redirects((&method, &url), &HeaderMap::new(), authorize, Peer::TokenService, timeout).await?;
+        let (response, peer) = self
+            .follow_redirects((&method, &url), &HeaderMap::new(), authorize, RequestTarget::TokenService, timeout)
+            .await?;
         if !response.status().is_success() {
             return Err(Failure { status: None, ..Failure::from_response(response, &peer, timeout).await });
         }
@@ -256,16 +258,16 @@ impl Registry {
         (method, first_url): (&Method, &Url),
         headers: &HeaderMap,
         authorize: impl Fn(RequestBuilder) -> RequestBuilder,
-        peer: Peer,
+        peer: RequestTarget,
         timeout: Duration,
-    ) -> Result<(Response, Peer), Failure> {
+    ) -> Result<(Response, RequestTarget), Failure> {
         let mut url = first_url.clone();
         for _ in 0..=limits::MAX_REDIRECTS {
             let client = if self.is_local() && url.scheme() == "http" { &self.direct_client } else { &self.client };
             let request = client.request(method.clone(), url.clone()).headers(headers.clone());
             let (request, peer) = match url.origin() == first_url.origin() {
                 true => (authorize(request), peer.clone()),
-                false => (request, Peer::RedirectTarget(url.host_str().unwrap_or_default().to_owned())),
+                false => (request, RequestTarget::RedirectTarget(url.host_str().unwrap_or_default().to_owned())),
             };
             let response = tokio::time::timeout(timeout, request.send()).await;
             let response = response.map_err(|_| Failure::silent(&peer, timeout))?;
@@ -301,7 +303,7 @@ pub(super) async fn read_body(mut response: Response, timeout: Duration) -> Resu
         }
         Ok(body)
     };
-    tokio::time::timeout(timeout, read).await.map_err(|_| Failure::silent(&Peer::Registry, timeout))?
+    tokio::time::timeout(timeout, read).await.map_err(|_| Failure::silent(&RequestTarget::Registry, timeout))?
 }
 
 #[cfg(test)]

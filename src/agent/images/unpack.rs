@@ -20,7 +20,7 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space}
 use serde::{Deserialize, Serialize};
 
 use super::PullError;
-use super::extract::{self, ExtractLimits, Extracted};
+use super::extract::{self, ExtractLimits, ExtractedLayer};
 use crate::os::cgroup::Cgroup;
 use crate::os::record;
 use crate::sandbox::root::{IMAGE_LAYER_FILES, Namespaces, RootSpec, become_root, mount_overlay};
@@ -49,7 +49,7 @@ pub(super) struct UnpackSpec {
 }
 
 /// The outcome that the unpacker writes to its standard output, as JSON.
-pub(super) type UnpackResult = Result<Extracted, PullError>;
+pub(super) type UnpackResult = Result<ExtractedLayer, PullError>;
 
 fn report(result: &UnpackResult) -> ExitCode {
     ExitCode::from(u8::from(serde_json::to_writer(io::stdout(), result).is_err()))

@@ -21,11 +21,11 @@ mod limits {
 pub(crate) struct StepEvidence {
     /// An optional sentence that is shown before the keywords.
     sentence: String,
-    observations: BTreeMap<String, Observation>,
+    observations: BTreeMap<String, ProcessObservation>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Observation {
+struct ProcessObservation {
     count: u64,
     examples: Vec<String>,
 }

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use super::order::{self, ORDER_STREAM, Switch};
+use super::order::{self, ORDER_STREAM, StreamSwitch};
 use super::spec::ExecutionSpec;
 use super::usage::Usage;
 use super::{Chunk, ExecutionState, Exit, HelperWork, Stream, execution_state, executions, spool, supervisor_record};
@@ -239,7 +239,7 @@ pub(crate) fn peek_in_order(execution: &LeasePaths, offsets: [u64; 2], max: usiz
 
 /// Returns the first segment of a command's switches (see `order`) that extends past `offsets`, and `true` if no later
 /// segment exists.
-fn next_switches(execution: &LeasePaths, offsets: [u64; 2]) -> io::Result<(Vec<Switch>, bool)> {
+fn next_switches(execution: &LeasePaths, offsets: [u64; 2]) -> io::Result<(Vec<StreamSwitch>, bool)> {
     let locations = stream_locations(execution, ORDER_STREAM);
     let mut next = (Vec::new(), true);
     // Search from the end, where a reader that follows the command is.

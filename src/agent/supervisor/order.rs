@@ -29,13 +29,13 @@ pub(super) const SEGMENT_BYTES: usize = SWITCH_BYTES << 14;
 const MAX_BYTES: u64 = 4 << 20;
 
 /// The lengths of standard output and standard error at a moment when the command changed from one to the other.
-pub(super) type Switch = [u64; 2];
+pub(super) type StreamSwitch = [u64; 2];
 
 /// Writes the switches of one command.
 #[derive(Debug)]
 pub(super) struct OrderWriter {
     spool: SpoolWriter,
-    lengths: Switch,
+    lengths: StreamSwitch,
     /// The stream that received the most recent output.
     current: Stream,
 }
@@ -57,7 +57,7 @@ impl OrderWriter {
 }
 
 /// Decodes the contents of a segment. An incomplete switch at its end is ignored.
-pub(super) fn decode_switches(segment: &[u8]) -> Vec<Switch> {
+pub(super) fn decode_switches(segment: &[u8]) -> Vec<StreamSwitch> {
     let (numbers, _) = segment.as_chunks();
     let (pairs, _) = numbers.as_chunks::<2>();
     pairs.iter().map(|pair| pair.map(u64::from_le_bytes)).collect()
@@ -67,7 +67,11 @@ pub(super) fn decode_switches(segment: &[u8]) -> Vec<Switch> {
 ///
 /// The result ends where the next piece would be outside the chunks. It also ends at the last of `switches`, unless
 /// `has_last_switch` says that the command has made no later one.
-pub(super) fn interleave(chunks: &[Chunk; 2], switches: &[Switch], has_last_switch: bool) -> Vec<(Stream, Chunk)> {
+pub(super) fn interleave(
+    chunks: &[Chunk; 2],
+    switches: &[StreamSwitch],
+    has_last_switch: bool,
+) -> Vec<(Stream, Chunk)> {
     let ends = chunks.each_ref().map(|chunk| chunk.offset + chunk.data.len() as u64);
     let mut offsets = chunks.each_ref().map(|chunk| chunk.offset);
     let mut pieces = Vec::new();

@@ -25,7 +25,7 @@ pub struct OutOfMemory {
 
 /// The place where a job's out-of-memory kills are counted.
 #[derive(Debug)]
-enum Source {
+enum OomKillSource {
     /// The worker's cgroup in the v1 memory hierarchy.
     CgroupV1(PathBuf),
     /// The job's cgroup, which has the v2 memory controller.
@@ -36,20 +36,20 @@ enum Source {
 
 /// The values of the kernel's counters. A counter that cannot be read is `None`.
 #[derive(Debug, Clone, Copy)]
-struct Counts {
+struct OomCounters {
     kills: Option<u64>,
     /// How often the job's own limit was the cause, as opposed to that of the host or of a container in the job.
     at_own_limit: Option<u64>,
 }
 
-impl Source {
-    fn counts(&self) -> Counts {
+impl OomKillSource {
+    fn counts(&self) -> OomCounters {
         let read = |file: &Path, key| oom::parse_counter(&kernel::read_text(file).ok()?, key);
         match self {
             Self::CgroupV1(group) => {
-                Counts { kills: read(&group.join("memory.oom_control"), "oom_kill"), at_own_limit: None }
+                OomCounters { kills: read(&group.join("memory.oom_control"), "oom_kill"), at_own_limit: None }
             }
-            Self::CgroupV2(group) => Counts {
+            Self::CgroupV2(group) => OomCounters {
                 kills: oom::cgroup_oom_kill_count(group),
                 // A fresh root repeats the limit on `init`, and the kernel counts the event where it is reached first.
                 at_own_limit: ["memory.events.local", "init/memory.events.local"]
@@ -57,7 +57,7 @@ impl Source {
                     .filter_map(|file| read(&group.join(file), "oom"))
                     .reduce(u64::saturating_add),
             },
-            Self::KernelLog(_) => Counts { kills: oom::host_oom_kill_count().ok().flatten(), at_own_limit: None },
+            Self::KernelLog(_) => OomCounters { kills: oom::host_oom_kill_count().ok().flatten(), at_own_limit: None },
         }
     }
 }
@@ -65,9 +65,9 @@ impl Source {
 /// Counts a job's out-of-memory kills from the moment of its creation.
 #[derive(Debug)]
 pub(super) struct OomWatch {
-    source: Source,
+    source: OomKillSource,
     limit_bytes: Option<u64>,
-    before: Counts,
+    before: OomCounters,
 }
 
 impl OomWatch {
@@ -78,9 +78,9 @@ impl OomWatch {
         let group = containment.root.as_ref().map(|root| &root.group).or(spec.group.as_ref());
         let v2 = group.map(|group| group.join("job")).filter(|job| job.join("memory.events").exists());
         let source = match (limit.and_then(|limit| limit.v1.clone()), v2) {
-            (Some(group), _) => Source::CgroupV1(group),
-            (None, Some(group)) => Source::CgroupV2(group),
-            (None, None) => Source::KernelLog([
+            (Some(group), _) => OomKillSource::CgroupV1(group),
+            (None, Some(group)) => OomKillSource::CgroupV2(group),
+            (None, None) => OomKillSource::KernelLog([
                 containment.uid.map_or(0..0, |uid| uid..uid + 1),
                 containment.root.as_ref().map_or(0..0, |root| root.spec.ids..root.spec.ids + MAPPED_UID_COUNT),
             ]),
@@ -88,7 +88,7 @@ impl OomWatch {
         Self::with_source(source, limit.map(|limit| limit.bytes))
     }
 
-    fn with_source(source: Source, limit_bytes: Option<u64>) -> Self {
+    fn with_source(source: OomKillSource, limit_bytes: Option<u64>) -> Self {
         Self { before: source.counts(), source, limit_bytes }
     }
 
@@ -98,7 +98,7 @@ impl OomWatch {
         // The v1 cgroup does not exist before the worker's first job.
         let before = self.before.kills.unwrap_or(0);
         let mut kills = now.kills?.saturating_sub(before);
-        if let (Source::KernelLog(users), 1..) = (&self.source, kills) {
+        if let (OomKillSource::KernelLog(users), 1..) = (&self.source, kills) {
             let killed_users = oom::users_killed_since(before).ok()?;
             kills = killed_users.iter().filter(|uid| users.iter().any(|range| range.contains(uid))).count() as u64;
         }
@@ -120,14 +120,14 @@ mod tests {
             std::fs::write(group.path().join("memory.events.local"), events(at_own_limit)).unwrap();
         };
         count(2, 1);
-        let watch = OomWatch::with_source(Source::CgroupV2(group.path().to_owned()), Some(200));
+        let watch = OomWatch::with_source(OomKillSource::CgroupV2(group.path().to_owned()), Some(200));
         assert_eq!(watch.kills(), None, "these were killed during an earlier command");
         count(3, 1);
         assert_eq!(watch.kills(), Some(OutOfMemory { kills: 1, limit_bytes: None }));
         count(4, 2);
         assert_eq!(watch.kills(), Some(OutOfMemory { kills: 2, limit_bytes: Some(200) }));
 
-        let watch = OomWatch::with_source(Source::CgroupV2(group.path().to_owned()), Some(200));
+        let watch = OomWatch::with_source(OomKillSource::CgroupV2(group.path().to_owned()), Some(200));
         count(5, 2);
         std::fs::create_dir(group.path().join("init")).unwrap();
         std::fs::write(group.path().join("init/memory.events.local"), "oom 1\n").unwrap();

@@ -37,7 +37,7 @@ use refs::Refs;
 pub(super) use store::Store;
 
 /// The directories that git and other tools expect in a repository, even if they are empty.
-const DIRECTORIES: [&str; 5] = ["hooks", "objects/info", "objects/pack", "refs/heads", "refs/tags"];
+const EXPECTED_GIT_DIRECTORIES: [&str; 5] = ["hooks", "objects/info", "objects/pack", "refs/heads", "refs/tags"];
 
 /// Adds the `.git` of one repository to an upload. `prefix` is the path of its work tree in the project, which is empty
 /// or ends in `/`. Returns the store that holds the new files.
@@ -66,7 +66,7 @@ pub(super) fn add_repository(source: &mut Source, prefix: &[u8], cache: Option<&
     if let Ok(attributes) = std::fs::read(common_directory.join("info/attributes")) {
         store.add_text("info/attributes", &attributes)?;
     }
-    DIRECTORIES.into_iter().for_each(|name| store.add_directory(name));
+    EXPECTED_GIT_DIRECTORIES.into_iter().for_each(|name| store.add_directory(name));
 
     let directory = [prefix, b".git"].concat();
     let files = store.finish().into_iter();

@@ -39,7 +39,7 @@ const ORIGIN_MISMATCH_MESSAGE: &str = "the origin of the page does not match the
                           Host that the browser sent: in nginx, `proxy_set_header Host $http_host`";
 
 /// The HTTP status and message of a rejected request.
-type Rejection = (StatusCode, &'static str);
+type RequestRejection = (StatusCode, &'static str);
 
 /// Middleware that rejects requests with an unknown host or a foreign origin, and adds the security headers.
 pub(super) async fn check(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
@@ -92,7 +92,7 @@ pub(super) fn is_https_page(headers: &HeaderMap) -> bool {
 }
 
 /// Rejects requests whose `Host` is neither loopback nor one of this replica's names.
-fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Rejection> {
+fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), RequestRejection> {
     if is_loopback_host(headers) || names.contains(&request_host_name(headers)) {
         return Ok(());
     }
@@ -100,8 +100,9 @@ fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), Rejection> {
 }
 
 /// Rejects API requests that do not come from a console page.
-fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
-    const FOREIGN_ORIGIN_REJECTION: Rejection = (StatusCode::FORBIDDEN, "only the console's own pages may call this");
+fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), RequestRejection> {
+    const FOREIGN_ORIGIN_REJECTION: RequestRejection =
+        (StatusCode::FORBIDDEN, "only the console's own pages may call this");
     let site = header_text(headers, "sec-fetch-site");
     if site.is_some_and(|site| site != "same-origin") {
         return Err(FOREIGN_ORIGIN_REJECTION);

@@ -43,8 +43,8 @@ const QUEUED_RESPONSES: usize = 2;
 /// The interval at which the caller's account is checked again, so that removing it closes its connections.
 const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-type Requests = Streaming<RelayToAgentRequest>;
-type Responses = ReceiverStream<Result<RelayToAgentResponse, Status>>;
+type RelayRequests = Streaming<RelayToAgentRequest>;
+type RelayResponses = ReceiverStream<Result<RelayToAgentResponse, Status>>;
 type ResponseSender = mpsc::Sender<Result<RelayToAgentResponse, Status>>;
 
 /// The gRPC service that relays connections to agents.
@@ -54,9 +54,9 @@ pub struct RelayService {
 }
 
 impl v1::relay_service_server::RelayService for RelayService {
-    type RelayToAgentStream = Responses;
+    type RelayToAgentStream = RelayResponses;
 
-    method!(RelayService, relay_to_agent, Requests, Responses, |service, request| {
+    method!(RelayService, relay_to_agent, RelayRequests, RelayResponses, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         service.replica.respond(service.open(request.into_inner(), deadline).await)
     });
@@ -69,7 +69,7 @@ impl RelayService {
     }
 
     /// Authorizes the caller, connects to the agent and starts the task that relays the bytes.
-    async fn open(&self, mut requests: Requests, deadline: Instant) -> Result<Responses, Failure> {
+    async fn open(&self, mut requests: RelayRequests, deadline: Instant) -> Result<RelayResponses, Failure> {
         let replica = Arc::clone(&self.replica);
         let first = read_first_request(&mut requests, deadline).await?;
         let mut found = Violations::default();
@@ -102,7 +102,7 @@ impl RelayService {
 }
 
 /// Reads the message that names the job. A stream that ends without one is treated like an empty message.
-async fn read_first_request(requests: &mut Requests, deadline: Instant) -> Result<RelayToAgentRequest, Failure> {
+async fn read_first_request(requests: &mut RelayRequests, deadline: Instant) -> Result<RelayToAgentRequest, Failure> {
     match tokio::time::timeout_at(deadline.into(), requests.message()).await {
         Ok(Ok(first)) => Ok(first.unwrap_or_default()),
         Ok(Err(status)) => Err(transport_failure(&status).unwrap_or_else(|| Failure::deadline(false))),
@@ -141,7 +141,7 @@ async fn connect(replica: &Replica, worker: &WorkerId, job: &v1::Job, proof: Lea
 }
 
 /// Copies bytes in both directions until either side closes the connection or fails.
-async fn relay(first: Bytes, requests: Requests, socket: &mut TcpStream, responses: &ResponseSender) {
+async fn relay(first: Bytes, requests: RelayRequests, socket: &mut TcpStream, responses: &ResponseSender) {
     let (from_agent, to_agent) = socket.split();
     tokio::select! {
         () = copy_to_agent(first, requests, to_agent) => {}
@@ -149,7 +149,7 @@ async fn relay(first: Bytes, requests: Requests, socket: &mut TcpStream, respons
     }
 }
 
-async fn copy_to_agent(mut data: Bytes, mut requests: Requests, mut agent: WriteHalf<'_>) {
+async fn copy_to_agent(mut data: Bytes, mut requests: RelayRequests, mut agent: WriteHalf<'_>) {
     while agent.write_all(&data).await.is_ok()
         && let Ok(Some(request)) = requests.message().await
     {

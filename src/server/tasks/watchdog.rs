@@ -102,9 +102,9 @@ fn other_replicas_can_continue(node: &Node, runtime: &Handle) -> bool {
 /// The progress trackers of the components that the watchdog monitors.
 #[derive(Debug, Default)]
 struct StallDetector {
-    apply: Progress,
-    rows: Progress,
-    log: Progress,
+    apply: ProgressSample,
+    rows: ProgressSample,
+    log: ProgressSample,
 }
 
 impl StallDetector {
@@ -123,16 +123,16 @@ impl StallDetector {
 
 /// A progress counter's last value and the time at which it last advanced or was idle.
 #[derive(Debug, Default)]
-struct Progress {
+struct ProgressSample {
     done: u64,
     since: Option<Instant>,
 }
 
-impl Progress {
+impl ProgressSample {
     /// Returns how long `done` has been stuck below `wanted`.
     fn stalled_for(&mut self, done: u64, wanted: u64, now: Instant) -> Duration {
         if done >= wanted || done != self.done || self.since.is_none() {
-            *self = Progress { done, since: Some(now) };
+            *self = ProgressSample { done, since: Some(now) };
         }
         self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
@@ -142,7 +142,7 @@ impl Progress {
         match installing {
             None => self.stalled_for(done, wanted, now),
             Some(lasted) => {
-                *self = Progress { done, since: Some(now) };
+                *self = ProgressSample { done, since: Some(now) };
                 if lasted >= INSTALL_STALL_TIMEOUT { lasted } else { Duration::ZERO }
             }
         }
@@ -199,7 +199,7 @@ mod tests {
     fn stall_requires_pending_work_and_no_progress() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut progress = Progress::default();
+        let mut progress = ProgressSample::default();
         assert_eq!(progress.stalled_for(5, 5, start), Duration::ZERO);
         assert_eq!(progress.stalled_for(5, 5, after(60)), Duration::ZERO, "idle");
         assert_eq!(progress.stalled_for(5, 9, after(64)), Duration::from_secs(4));
@@ -211,7 +211,7 @@ mod tests {
     fn snapshot_installation_has_its_own_time_limit() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let mut progress = Progress::default();
+        let mut progress = ProgressSample::default();
         let mut is_stalled =
             |done, wanted, installing, now| progress.apply_stalled_for(done, wanted, installing, now) >= STALL_TIMEOUT;
         assert!(!is_stalled(5, 5, None, start));

@@ -19,14 +19,14 @@ const MAX_CODE_BYTES: usize = 40;
 
 /// The server to which a request is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Peer {
+pub(super) enum RequestTarget {
     Registry,
     TokenService,
     /// Another server, with this host name, to which one of the two has redirected the request.
     RedirectTarget(String),
 }
 
-impl fmt::Display for Peer {
+impl fmt::Display for RequestTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Registry => f.write_str("the registry"),
@@ -75,12 +75,12 @@ impl Failure {
         Self::temporary(format_args!("the download broke: {}", root_cause(error)))
     }
 
-    pub(super) fn silent(peer: &Peer, timeout: Duration) -> Self {
+    pub(super) fn silent(peer: &RequestTarget, timeout: Duration) -> Self {
         Self::temporary(format_args!("{peer} did not respond within {} seconds", timeout.as_secs()))
     }
 
     /// Describes a request that got no response. A mistake in the TLS setup is not worth another attempt.
-    pub(super) fn unreachable(peer: &Peer, error: reqwest::Error) -> Self {
+    pub(super) fn unreachable(peer: &RequestTarget, error: reqwest::Error) -> Self {
         let cause = root_cause(error);
         let advice = if cause.contains("InvalidContentType") {
             "it does not use TLS, and plain HTTP is only for a registry that is named localhost"
@@ -94,18 +94,18 @@ impl Failure {
     }
 
     /// Describes a response that is not a success.
-    pub(super) async fn from_response(response: Response, peer: &Peer, timeout: Duration) -> Self {
+    pub(super) async fn from_response(response: Response, peer: &RequestTarget, timeout: Duration) -> Self {
         let status = response.status();
         let retry_after = retry_after(response.headers());
         let code = super::read_body(response, timeout).await.ok().and_then(|body| error_code(&body));
         let code = code.map(|code| format!(" {code}")).unwrap_or_default();
-        let sender = if *peer == Peer::Registry { String::new() } else { format!(" from {peer}") };
+        let sender = if *peer == RequestTarget::Registry { String::new() } else { format!(" from {peer}") };
         let (kind, summary) = match status.as_u16() {
             // No login would help, since such a server never gets one. A firewall is the usual cause.
-            401 | 403 if matches!(peer, Peer::RedirectTarget(_)) => (Failed, "the download was refused"),
+            401 | 403 if matches!(peer, RequestTarget::RedirectTarget(_)) => (Failed, "the download was refused"),
             401 | 403 => (AccessDenied, "the registry denied access"),
             // This is how OAuth 2 rejects an identity token.
-            400 if *peer == Peer::TokenService => (AccessDenied, "the registry denied access"),
+            400 if *peer == RequestTarget::TokenService => (AccessDenied, "the registry denied access"),
             404 => (NotFound, "the registry has no such image"),
             429 => (Unavailable, "the registry's rate limit is exceeded"),
             _ if is_temporary(status) => (Unavailable, "the registry is failing"),

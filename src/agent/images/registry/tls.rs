@@ -14,19 +14,19 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 
 /// Returns the TLS settings for registries, which trust these certificates.
 pub(super) fn client_config(trusted: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
-    let verifier = Verifier::new(trusted);
+    let verifier = CertificateVerifier::new(trusted);
     let builder = ClientConfig::builder_with_provider(remuda_transport::provider());
     let builder = builder.with_safe_default_protocol_versions()?.dangerous();
     Ok(builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth())
 }
 
 #[derive(Debug)]
-struct Verifier {
+struct CertificateVerifier {
     trusted: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
+impl CertificateVerifier {
     fn new(trusted: Vec<CertificateDer<'static>>) -> Self {
         Self { trusted, algorithms: remuda_transport::provider().signature_verification_algorithms }
     }
@@ -41,7 +41,7 @@ fn check_validity_period(certificate: &[u8], now: UnixTime) -> Result<(), Certif
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -108,7 +108,7 @@ mod tests {
         for certificate in [&self_signed, &issued] {
             let accepts = |trusted: &rcgen::Certificate, host: &'static str, year: u64| {
                 let now = UnixTime::since_unix_epoch(Duration::from_hours((year - 1970) * 365 * 24));
-                let verifier = Verifier::new(vec![trusted.der().clone()]);
+                let verifier = CertificateVerifier::new(vec![trusted.der().clone()]);
                 verifier.verify_server_cert(certificate.der(), &[], &host.try_into().unwrap(), &[], now).is_ok()
             };
             assert!(accepts(&self_signed, "a.test", 2025));

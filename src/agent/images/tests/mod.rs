@@ -11,8 +11,8 @@ use std::time::Duration;
 use remuda_wire::image::ImageName;
 
 use super::PullError;
-use super::download::{self, Reply, Request};
-use super::lookups::{AskDownloader, LookupKey, Lookups};
+use super::download::{self, DownloaderReply, Request};
+use super::lookups::{AskDownloader, LookupKey, TagLookupCache};
 use super::registry::{Registry, RetryPolicy};
 use super::repository::Repository;
 use mock::{MockRegistry, REPOSITORY};
@@ -32,7 +32,7 @@ struct Downloader {
 }
 
 impl AskDownloader for Downloader {
-    async fn ask(&mut self, request: &Request) -> Result<Reply, PullError> {
+    async fn ask(&mut self, request: &Request) -> Result<DownloaderReply, PullError> {
         download::execute(&mut self.repository, request, self.fallback_policy, |_, _| Ok(())).await
     }
 }
@@ -49,7 +49,7 @@ enum Pulled {
 /// A host that pulls from its own mock registry, which starts with version 1 of the image.
 struct TestHost {
     registry: MockRegistry,
-    lookups: Lookups,
+    lookups: TagLookupCache,
     stored_layers: HashSet<String>,
     login: Option<(String, String)>,
     policy: RetryPolicy,
@@ -62,7 +62,7 @@ impl TestHost {
         registry.push(1);
         Self {
             registry,
-            lookups: Lookups::default(),
+            lookups: TagLookupCache::default(),
             stored_layers: HashSet::new(),
             login: Some(("ann".to_owned(), "secret".to_owned())),
             policy: POLICY,

@@ -16,9 +16,9 @@ use crate::invite;
 use crate::state::atomic_file;
 
 /// The mode of settings and certificates. The replica's user must be able to read them, whatever root's umask is.
-pub(super) const PUBLIC: u32 = 0o644;
+pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 /// The mode of keys and tokens.
-pub(super) const SECRET: u32 = 0o600;
+pub(super) const SECRET_FILE_MODE: u32 = 0o600;
 
 /// The directories for settings and data.
 pub(super) struct Layout {
@@ -58,7 +58,7 @@ impl Layout {
     pub(super) fn plan_ca(&self, ca: &str, source: &str) -> Result<Option<NewFile>, Failure> {
         let path = self.ca_path();
         match read_if_present(&path)? {
-            None => Ok(Some(NewFile { path, text: ca.to_owned(), mode: PUBLIC, owner: None })),
+            None => Ok(Some(NewFile { path, text: ca.to_owned(), mode: PUBLIC_FILE_MODE, owner: None })),
             Some(installed) if invite::is_same_ca(&installed, ca) => Ok(None),
             Some(_) => Err(Failure::File(format!(
                 "the {source} belongs to another cluster than this machine, whose CA is in {}. To move the machine, stop \

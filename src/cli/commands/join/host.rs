@@ -10,7 +10,7 @@ use remuda_client::{AccessToken, Error, Login, Outcome};
 use remuda_wire::reasons::{JOIN_SPENT, TOKEN_EXPIRED, TOKEN_UNKNOWN};
 use remuda_wire::v1::{Account, Role};
 
-use super::files::{Layout, NewFile, SECRET, read_if_present};
+use super::files::{Layout, NewFile, SECRET_FILE_MODE, read_if_present};
 use super::settings::{SettingsFile, toml_path};
 use super::{Plan, StartupCheck};
 use crate::args::JoinArgs;
@@ -18,7 +18,7 @@ use crate::error::Failure;
 use crate::invite;
 
 /// The commented settings file that the package installs.
-const TEMPLATE: &str = include_str!("../../../../packaging/etc/agent.toml");
+const SETTINGS_TEMPLATE: &str = include_str!("../../../../packaging/etc/agent.toml");
 /// The port on which the agent serves clients by default.
 const DEFAULT_PORT: u16 = 7500;
 /// How long to try to reach the invite's cluster. On a host's first boot, the network may not be up yet.
@@ -46,7 +46,7 @@ impl Enrollment {
 pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Result<Plan, Failure> {
     let mut files = Vec::from_iter(layout.plan_ca(invite.ca(), "invite")?);
     let settings_path = layout.settings_dir.join("agent.toml");
-    let settings = SettingsFile::read(settings_path.clone(), TEMPLATE, AgentConfig::load, |config| {
+    let settings = SettingsFile::read(settings_path.clone(), SETTINGS_TEMPLATE, AgentConfig::load, |config| {
         config.ca == Some(layout.ca_path()) && config.join_file == Some(token_path(layout))
     })?;
     let state_dir =
@@ -63,7 +63,7 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     };
     if !is_repeated {
         let text = format!("{}\n", invite.token().text());
-        files.push(NewFile { path: token_path(layout), text, mode: SECRET, owner: None });
+        files.push(NewFile { path: token_path(layout), text, mode: SECRET_FILE_MODE, owner: None });
     }
 
     let mut notes = Vec::new();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use remuda_server::config::ServerConfig;
 use remuda_transport::make;
 
-use super::files::{Layout, NewFile, PUBLIC, SECRET, User, read_if_present};
+use super::files::{Layout, NewFile, PUBLIC_FILE_MODE, SECRET_FILE_MODE, User, read_if_present};
 use super::settings::{SettingsFile, toml_path};
 use super::{Plan, StartupCheck};
 use crate::args::JoinArgs;
@@ -15,7 +15,7 @@ use crate::error::Failure;
 use crate::invite::{Bundle, MAX_CLIENT_PORT, ReplicaAddress};
 
 /// The commented settings file that the package installs.
-const TEMPLATE: &str = include_str!("../../../../packaging/etc/server.toml");
+const SETTINGS_TEMPLATE: &str = include_str!("../../../../packaging/etc/server.toml");
 /// The user as which the packaged service runs the replica.
 const SERVICE_USER: &str = "remuda";
 
@@ -30,7 +30,7 @@ pub(super) fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> Result<
     let address = &bundle.replicas[bundle.replica_id - 1];
     let mut files = Vec::from_iter(layout.plan_ca(&bundle.ca, "bundle")?);
     let settings_path = layout.settings_dir.join("server.toml");
-    let settings = SettingsFile::read(settings_path.clone(), TEMPLATE, ServerConfig::load, |config| {
+    let settings = SettingsFile::read(settings_path.clone(), SETTINGS_TEMPLATE, ServerConfig::load, |config| {
         config.tls.cert == Some(cert_path(layout)) && config.tls.key == Some(key_path(layout))
     })?;
     if let Some(current) = settings.current().filter(|current| current.replica_id != Some(bundle.replica_id as u64)) {
@@ -92,8 +92,8 @@ fn plan_certificate(
     owner: Option<User>,
     notes: &mut Vec<String>,
 ) -> Result<Vec<NewFile>, Failure> {
-    let key = NewFile { path: key_path(layout), text: bundle.key.clone(), mode: SECRET, owner };
-    let cert = NewFile { path: cert_path(layout), text: bundle.cert.clone(), mode: PUBLIC, owner: None };
+    let key = NewFile { path: key_path(layout), text: bundle.key.clone(), mode: SECRET_FILE_MODE, owner };
+    let cert = NewFile { path: cert_path(layout), text: bundle.cert.clone(), mode: PUBLIC_FILE_MODE, owner: None };
     if let (Some(installed_cert), Some(installed_key)) = (read_if_present(&cert.path)?, read_if_present(&key.path)?) {
         if installed_cert == cert.text && installed_key == key.text {
             return Ok(Vec::new());

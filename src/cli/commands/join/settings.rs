@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use remuda_daemon::settings::{ConfigError, Sources};
 
-use super::files::{NewFile, PUBLIC, read_if_present};
+use super::files::{NewFile, PUBLIC_FILE_MODE, read_if_present};
 use crate::error::Failure;
 use crate::invite::checksum;
 
@@ -88,7 +88,7 @@ impl<C: Clone> SettingsFile<C> {
         let text = format!("{}\n{body}", header_for(&body));
         let config = self.validate(&text)?;
         let is_changed = self.existing.as_ref().is_none_or(|(existing, _)| *existing != text);
-        Ok((config, is_changed.then(|| NewFile { path: self.path.clone(), text, mode: PUBLIC, owner: None })))
+        Ok((config, is_changed.then(|| NewFile { path: self.path.clone(), text, mode: PUBLIC_FILE_MODE, owner: None })))
     }
 
     /// Loads generated settings as the daemon will.

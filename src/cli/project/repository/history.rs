@@ -35,23 +35,23 @@ const CUT_COMMIT_COUNTS: [usize; 5] = [10_000, 1000, 100, 10, 0];
 const MAX_LAYERS: usize = 64;
 /// The number of recent commits that are kept out of the first, large layer, so that a rebase does not invalidate it.
 const RECENT_COMMITS: u32 = 20;
-/// The file in the store that holds the [`Record`].
+/// The file in the store that holds the [`PackRecord`].
 const RECORD_FILE: &str = "history.json";
 
 /// The packs of the previous run.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
-struct Record {
+struct PackRecord {
     /// The `shallow` file of the user's repository, and the size limit. If either changes, all packs are rebuilt.
     conditions: (String, u64),
     /// The commits whose parents are left out because of the size limit.
     cut: BTreeSet<String>,
-    layers: Vec<Layer>,
+    layers: Vec<PackLayer>,
     tags: Option<CachedPack>,
     staged: Option<CachedPack>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Layer {
+struct PackLayer {
     tips: BTreeSet<String>,
     pack: String,
 }
@@ -67,8 +67,8 @@ struct CachedPack {
 pub(super) struct History {
     /// Runs commands that see the history as the job will.
     pub(super) git: Git,
-    record: Record,
-    previous: Record,
+    record: PackRecord,
+    previous: PackRecord,
     is_partial: bool,
     object_id_bytes: usize,
 }
@@ -85,11 +85,11 @@ impl History {
         let limit = read_size_limit(git, config)?;
         let conditions = (fs::read_to_string(common_directory.join("shallow")).unwrap_or_default(), limit);
         let previous = fs::read(store.record_path(RECORD_FILE)).ok();
-        let previous: Record = previous.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+        let previous: PackRecord = previous.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         let record = if previous.conditions == conditions {
             previous.clone()
         } else {
-            Record { conditions, ..Record::default() }
+            PackRecord { conditions, ..PackRecord::default() }
         };
         // Git writes temporary packs into its object directory, so give it one that only borrows from the user's.
         let objects = common_directory.join("objects");
@@ -137,7 +137,7 @@ impl History {
             self.git.lines(&args, revisions(commits, tips).as_bytes()).ok().map(HashSet::<String>::from_iter)
         };
         let abandoned = list_abandoned(&packed);
-        let is_usable = |layer: &&Layer| {
+        let is_usable = |layer: &&PackLayer| {
             has_pack(store, &layer.pack)
                 && match &abandoned {
                     Some(abandoned) => !layer.tips.iter().any(|tip| abandoned.contains(tip)),
@@ -177,7 +177,7 @@ impl History {
             let boundary = listed.iter().filter_map(|line| line.strip_prefix('-')).map(str::to_owned);
             let cut: BTreeSet<_> = boundary.chain(tips.iter().filter(|tip| !listed.contains(tip)).cloned()).collect();
             if !cut.is_empty() {
-                self.record = Record { conditions: self.record.conditions.clone(), cut, ..Record::default() };
+                self.record = PackRecord { conditions: self.record.conditions.clone(), cut, ..PackRecord::default() };
                 self.apply_cut(uncut, store)?;
             }
         }
@@ -213,7 +213,7 @@ impl History {
             if !tips.is_empty()
                 && let Some(pack) = self.write_pack(&self.list_objects(&revisions(&tips, &packed))?, store)?
             {
-                self.record.layers.push(Layer { tips, pack });
+                self.record.layers.push(PackLayer { tips, pack });
             }
         }
         Ok(())

@@ -22,11 +22,11 @@ const WRITE_LOCK: &str = "write.lock";
 /// The file that each command locks, shared, until its upload has ended.
 const READ_LOCK: &str = "read.lock";
 /// The subdirectory for finished files.
-const FILES: &str = "files";
+const FILES_DIRECTORY: &str = "files";
 /// The subdirectory for files that are being built.
-const WORK: &str = "work";
+const WORK_DIRECTORY: &str = "work";
 /// A subdirectory that stays empty, and stands for each empty directory of the repository.
-const EMPTY: &str = "empty";
+const EMPTY_DIRECTORY: &str = "empty";
 
 /// An open store. Locking is best effort, because some file systems do not support it.
 pub(in crate::project) struct Store {
@@ -65,14 +65,14 @@ impl Store {
 
     fn open_directory(directory: PathBuf, scratch: Option<ScratchDir>) -> io::Result<Self> {
         let directory = std::path::absolute(directory)?;
-        for name in [FILES, EMPTY] {
+        for name in [FILES_DIRECTORY, EMPTY_DIRECTORY] {
             DirBuilder::new().recursive(true).mode(0o700).create(directory.join(name))?;
         }
         let write_lock = open_lock(&directory.join(WRITE_LOCK))?;
         let _ = write_lock.lock();
         write_lock.set_modified(SystemTime::now())?;
-        let _ = fs::remove_dir_all(directory.join(WORK));
-        fs::create_dir(directory.join(WORK))?;
+        let _ = fs::remove_dir_all(directory.join(WORK_DIRECTORY));
+        fs::create_dir(directory.join(WORK_DIRECTORY))?;
         let read_lock = open_lock(&directory.join(READ_LOCK))?;
         Ok(Self { directory, write_lock, read_lock, files: Vec::new(), _scratch: scratch })
     }
@@ -84,12 +84,12 @@ impl Store {
 
     /// Returns the location of a finished file.
     pub(super) fn path(&self, name: &str) -> PathBuf {
-        self.directory.join(FILES).join(name)
+        self.directory.join(FILES_DIRECTORY).join(name)
     }
 
     /// Returns a path at which a file can be built.
     pub(super) fn work_path(&self, name: &str) -> PathBuf {
-        self.directory.join(WORK).join(name)
+        self.directory.join(WORK_DIRECTORY).join(name)
     }
 
     /// Writes a file at a work path, and returns that path.
@@ -127,7 +127,7 @@ impl Store {
 
     /// Adds an empty directory to the job's repository.
     pub(super) fn add_directory(&mut self, path: &str) {
-        self.files.push((path.to_owned(), self.directory.join(EMPTY)));
+        self.files.push((path.to_owned(), self.directory.join(EMPTY_DIRECTORY)));
     }
 
     /// Returns the files of the job's repository, and lets other commands add files. The returned files exist for as
@@ -135,7 +135,7 @@ impl Store {
     pub(super) fn finish(&mut self) -> Vec<(String, PathBuf)> {
         if self.read_lock.try_lock().is_ok() {
             let used: HashSet<_> = self.files.iter().map(|(_, location)| location).collect();
-            for entry in fs::read_dir(self.directory.join(FILES)).into_iter().flatten().flatten() {
+            for entry in fs::read_dir(self.directory.join(FILES_DIRECTORY)).into_iter().flatten().flatten() {
                 if !used.contains(&entry.path()) {
                     let _ = fs::remove_file(entry.path());
                 }

@@ -50,14 +50,14 @@ pub(super) struct LeaderMonitor {
     /// The highest term so far.
     term: u64,
     /// `None` if this replica has not heard from a leader in `term`, or is the leader itself.
-    leader: Option<Observations>,
+    leader: Option<LeaderObservations>,
     latency: RecentMaximum,
     pauses_ignored_until: Instant,
 }
 
 /// What a follower has observed about the leader of one term.
 #[derive(Debug)]
-struct Observations {
+struct LeaderObservations {
     open_streams: usize,
     /// Whether the leader has responded since its last stream closed.
     has_responded: bool,
@@ -74,9 +74,9 @@ struct Observations {
     failed_probes: u32,
 }
 
-impl Observations {
-    fn new(now: Instant) -> Observations {
-        Observations {
+impl LeaderObservations {
+    fn new(now: Instant) -> LeaderObservations {
+        LeaderObservations {
             open_streams: 0,
             has_responded: false,
             first_heard_at: now,
@@ -100,7 +100,7 @@ impl LeaderMonitor {
     /// The leader of that term is treated as if its streams had just closed. Replicas that restart together thus find out that
     /// they have no leader without waiting for an election timeout.
     pub(super) fn new(timeout: Duration, stored_term: u64, now: Instant) -> LeaderMonitor {
-        let leader = (stored_term > 0).then(|| Observations::new(now));
+        let leader = (stored_term > 0).then(|| LeaderObservations::new(now));
         LeaderMonitor {
             timeout,
             term: stored_term,
@@ -131,7 +131,7 @@ impl LeaderMonitor {
     pub(super) fn stream_opened(&mut self, term: u64, now: Instant) {
         self.term_began(term, now);
         if term == self.term {
-            self.leader.get_or_insert_with(|| Observations::new(now)).open_streams += 1;
+            self.leader.get_or_insert_with(|| LeaderObservations::new(now)).open_streams += 1;
         }
     }
 
@@ -260,7 +260,7 @@ impl LeaderMonitor {
         since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
-    fn leader_of(&mut self, term: u64) -> Option<&mut Observations> {
+    fn leader_of(&mut self, term: u64) -> Option<&mut LeaderObservations> {
         self.leader.as_mut().filter(|_| term == self.term)
     }
 
@@ -268,11 +268,11 @@ impl LeaderMonitor {
         self.latency.get(now) * LATENCY_FACTOR
     }
 
-    fn silence_deadline(&self, leader: &Observations, now: Instant) -> Instant {
+    fn silence_deadline(&self, leader: &LeaderObservations, now: Instant) -> Instant {
         leader.last_heard_at + self.timeout + self.margin(now)
     }
 
-    fn probe_deadline(&self, leader: &Observations, now: Instant) -> Option<Instant> {
+    fn probe_deadline(&self, leader: &LeaderObservations, now: Instant) -> Option<Instant> {
         Some(leader.probing_since? + self.timeout / 2 + self.margin(now))
     }
 }

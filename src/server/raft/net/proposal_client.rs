@@ -18,13 +18,13 @@ use crate::raft::types::ReplicaId;
 const STREAM_LIMITS: Rules = Rules { calls: usize::MAX, crowd: usize::MAX, idle: Some(Duration::from_secs(5)) };
 
 /// A leader's replica id and term.
-type Leader = (ReplicaId, u64);
+type LeaderAndTerm = (ReplicaId, u64);
 
 type Stream = CallStream<peer::Proposal, peer::ProposalAnswer>;
 
 /// The proposal stream to the current leader, if one is open.
 #[derive(Default)]
-pub struct Proposals(Mutex<Option<(Leader, Stream)>>);
+pub struct Proposals(Mutex<Option<(LeaderAndTerm, Stream)>>);
 
 impl Proposals {
     /// Sends `proposal` to `leader`, opening a new stream if necessary. Returns `None` if the leader does not support
@@ -34,7 +34,7 @@ impl Proposals {
     /// Returns the error from `peer_client`, which is called only if a stream has to be opened.
     pub fn send(
         &self,
-        leader: Leader,
+        leader: LeaderAndTerm,
         proposal: peer::Proposal,
         peer_client: impl FnOnce() -> Result<(PeerClient, peer::Caller), String>,
     ) -> Result<Option<Answer<peer::ProposalAnswer>>, String> {

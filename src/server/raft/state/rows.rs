@@ -29,12 +29,12 @@ use super::record::{APPLIED_KEY, AppliedRecord};
 pub type Row = (Vec<u8>, Vec<u8>);
 
 /// The values of several keys, with `None` for each key that does not exist.
-type Values = Vec<Option<Vec<u8>>>;
+type OptionalRowValues = Vec<Option<Vec<u8>>>;
 
 enum RowRequest {
     /// Takes a RocksDB snapshot with this id and replies with its revision.
     Take(u64, oneshot::Sender<io::Result<Revision>>),
-    Get(u64, Vec<Vec<u8>>, oneshot::Sender<io::Result<Values>>),
+    Get(u64, Vec<Vec<u8>>, oneshot::Sender<io::Result<OptionalRowValues>>),
     Scan(u64, ScanRange, oneshot::Sender<io::Result<Vec<Row>>>),
     Release(u64),
 }
@@ -143,7 +143,7 @@ impl Rows {
     ///
     /// # Errors
     /// Returns any RocksDB error.
-    pub async fn get_many(&self, keys: Vec<Vec<u8>>) -> io::Result<Values> {
+    pub async fn get_many(&self, keys: Vec<Vec<u8>>) -> io::Result<OptionalRowValues> {
         send_request(&self.held.requests, |reply| RowRequest::Get(self.held.number, keys, reply)).await
     }
 

@@ -56,7 +56,7 @@ pub(in crate::commands::run) struct JobFiles {
     /// The project's files, and the time at which they were listed.
     listed: Option<(Listing, Instant)>,
     /// The completed upload, or `None` if there was none or the agent runs an earlier release.
-    uploaded: Option<Uploaded>,
+    uploaded: Option<UploadSummary>,
     results: Vec<PathBuf>,
     began: SystemTime,
     /// Whether the job starts without caches.
@@ -65,7 +65,7 @@ pub(in crate::commands::run) struct JobFiles {
 
 /// The details of an upload that are needed to print notes after the command has ended.
 #[derive(Debug)]
-struct Uploaded {
+struct UploadSummary {
     /// The project's ID and the key that signs the worker's list of files.
     identity: (Vec<u8>, [u8; 32]),
     outcome: ProjectOutcome,
@@ -150,7 +150,7 @@ impl JobFiles {
             )),
             _ => {}
         }
-        self.uploaded = sent.outcome.map(|outcome| Uploaded { identity, outcome });
+        self.uploaded = sent.outcome.map(|outcome| UploadSummary { identity, outcome });
         Ok(Some(summary))
     }
 
