@@ -3,7 +3,7 @@
 //!
 //! The agent asks the registry to retire the workers. Idle workers are retired immediately, and leased ones after their
 //! job and its cleanup. No new jobs arrive, and the last ones leave nothing behind. The retirement has the reason
-//! `DEPARTED_REASON`, which lasts only until the agent registers the worker again. Below feature level 4 it is permanent.
+//! `DEPARTED`, which lasts only until the agent registers the worker again. Below feature level 4 it is permanent.
 
 use std::sync::Arc;
 use std::time::Duration;
