@@ -283,7 +283,7 @@ fn release_builds_contain_no_failpoints() {
 /// Returns the module names in a crate's layer diagram in docs/development/architecture.md, from top to bottom.
 fn layers_in_diagram(heading: &str) -> Vec<String> {
     let page = read("docs/development/architecture.md");
-    let section = page.split(heading).nth(1).expect("the crate has a section");
+    let section = page.split(heading).nth(1).expect("the architecture page has a section for the crate");
     let picture = section.split("```").nth(1).expect("the section has a diagram");
     let names = picture.lines().filter_map(|line| line.trim().split("  ").next()).flat_map(|names| names.split(", "));
     names.filter(|name| !name.is_empty()).map(str::to_owned).collect()

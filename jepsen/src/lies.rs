@@ -245,7 +245,7 @@ mod tests {
                 end.map(|event| event.revision)
             };
             let ended = history.ops.iter().enumerate().find_map(|(index, op)| Some((index, end_of(op)?)));
-            let (index, end) = ended.expect("a lease ends");
+            let (index, end) = ended.expect("the history contains the end of a lease");
             // Delay the response, because a client cannot learn of the lease's end before it happens.
             let last = history.ops.iter().filter_map(|op| op.returned_at).max().unwrap_or(0);
             (history.ops[index].answer, history.ops[index].returned_at) = (lease_ended(end), Some(last + 1));

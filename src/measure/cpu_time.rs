@@ -40,7 +40,7 @@ mod tests {
     #[test]
     fn divides_cpu_time_by_the_number_of_operations() {
         let used = ProcessorTime { leader_us: 300.0, followers_us: 500.0, clients_us: 100.0 };
-        let part = used.per(100.0).expect("there were operations");
+        let part = used.per(100.0).expect("the number of operations is not zero");
         assert_eq!(part, ProcessorTime { leader_us: 3.0, followers_us: 5.0, clients_us: 1.0 });
         assert_eq!((part.all_us(), used.per(0.0)), (9.0, None));
     }

@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn json_is_canonical() {
         let event = crate::v1::Event { revision: 7, kind: "WORKER_CLEANED".into(), to: 3, ..Default::default() };
-        let json = to_json("remuda.v1.Event", &event).expect("events are public");
+        let json = to_json("remuda.v1.Event", &event).expect("events are part of the public protocol");
         assert_eq!(json["revision"], "7");
         assert_eq!(json["to"], "STATE_AVAILABLE");
         assert_eq!(to_json("remuda.v1.Nothing", &event), None);

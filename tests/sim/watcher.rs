@@ -65,8 +65,8 @@ impl World {
         let range = row::events_key(Revision(from))..row::events_key(Revision(to + 1));
         let mut batches: BTreeMap<u64, Vec<Event>> = BTreeMap::new();
         for (key, value) in replica.rows.range(range) {
-            let revision = row::events_revision(key).expect("a key of events");
-            let mut events = row::decode_events(value).expect("a row of events");
+            let revision = row::events_revision(key).expect("the key belongs to a row of events");
+            let mut events = row::decode_events(value).expect("the row decodes as events");
             if replica.lost.contains(&revision) {
                 events.pop();
             }

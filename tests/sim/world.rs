@@ -418,7 +418,7 @@ impl World {
 
     /// Returns the index of the agent that serves a worker.
     pub(crate) fn host_of(worker: &WorkerId) -> usize {
-        let number: usize = worker.name[1..].parse().expect("workers are numbered");
+        let number: usize = worker.name[1..].parse().expect("a test worker's name ends with a number");
         number / WORKERS_PER_AGENT
     }
 }

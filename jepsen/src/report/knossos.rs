@@ -131,7 +131,7 @@ mod tests {
             }
             // Grant a second client the worker that the first one holds.
             let granted = |op: &&Op| matches!(op.answer, Answer::Ok { effect: Effect::Granted { .. }, .. });
-            let mut second = made.ops.iter().find(granted).expect("something was granted").clone();
+            let mut second = made.ops.iter().find(granted).expect("the history contains a granted lease").clone();
             if let Answer::Ok { effect: Effect::Granted { epoch, .. }, .. } = &mut second.answer {
                 *epoch += 1_000_000;
             }

@@ -80,7 +80,7 @@ fn well_formed(text: &str) {
     let mut rest = text;
     while let Some(place) = rest.find('<') {
         let tag = &rest[place + 1..];
-        let end = tag.find('>').expect("a tag ends");
+        let end = tag.find('>').expect("every HTML tag has a closing bracket");
         let (tag, after) = (&tag[..end], &tag[end + 1..]);
         rest = after;
         let name = tag.split([' ', '/', '\n']).find(|part| !part.is_empty()).unwrap_or_default();

@@ -153,7 +153,7 @@ impl Entry<'_> {
         if index.waiting == 0 {
             return None;
         }
-        let class = index.classes.get(&worker.class).expect("every worker has a class");
+        let class = index.classes.get(&worker.class).expect("every worker belongs to a label class");
         let unnamed = class.wait_keys.iter().filter_map(|key| index.first_in_turn(key));
         let labels = &class.labels;
         let named = index.queues_for_worker(&id.name).filter(|(key, _)| key.0.1.matches(labels));
@@ -233,7 +233,7 @@ impl Entry<'_> {
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
-        let class = index.classes.get(&worker.class).expect("every worker has a class");
+        let class = index.classes.get(&worker.class).expect("every worker belongs to a label class");
         if class.wait_keys.iter().any(|key| index.is_one_worker_short(key)) {
             self.state.set_grants_pending(&id.pool, true);
         }

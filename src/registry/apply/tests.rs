@@ -239,7 +239,10 @@ impl Group {
 
     pub(super) fn receipt(&self, name: &str) -> Receipt {
         let cleaning = self.row(name).cleaning().expect("there is an open run");
-        let spec = self.state.settings(&PoolId::from("ci"), cleaning.generation).expect("its settings are kept");
+        let spec = self
+            .state
+            .settings(&PoolId::from("ci"), cleaning.generation)
+            .expect("the settings of the open run are kept");
         let plan = spec.plan.for_attempt(cleaning.attempt, cleaning.cause);
         let plan = if cleaning.stop_only.is_some() { plan.stop_only() } else { plan };
         receipt(&plan.steps.iter().map(|step| step.name.clone()).collect::<Vec<_>>(), cleaning.generation)

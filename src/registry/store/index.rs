@@ -367,7 +367,7 @@ impl PoolIndex {
     /// Removes a worker with these keys from the pool's indexes.
     fn remove(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         self.counts[keys.kind as usize] -= 1;
-        let class = self.classes.get_mut(&keys.class).expect("every worker has a class");
+        let class = self.classes.get_mut(&keys.class).expect("every worker belongs to a label class");
         class.members -= 1;
         class.counts[keys.kind as usize] -= 1;
         if let Some(offer) = keys.offer {
@@ -391,7 +391,7 @@ impl PoolIndex {
 
     fn remove_failure_keys(&mut self, id: &WorkerId, keys: &FailureIndexKeys) {
         for strike in keys.strikes.iter() {
-            let slots = self.strikes.get_mut(&strike.cause).expect("every strike is counted");
+            let slots = self.strikes.get_mut(&strike.cause).expect("every recorded failure is counted in the index");
             let workers =
                 slots.get_mut(&breaker_time_slot(strike.at)).expect("every strike is listed in its time slot");
             *workers -= 1;
@@ -418,7 +418,7 @@ impl PoolIndex {
         }
         self.quarantined -= u64::from(keys.quarantined);
         if let Some((absence, since)) = &keys.absence {
-            let workers = self.absent.get_mut(absence).expect("every absence is listed");
+            let workers = self.absent.get_mut(absence).expect("every absent worker is listed in the index");
             workers.remove(&(*since, id.name.clone()));
             if workers.is_empty() {
                 self.absent.remove(absence);
@@ -428,7 +428,7 @@ impl PoolIndex {
 
     /// Adds a worker with these keys to the pool's indexes.
     fn add(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
-        let class = self.classes.get_mut(&keys.class).expect("every worker has a class");
+        let class = self.classes.get_mut(&keys.class).expect("every worker belongs to a label class");
         class.members += 1;
         class.counts[keys.kind as usize] += 1;
         if let Some(offer) = keys.offer {

@@ -166,7 +166,7 @@ impl State {
     /// Returns the labels of a worker.
     pub fn labels(&self, worker: &Worker) -> &Arc<Labels> {
         let pool = self.index.pools.get(&worker.id.pool).expect("every worker has a pool");
-        &pool.classes.get(&worker.class).expect("every worker has a class").labels
+        &pool.classes.get(&worker.class).expect("every worker belongs to a label class").labels
     }
 
     /// Returns the agent with this ID.

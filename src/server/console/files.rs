@@ -76,7 +76,7 @@ mod tests {
 
     /// Returns the paths that a JavaScript module imports.
     fn imports(file: &EmbeddedFile) -> Vec<String> {
-        let text = std::str::from_utf8(file.bytes).expect("modules are text");
+        let text = std::str::from_utf8(file.bytes).expect("JavaScript modules are valid UTF-8");
         let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
         let named =
             text.split(" from \"").skip(1).map(|rest| rest.split('"').next().expect("the name has a closing quote"));
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn scripts_never_insert_raw_html() {
         for file in FILES.iter().filter(|file| file.path.ends_with(".js")) {
-            let text = std::str::from_utf8(file.bytes).expect("modules are text");
+            let text = std::str::from_utf8(file.bytes).expect("JavaScript modules are valid UTF-8");
             for way in ["innerHTML", "outerHTML", "insertAdjacentHTML", "document.write", "eval(", "DOMParser"] {
                 assert!(!text.contains(way), "{} uses {way}", file.path);
             }

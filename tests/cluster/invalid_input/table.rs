@@ -201,7 +201,7 @@ impl Method {
 
     /// Sends the most recently added case to `target`.
     pub(super) fn sent_to(mut self, target: Target) -> Self {
-        self.rows.last_mut().expect("a row comes first").target = target;
+        self.rows.last_mut().expect("a row was added before this call").target = target;
         self
     }
 

@@ -22,7 +22,7 @@ impl World {
         let Command::BeginReturn { epoch, .. } = &request.command else { return };
         let revision = self.cluster.log.len() as u64 + 1;
         let effect = Effect::Returned { return_id: epoch.0 };
-        let leader = self.cluster.leader.as_ref().expect("only leaders are asked").replica;
+        let leader = self.cluster.leader.as_ref().expect("only a leader receives this request").replica;
         self.reply(leader, (from, op), Answer::Ok { revision, effect }, None);
     }
 

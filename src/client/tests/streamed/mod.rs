@@ -46,7 +46,7 @@ async fn return_all(client: &Client) {
 /// twice.
 fn attempts(replicas: &[&Replica]) -> BTreeSet<(String, u32)> {
     let asked = replicas.iter().flat_map(|replica| replica.scripts.return_worker.seen());
-    let options = asked.map(|request| request.request.expect("a write has options"));
+    let options = asked.map(|request| request.request.expect("a write request has request options"));
     let all: Vec<_> = options.map(|options| (options.request_id, options.attempt)).collect();
     let each: BTreeSet<_> = all.iter().cloned().collect();
     assert_eq!(all.len(), each.len(), "an attempt was sent twice");

@@ -74,7 +74,7 @@ fn a_client_outlives_the_runtime_in_which_it_was_first_used() {
             let all = async {
                 client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
                 client.write(return_request()).await.expect("the call succeeds");
-                streamed.write(return_request()).await.expect("answered on a stream");
+                streamed.write(return_request()).await.expect("the streamed call succeeds");
                 let lease = client.hold(LeaseKey { epoch, ..key(WORKER) });
                 until("a renewal", || lease.status().held_until.is_some()).await;
             };

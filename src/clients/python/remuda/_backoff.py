@@ -8,7 +8,8 @@ import random
 
 from remuda.errors import Error
 
-# Seconds. A leader whose host has vanished is replaced within about a second, and longer pauses would only add to that.
+# The delays between retries, in seconds. A leader whose host has vanished is replaced within about a second, so longer
+# delays would only slow the failover down.
 INITIAL_DELAY = 0.005
 MAX_DELAY = 0.5
 # The reasons that replicas give while the leader changes.

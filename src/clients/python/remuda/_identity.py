@@ -40,7 +40,7 @@ class Identity:
 
     def is_verified(self, endpoint: str) -> bool:
         """Return whether a call may go to the endpoint without a check."""
-        # Whichever id a configured endpoint shows in these cases becomes the client's.
+        # The client adopts a configured endpoint's cluster id if no call was served yet, or if it has no other endpoint.
         decides = endpoint in self.configured and (self._served_at is None or len(self.configured) == 1)
         return not self.cluster or decides or endpoint in self._verified
 

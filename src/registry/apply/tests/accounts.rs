@@ -58,7 +58,7 @@ fn removed_agent_cannot_rejoin_with_older_join_account() {
     let requests = [Command::RemoveAccount { account: agent.clone() }, create("new", Role::Join)];
     let results = group.apply(requests.map(Request::unmarked).into());
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    let removed = group.state.account(&agent).expect("its removal is remembered");
+    let removed = group.state.account(&agent).expect("the removed account still has a row");
     assert_eq!(removed.expires_at, Some(LogTime(group.now) + limits::AGENT_ACCOUNT_KEPT));
     assert_eq!(group.run(join(&old)), Err(Refusal::JoinSpent { account: old }));
     group.ok(join(&new));

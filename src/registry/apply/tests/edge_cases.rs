@@ -420,7 +420,7 @@ fn corruption_of_any_row_is_detected_on_load() {
     let load = |rows: &BTreeMap<Vec<u8>, Vec<u8>>| {
         State::load(rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into())))
     };
-    let whole = load(&group.rows).expect("whole rows load");
+    let whole = load(&group.rows).expect("the complete set of rows loads");
     assert_eq!(whole.digest(), group.state.digest());
     whole.check().expect("the digest matches the rows as they would be written");
     let mut events = 0;
@@ -433,7 +433,7 @@ fn corruption_of_any_row_is_detected_on_load() {
         // The applied revision is not part of the digest. The server stores and compares it separately.
         for at in (0..value.len()).filter(|_| key[0] != row::Table::Applied as u8) {
             let mut rows = group.rows.clone();
-            rows.get_mut(key).expect("the row is there")[at] ^= 1;
+            rows.get_mut(key).expect("the row exists")[at] ^= 1;
             let loaded = load(&rows);
             assert!(
                 loaded.is_err() || loaded.is_ok_and(|state| state.digest() != group.state.digest()),
@@ -477,7 +477,7 @@ fn loading_runs_out_of_key_order_fails() {
     let runs = row::Table::Run as u8;
     let first = rows.partition_point(|(key, _)| key[0] < runs);
     assert!(rows[first..first + 2].iter().all(|(key, _)| key[0] == runs), "each worker was cleaned once");
-    assert_eq!(load(&rows).expect("whole rows load").digest(), group.state.digest());
+    assert_eq!(load(&rows).expect("the complete set of rows loads").digest(), group.state.digest());
     rows.swap(first, first + 1);
     assert!(matches!(load(&rows), Err(LoadError::Malformed { table, .. }) if table == runs), "behind that of another");
     rows.reverse();

@@ -239,7 +239,7 @@ impl Cluster {
         }
         // The first trims in a frame may use up the entry's budget, so later ones can be refused.
         for result in applied.results.into_iter().filter(|result| !matches!(result, Err(Refusal::NothingOwed))) {
-            match result.expect("nothing else is refused") {
+            match result.expect("no other command is refused") {
                 Outcome::Granted(grant) => self.held.push_back(grant),
                 Outcome::ReturnBegun { worker, return_id } => self.returned.push_back((worker, return_id)),
                 Outcome::CleaningCompleted { to, .. } => assert_eq!(to, StateKind::Ready, "all went well"),
@@ -250,7 +250,7 @@ impl Cluster {
 }
 
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("time goes forward")
+    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("the CPU time is not negative")
 }
 
 /// Returns the median time between two consecutive readings of the CPU clock.

@@ -228,7 +228,7 @@ impl Farm {
 
     /// Returns all waiters in queue order.
     pub(crate) fn queue(&self) -> Vec<Wanting> {
-        let count = |job: &str| self.jobs[job.parse::<usize>().expect("jobs are numbered")].count;
+        let count = |job: &str| self.jobs[job.parse::<usize>().expect("a test job's name is a number")].count;
         let mut queue: Vec<_> =
             self.state.waiters().map(|waiter| (waiter.clone(), count(waiter.job.as_str()))).collect();
         queue.sort_by_key(|(waiter, _)| (waiter.rank, waiter.id));
@@ -296,7 +296,8 @@ impl Farm {
     }
 
     fn handle_event(&mut self, event: &Event) {
-        let number = |job: &remuda_registry::JobId| job.as_str().parse::<usize>().expect("jobs are numbered");
+        let number =
+            |job: &remuda_registry::JobId| job.as_str().parse::<usize>().expect("a test job's name is a number");
         let moved = match &event.fact {
             EventKind::WaiterQueued { waiter, job, .. } => return self.jobs[number(job)].waiter = Some(*waiter),
             EventKind::Worker(moved) => moved,

@@ -265,7 +265,7 @@ mod cost {
 }
 
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("time goes forward")
+    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("the CPU time is not negative")
 }
 
 /// Returns the anonymous resident memory of this process, in kB.

@@ -198,7 +198,7 @@ impl Chaos {
     fn remember(&mut self, command: &Command, outcome: &Outcome) {
         match (command, outcome) {
             (Command::OpenSession(open), Outcome::SessionOpened(opened)) => {
-                let number = open.agent.as_str()[1..].parse().expect("agents are numbered");
+                let number = open.agent.as_str()[1..].parse().expect("a test agent's name ends with a number");
                 self.sessions.insert(number, opened.session);
                 self.incarnations.insert(number, open.incarnation);
             }

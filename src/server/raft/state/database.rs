@@ -249,7 +249,7 @@ fn options() -> Options {
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
     let extra_options = [DELAY_BOTTOMMOST_COMPACTION, INSERT_HINTS_OPTION, LARGE_BLOCKS_OPTION].join(";");
-    with_incremental_sync(options.get_options_from_string(extra_options).expect("RocksDB knows these options"))
+    with_incremental_sync(options.get_options_from_string(extra_options).expect("RocksDB accepts these options"))
 }
 
 #[cfg(test)]

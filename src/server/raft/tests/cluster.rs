@@ -278,7 +278,7 @@ impl Cluster {
     /// Returns the id of a running follower.
     pub(super) async fn follower(&self) -> u64 {
         let leader = self.leader().await;
-        *self.nodes.keys().find(|id| **id != leader).expect("more than one runs")
+        *self.nodes.keys().find(|id| **id != leader).expect("a replica other than the leader is running")
     }
 
     /// Waits until all running replicas have applied `revision` and have the same digest there.

@@ -354,7 +354,7 @@ impl Chaos {
         // worker.
         let waiting = self.rng.pick(&waits).filter(|_| !self.seq.is_multiple_of(4)).cloned();
         let worker = waiting.or_else(|| self.worker(&[StateKind::Retired]))?;
-        let number: u64 = worker.agent.as_str()[1..].parse().expect("agents are numbered");
+        let number: u64 = worker.agent.as_str()[1..].parse().expect("a test agent's name ends with a number");
         Some(Command::AcknowledgeRetired { worker: worker.id, session: *self.sessions.get(&number)? })
     }
 
