@@ -184,14 +184,7 @@ pub(crate) fn free_port() -> Result<u16> {
 
 /// Retries `attempt` until it succeeds or `limit` has elapsed.
 pub(crate) fn until<T>(what: &str, limit: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    let end = Instant::now() + limit;
-    loop {
-        match attempt() {
-            Ok(answer) => return Ok(answer),
-            Err(error) if Instant::now() > end => return Err(error.context(format!("waited {limit:?} for {what}"))),
-            Err(_) => std::thread::sleep(POLL_INTERVAL),
-        }
-    }
+    remuda_testbed::wait::until(what, limit, || attempt().map(Some))
 }
 
 #[cfg(test)]

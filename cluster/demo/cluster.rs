@@ -9,6 +9,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+pub(crate) use remuda_testbed::wait::until as wait_for;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -199,21 +200,4 @@ pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
         bail!("{} is missing; build it with `cargo build --workspace --bins`", path.display());
     }
     Ok(path)
-}
-
-/// Calls `poll` until it returns a value or `limit` has passed. Errors are retried, and a timeout reports the error of
-/// the last attempt.
-pub(crate) fn wait_for<T>(what: &str, limit: Duration, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let began = Instant::now();
-    let mut last = None;
-    while began.elapsed() < limit {
-        match poll() {
-            Ok(Some(value)) => return Ok(value),
-            Ok(None) => last = None,
-            Err(e) => last = Some(e),
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    let why = last.map(|e| format!(": {e:#}")).unwrap_or_default();
-    bail!("waited {limit:?} for {what}{why}")
 }

@@ -10,6 +10,7 @@ mod ports;
 mod process;
 mod random;
 pub mod settings;
+pub mod wait;
 
 pub use ports::Ports;
 pub use process::Process;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long to wait for a harness to set everything up, or for all of it to disappear.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,11 +34,7 @@ fn children(pid: u32) -> Vec<u32> {
 }
 
 fn until(what: &str, done: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !done() {
-        assert!(began.elapsed() < TIMEOUT, "waited {TIMEOUT:?} for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    remuda_testbed::wait::until(what, TIMEOUT, || Ok(done().then_some(()))).unwrap();
 }
 
 /// A running harness whose sandbox is fully set up.

@@ -9,9 +9,9 @@
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use remuda_client::Client;
 use remuda_testbed::{Process, settings};
 use remuda_tests::wall::{self, WallClock};
@@ -382,19 +382,6 @@ fn pids() -> Result<Vec<u32>> {
 }
 
 /// Polls until the closure returns a value. Errors are retried, and the last one is returned on timeout.
-pub(crate) async fn until<T>(what: &str, mut poll: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
-    let begun = Instant::now();
-    let mut last = None;
-    loop {
-        match poll().await {
-            Ok(Some(value)) => return Ok(value),
-            Ok(None) => {}
-            Err(error) => last = Some(error),
-        }
-        if begun.elapsed() > limits::TIMEOUT {
-            let last = last.unwrap_or_else(|| anyhow!("not yet"));
-            return Err(last.context(format!("waited {:?} for {what}", limits::TIMEOUT)));
-        }
-        tokio::time::sleep(limits::POLL_INTERVAL).await;
-    }
+pub(crate) async fn until<T>(what: &str, poll: impl AsyncFnMut() -> Result<Option<T>>) -> Result<T> {
+    remuda_testbed::wait::until_async(what, limits::TIMEOUT, poll).await
 }

@@ -4,8 +4,6 @@
 //! they start from one image.
 
 use std::fs::File;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
@@ -66,13 +64,10 @@ impl Host {
 
     /// Waits until `/readyz` responds with this status and text.
     fn until_readiness(&self, cluster: &Cluster, status: u16, text: &str) -> Result<()> {
-        let mut response = String::new();
+        let mut response = None;
         let waited = until("/readyz", || {
-            let Ok(mut stream) = TcpStream::connect(cluster.ports.executions(self.number)) else { return Ok(false) };
-            stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n")?;
-            response.clear();
-            stream.read_to_string(&mut response)?;
-            Ok(response.starts_with(&format!("HTTP/1.0 {status}")) && response.contains(text))
+            response = remuda_testbed::http::get(&cluster.ports.executions(self.number), "/readyz").ok();
+            Ok(response.as_ref().is_some_and(|(code, body)| *code == status && body.contains(text)))
         });
         waited.with_context(|| format!("expected {status} and {text:?} in {response:?}"))
     }
