@@ -357,19 +357,22 @@ fn new_leader_completes_an_interrupted_membership_change() {
     with_cluster(options, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let leads = leader(cluster).await?;
-        let leaving = (leads + 1) % 3;
-        let id = id_of(cluster, leaving).await?.to_string();
+        // A single voter is added with one entry. Two at once need a joint membership, which takes two.
+        let [first, second] =
+            [start_another(cluster, "")?, start_another(cluster, "")?].map(|index| peer(cluster, index));
         cluster.replicas[leads].open_gate()?;
-        let removal = terminal.begin(&["cluster", "remove", &id])?;
+        let adding = terminal.begin(&["cluster", "add", &first, &second])?;
         cluster.replicas[leads].wait_for_abort(limits::WAIT).await?;
         cluster.replicas[leads].start("")?;
         // The running command continues with the new leader.
-        let output = terminal.end(removal).await?;
+        let output = terminal.end(adding).await?;
         ensure!(output.status == 0, "{output:?}");
-        wait_for_voters(&cluster.client, 2).await?;
-        cluster.replicas[leaving].ended(limits::WAIT).await?;
-        cluster.replicas[leaving].start("")?;
-        terminal.ok(&["cluster", "add", &peer(cluster, leaving)]).await?;
+        wait_for_voters(&cluster.client, 5).await?;
+        // A further change is possible only once the joint membership has ended.
+        for index in [3, 4] {
+            terminal.ok(&["cluster", "remove", &peer(cluster, index)]).await?;
+            cluster.replicas[index].ended(limits::WAIT).await?;
+        }
         wait_for_voters(&cluster.client, 3).await?;
         acquire_and_return(cluster).await
     });
