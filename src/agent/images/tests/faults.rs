@@ -26,7 +26,7 @@ enum Fault {
     Cut,
 }
 
-/// What the host has when the fault begins.
+/// The state of the image cache when the fault begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cache {
     Empty,

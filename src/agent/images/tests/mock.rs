@@ -24,7 +24,7 @@ const OCI: &str = "application/vnd.oci.image";
 /// The first byte of a TLS handshake, which skopeo tries before plain HTTP.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What a request asks for.
+/// The type of resource that a request is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// `/v2/`.

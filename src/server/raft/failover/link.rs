@@ -25,7 +25,7 @@ pub(in crate::raft) struct LinkState {
     report: Option<Report>,
 }
 
-/// What a follower tells the other replicas about a faulty leader.
+/// A follower's report of a faulty leader, which the other replicas read from its status.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Report {
     /// The part for the other followers.

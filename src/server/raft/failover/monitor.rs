@@ -24,7 +24,7 @@ const PAUSE_HOLDOFF: Duration = Duration::from_secs(60);
 /// The way in which a leader has failed, as one follower sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// Its append streams have closed, and its peer port refuses probes or belongs to a restarted process.
+    /// Its append streams have closed, and probes either fail or reach a restarted process.
     Crashed,
     /// It has sent nothing for the failover timeout.
     Silent,
@@ -55,7 +55,7 @@ pub(super) struct LeaderMonitor {
     pauses_ignored_until: Instant,
 }
 
-/// What a follower has observed about the leader of one term.
+/// A follower's observations of the leader of one term.
 #[derive(Debug)]
 struct LeaderObservations {
     open_streams: usize,
