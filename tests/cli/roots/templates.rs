@@ -33,10 +33,11 @@ fn template_can_be_a_directory_an_archive_or_an_image() -> Result<()> {
         ),
         (
             "a template that an earlier release hard-linked to its source is rebuilt",
-            r#"set_root root.timeout=2m; when "job 'grep second /etc/kind'"
-            for template in $(grep -l second ~/dev/templates/*/base/etc/kind | sed 's,/base/.*,,'); do
-                ln ~/other/etc/kind $template/linked; sed -i 's/"copies_directories": *true,//' $template/template.json
-            done; stat -c %h ~/other/etc/kind
+            // Earlier templates are deleted in the background, so wait until only the current one is left.
+            r#"set_root root.timeout=2m
+            when 'job "grep second /etc/kind" && templates=(~/dev/templates/*/) && [ ${#templates[@]} = 1 ]'
+            ln ~/other/etc/kind $templates/linked; sed -i 's/"copies_directories": *true,//' $templates/template.json
+            stat -c %h ~/other/etc/kind
             set_root root.timeout=3m; when 'job true; [ $(stat -c %h ~/other/etc/kind) = 1 ]'; job 'cat /etc/kind'"#,
             "2\nsecond\n",
         ),
