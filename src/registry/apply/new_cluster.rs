@@ -162,6 +162,10 @@ impl Entry<'_> {
         let accounts: Vec<(AccountId, LogTime)> = self.state.accounts.iter().filter_map(ends).collect();
         for (account, expires_at) in accounts {
             self.state.set_account_expiry(&account, Some(expires_at));
+            // A repeated creation is recognized by the lifetime, which is the distance between these two times.
+            let created_at =
+                &mut self.state.accounts.edit(&account).expect("the key was just listed from this table").made.at;
+            *created_at = *created_at + shift;
         }
     }
 }
