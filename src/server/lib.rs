@@ -206,6 +206,7 @@ fn start_serving(
     let Replica { node, liveness, renewals, pages, health: monitor, closing, .. } = &**replica;
     let (routes, health) = serve::routes(replica)?;
     console.open(replica.clone(), routes.clone());
+    service::leader_calls::serve_peers(replica);
     tokio::spawn(liveness.clone().run(node.clone(), closing.clone()));
     tokio::spawn(renewals.clone().run());
     tokio::spawn(tasks::coordinator::run(node.clone(), renewals.clone(), closing.clone()));

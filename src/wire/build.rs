@@ -36,9 +36,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let config = tonic_prost_build::configure().emit_rerun_if_changed(false);
         shared_buffers.into_iter().fold(config, tonic_prost_build::Builder::bytes)
     };
-    config().compile_fds(descriptors)?;
     let peers = protox::compile(peers, [root])?;
     std::fs::write(out.join("peers.bin"), peers.encode_to_vec())?;
+    // The peer protocol imports a part of `remuda.v1`. It is compiled first, so that the whole package replaces that part.
     config().compile_fds(peers)?;
+    config().compile_fds(descriptors)?;
     Ok(())
 }

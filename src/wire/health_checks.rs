@@ -15,7 +15,7 @@ pub struct HealthCheck {
 }
 
 /// All cluster health checks. Those that can fail come before those that only warn.
-pub const ALL: [HealthCheck; 15] = [
+pub const ALL: [HealthCheck; 16] = [
     HealthCheck {
         name: reasons::NO_LEADER.name,
         meaning: "Nothing can be leased, renewed or returned. Jobs keep running, and leases do not expire in the meantime.",
@@ -23,9 +23,8 @@ pub const ALL: [HealthCheck; 15] = [
     },
     HealthCheck {
         name: "NO_SPARE",
-        meaning: "The cluster works, but would stop if another replica failed. This is normal while a replica restarts.",
-        remedy: "Start the missing replica. If its machine is gone: `remuda cluster add` a new one, then `remuda cluster remove` the \
-         old one.",
+        meaning: "The cluster works, but would stop if another replica failed. This is normal while a replica restarts or joins.",
+        remedy: "Start the missing replica. If its machine is gone, replace it with `remuda cluster init --change` and `remuda join`.",
     },
     HealthCheck {
         name: "OUT_OF_STEP",
@@ -65,7 +64,7 @@ pub const ALL: [HealthCheck; 15] = [
     HealthCheck {
         name: "CERTIFICATE_EXPIRES",
         meaning: "A replica's certificate has expired or will expire soon, or its replacement cannot be used.",
-        remedy: "Create a certificate with `remuda cert replica`, and copy it and its key to the replica. No restart is needed.",
+        remedy: "Repeat `remuda cluster init` and `remuda join`, or install a certificate from `remuda cert replica`. No restart is needed.",
     },
     HealthCheck {
         name: "CLOCK_ODD",
@@ -76,7 +75,7 @@ pub const ALL: [HealthCheck; 15] = [
     HealthCheck {
         name: "VOTER_COUNT",
         meaning: "The cluster has a single voter or an even number of voters, so it tolerates no more failures than with one fewer.",
-        remedy: "Use `remuda cluster add` or `remuda cluster remove`.",
+        remedy: "Change the replicas with `remuda cluster init --change` and `remuda join`.",
     },
     HealthCheck {
         name: "UPGRADE_UNFINISHED",
@@ -91,6 +90,11 @@ pub const ALL: [HealthCheck; 15] = [
     HealthCheck {
         name: "REPLICA_WAITING",
         meaning: "A replica runs with an empty disk, and is not a member of the cluster.",
-        remedy: "Run `remuda cluster add` with the address that `remuda cluster status` shows.",
+        remedy: "Repeat `remuda join` on its machine, or run `remuda cluster add` with the address that `remuda cluster status` shows.",
+    },
+    HealthCheck {
+        name: "INVITE_EXPIRES",
+        meaning: "A long-lived invite for hosts will expire soon or has just expired. New hosts cannot join with it afterward.",
+        remedy: "Give new hosts another invite from `remuda account create --role join --invite`, then remove the old account.",
     },
 ];

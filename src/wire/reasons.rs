@@ -177,7 +177,7 @@ reasons! {
         "First start or remove the lagging replica that the error names. To replace a replica, add the new one before you remove the old one."
     FOUNDS_ALONE FailedPrecondition Absent 0
         "A replica's `cluster` setting lists no other replica. If it lost its disk, it would form a second, separate cluster."
-        "Add the line that the error shows to `cluster` in that replica's settings, restart it, and repeat the command."
+        "Pass that replica its new bundle with `remuda join`. If you configure it by hand, add the line that the error shows to its `cluster` setting and restart it. Then repeat the command."
     REPLICA_NOT_EMPTY FailedPrecondition Absent 0
         "The replica to be added already has data, so it cannot become a member; the error says which cluster the data belongs to."
         "Check that it is the right replica. If its data is not needed, stop it, move the `replica` directory out of its `data_dir`, start it again, and repeat the command."

@@ -3,7 +3,7 @@
 //! Services must not scan all workers here. They list workers from durable storage instead.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use crate::id::{
@@ -187,6 +187,13 @@ impl State {
     /// Returns `true` if any account exists that has not been removed.
     pub fn has_accounts(&self) -> bool {
         self.accounts.iter().any(|(_, account)| !account.is_removed())
+    }
+
+    /// Returns the accounts that expire within `period`, earliest first. The accounts of agents are left out.
+    pub fn accounts_expiring_in(&self, period: Range<LogTime>) -> impl Iterator<Item = (&AccountId, &Account)> {
+        let ends = self.index.account_ends.range((period.start, AccountId::from(""))..);
+        let ids = ends.take_while(move |(at, _)| *at < period.end).map(|(_, id)| id);
+        ids.filter(|id| id.agent().is_none()).filter_map(|id| Some((id, self.accounts.get(id)?)))
     }
 
     /// Authenticates an account, returning its role and whether it has expired at `now`. Returns `None` if the secret

@@ -36,7 +36,12 @@ mod limits {
     pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
     /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
     pub(super) const CERTIFICATE_EXPIRY_FAILURE_THRESHOLD: Duration = Duration::from_secs(7 * 86_400);
+    /// The shortest lifetime of an invite whose expiry is reported. Shorter ones are meant for hosts that join right away.
+    pub(super) const MIN_FLEET_INVITE_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 }
+
+/// The longest time before and after its expiry for which an invite is reported.
+pub(super) const INVITE_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
 
 /// The inputs to the cluster health checks. `None` means unknown.
 #[derive(Debug, Clone, Default)]
@@ -59,6 +64,19 @@ pub struct ClusterFacts {
     pub odd_clocks: Option<(Vec<ReplicaId>, Duration)>,
     /// The addresses in the `cluster` setting at which a replica of another cluster responds.
     pub other_clusters: Vec<String>,
+    /// The accounts with which hosts can still join, and whose expiry is at most two weeks away in either direction.
+    pub invites: Vec<InviteFacts>,
+}
+
+/// The health check inputs for one account with the `join` role.
+#[derive(Debug, Clone)]
+pub struct InviteFacts {
+    /// The account's name.
+    pub name: String,
+    /// The time from the account's creation to its expiry.
+    pub lifetime: Duration,
+    /// The time until the account expires, or zero if it has expired.
+    pub remaining: Duration,
 }
 
 /// The health check inputs for one member.
@@ -215,16 +233,23 @@ fn check_failure_tolerance(facts: &ClusterFacts) -> CheckOutcome {
     let missing = facts.members_where(|member| member.votes && is_missing(member.id));
     let in_step = voters - missing.len();
     let needed = majority(voters);
-    if voters < 3 || in_step > needed {
+    let learners = facts.members_where(|member| !member.votes);
+    if facts.members.len() < 3 || in_step > needed {
         return passed();
+    }
+    if missing.is_empty() {
+        return failed(
+            format!("{}: cannot vote yet, so a failure would stop the cluster", format_members(&learners)),
+            "Wait until the new replica has caught up",
+        );
     }
     failed(
         format!(
             "{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"
         ),
         format!(
-            "Start {}: `sudo systemctl start remuda-server`. If it is running, check its disk and network. If a machine is gone: \
-             `remuda cluster add` a new one, then `remuda cluster remove` the old one",
+            "Start {}: `sudo systemctl start remuda-server`. If it is running, check its disk and network. If a machine is gone, \
+             replace it with `remuda cluster init --change` and `remuda join`",
             format_members(&missing)
         ),
     )
@@ -241,8 +266,8 @@ fn check_voters_in_sync(facts: &ClusterFacts) -> CheckOutcome {
     }
     failed(
         format!("{}: out of sync for more than a minute", format_members(&late)),
-        "Check the replica's log: `journalctl -u remuda-server`. If the machine is gone: `remuda cluster add` a new one, then \
-         `remuda cluster remove` the old one",
+        "Check the replica's log: `journalctl -u remuda-server`. If the machine is gone, replace it with \
+         `remuda cluster init --change` and `remuda join`",
     )
 }
 
@@ -346,8 +371,8 @@ fn check_certificates(facts: &ClusterFacts) -> CheckOutcome {
     });
     let mut problems: Vec<String> = others.collect();
     let remedy = if problems.is_empty() {
-        "Create a new certificate with `remuda cert replica`; no restart is needed. `remuda cert show FILE..` shows which one \
-         expires. If the CA is expiring too, replace it first"
+        "Repeat `remuda cluster init` and `remuda join`, or install a certificate from `remuda cert replica`; no restart is \
+         needed. `remuda cert show FILE..` shows which one expires. If the CA is expiring too, replace it first"
     } else {
         "Install a certificate signed by a CA in `tls.ca` and its key, readable by the replica's user, or correct the replica's \
          clock. No restart is needed, and a restart with unusable files would fail"
@@ -381,11 +406,11 @@ fn check_voter_count(facts: &ClusterFacts) -> CheckOutcome {
         0 => None,
         1 | 2 => warning(
             "with fewer than three voters the cluster stops as soon as one fails".to_owned(),
-            "Run three replicas: `remuda cluster add HOST:PORT`",
+            "Run three replicas: list them in `remuda cluster init --change`, and run `remuda join` on each",
         ),
         _ if voters.is_multiple_of(2) => warning(
             format!("{voters} voters tolerate no more failures than {}", voters - 1),
-            "Add one more with `remuda cluster add`, or remove one with `remuda cluster remove`",
+            "Add or remove one with `remuda cluster init --change` and `remuda join`",
         ),
         _ => passed(),
     }
@@ -443,4 +468,25 @@ fn check_waiting_replicas(facts: &ClusterFacts) -> CheckOutcome {
         return passed();
     }
     warning(format!("waiting to be added: {waiting}"), format!("`remuda cluster add {waiting}`"))
+}
+
+fn check_invites(facts: &ClusterFacts) -> CheckOutcome {
+    const MAX_NAMED_INVITES: usize = 8;
+    let is_ending = |invite: &&InviteFacts| {
+        invite.lifetime >= limits::MIN_FLEET_INVITE_LIFETIME && invite.remaining <= invite.lifetime / 4
+    };
+    let describe = |invite: &InviteFacts| match invite.remaining.as_secs().div_ceil(86_400) {
+        0 => format!("the host invite {} has expired", invite.name),
+        1 => format!("the host invite {} expires within a day", invite.name),
+        days => format!("the host invite {} expires within {days} days", invite.name),
+    };
+    let ending: Vec<String> = facts.invites.iter().filter(is_ending).take(MAX_NAMED_INVITES).map(describe).collect();
+    if ending.is_empty() {
+        return passed();
+    }
+    warning(
+        ending.join("; "),
+        "Give new hosts another invite from `remuda account create NAME --role join --invite`, then run `remuda account remove` \
+         for the old one. Hosts that have joined are not affected",
+    )
 }

@@ -9,13 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use remuda_registry::ReplicaId;
+use remuda_registry::account::Role;
 use remuda_registry::limits::FEATURE_LEVEL_FIRST;
+use remuda_registry::{LogTime, ReplicaId, State};
 use remuda_wire::raft::v1 as peer;
 use tokio_util::sync::CancellationToken;
 
 use super::CheckResult;
-use super::cluster::{self, BackupFacts, ClusterFacts, MemberFacts, MemberStatus, Progress};
+use super::cluster::{self, BackupFacts, ClusterFacts, InviteFacts, MemberFacts, MemberStatus, Progress};
 use super::leaders::Leaders;
 use super::readiness::{self, ReadinessFacts};
 use crate::config::ServerConfig;
@@ -182,6 +183,7 @@ impl HealthMonitor {
             waiting: leads.then(|| self.node.waiting()),
             odd_clocks: self.node.odd_clocks().map(|odd| (odd.replicas.into_iter().map(ReplicaId).collect(), odd.by)),
             other_clusters: self.node.other_clusters(),
+            invites: self.node.read(|state| invites_near_expiry(state, self.node.log_time(state))),
         }
     }
 
@@ -211,6 +213,20 @@ impl HealthMonitor {
         }
         progress
     }
+}
+
+/// Returns the accounts for joining that have uses left and expire within the warning period before or after `now`.
+fn invites_near_expiry(state: &State, now: LogTime) -> Vec<InviteFacts> {
+    let period_ms = cluster::INVITE_WARNING_PERIOD.as_secs() * 1_000;
+    let period = LogTime(now.0.saturating_sub(period_ms))..LogTime(now.0.saturating_add(period_ms));
+    let accounts = state.accounts_expiring_in(period);
+    let invites = accounts.filter(|(_, account)| account.role == Role::Join && account.uses != Some(0));
+    let facts = invites.filter_map(|(id, account)| {
+        let until_expiry = |from: LogTime| Some(Duration::from_millis(account.expires_at?.0.saturating_sub(from.0)));
+        let lifetime = until_expiry(account.made.at)?;
+        Some(InviteFacts { name: id.to_string(), lifetime, remaining: until_expiry(now)? })
+    });
+    facts.collect()
 }
 
 /// Returns the time since a member's last contact with a leader. It takes the newer of the leader's and the member's

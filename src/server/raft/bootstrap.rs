@@ -194,8 +194,8 @@ fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String
         let cluster = &answer.cluster_id;
         if answer.removed {
             return Some(format!(
-                "{endpoint} was removed from a cluster that may still be running: {hint}. If that cluster is gone for good, delete the \
-                 directory `replica.removed-ID` in the `data_dir` of {endpoint}, and restart that replica"
+                "{endpoint} was removed from a cluster that may still be running: {hint}. If that cluster is gone for good, move the \
+                 directory `replica.removed-ID` out of the `data_dir` of {endpoint}, and restart that replica"
             ));
         }
         (!cluster.is_empty()).then(|| format!("{endpoint} waits to join cluster {cluster}: {hint}"))

@@ -1,5 +1,5 @@
-//! Calls to other replicas, other than proposals: fetching the leader's revision for a read, relaying heartbeats, and
-//! querying the status of members. No call is forwarded more than one hop.
+//! Calls to other replicas, other than proposals: fetching the leader's revision for a read, relaying heartbeats,
+//! forwarding administrative calls and querying the status of members. No call is forwarded more than one hop.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -100,6 +100,22 @@ impl Node {
         response.log_time_ms = self.inner.clock.now().0;
         response.wall_ms = self.wall_ms();
         Ok(response)
+    }
+
+    /// Sends an administrative call to the leader. Returns `None` if this replica is the leader or knows of none.
+    pub(crate) async fn forward_to_leader(
+        &self,
+        call: peer::administer_request::Call,
+        deadline: Instant,
+    ) -> Option<Result<peer::AdministerResponse, Status>> {
+        let leader = self.leader_hint().filter(|leader| leader.id != self.replica_id())?;
+        let (mut client, _) = self.peer_client(leader.id.0).ok()?;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+        let request = peer::AdministerRequest { cluster_id: self.cluster_id(), timeout_ms, call: Some(call) };
+        let result = tokio::time::timeout_at(deadline.into(), client.administer(request)).await;
+        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
+        Some(result.map(tonic::Response::into_inner))
     }
 
     /// Returns the status of every member, including this replica.

@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_wire::raft::v1 as peer;
 
+use super::net::addresses::PeerAddresses;
 use super::net::channel::{Channels, Purpose};
 use super::types::{Identity, Member, ReplicaId};
 
@@ -68,6 +70,42 @@ impl Introduction {
             process: self.process,
             removed: self.removed && members.is_empty(),
         }
+    }
+}
+
+/// The calls that a replica receives before its node runs. If its settings list no other replica, these are its only way to
+/// learn that it belongs to an existing cluster.
+#[derive(Debug)]
+pub(super) struct EarlyCallers {
+    endpoints: PeerAddresses,
+    last_member_call: Mutex<Instant>,
+}
+
+impl Default for EarlyCallers {
+    fn default() -> Self {
+        Self { endpoints: PeerAddresses::default(), last_member_call: Mutex::new(Instant::now()) }
+    }
+}
+
+impl EarlyCallers {
+    /// Records the endpoint that a caller of `Identify` advertises.
+    pub(super) fn record_endpoint(&self, endpoint: &str) {
+        self.endpoints.record_stranger(endpoint);
+    }
+
+    /// Returns the endpoints of the recent callers of `Identify`.
+    pub(super) fn endpoints(&self) -> Vec<String> {
+        self.endpoints.strangers()
+    }
+
+    /// Records a call that only members of a cluster make to each other, such as a heartbeat.
+    pub(super) fn record_member_call(&self) {
+        *self.last_member_call.lock() = Instant::now();
+    }
+
+    /// Returns the time since the last call from a member, or since the peer port was opened.
+    pub(super) fn quiet_for(&self) -> Duration {
+        self.last_member_call.lock().elapsed()
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use openraft::RaftState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
@@ -69,6 +70,13 @@ impl WeakNode {
 /// A function that reports the status of a replica's host and process.
 pub type HostProbe = Box<dyn Fn() -> peer::HostStatus + Send + Sync>;
 
+/// A function that handles the administrative calls that arrive on the peer port.
+pub(crate) type Administrator = Box<
+    dyn Fn(peer::AdministerRequest) -> BoxFuture<'static, Result<peer::AdministerResponse, tonic::Status>>
+        + Send
+        + Sync,
+>;
+
 /// A shared cell that holds the node while it is running.
 pub(super) type NodeSlot = Arc<RwLock<Option<Node>>>;
 
@@ -110,6 +118,8 @@ pub(super) struct Inner {
     pub(super) slot: NodeSlot,
     /// Reports the status of this replica's host. It is set once the replica serves clients.
     pub(super) host: std::sync::OnceLock<HostProbe>,
+    /// Handles administrative calls from peers. It is set once the replica serves clients.
+    pub(super) administrator: std::sync::OnceLock<Administrator>,
     /// Tracks the peer calls that openraft is still handling.
     pub(super) peer_calls: TaskTracker,
     /// The data directory, kept here so that it stays locked.
@@ -276,6 +286,11 @@ impl Node {
     pub fn introduce_host(&self, probe: HostProbe) {
         // Only the first probe is kept. A process registers just one.
         let _ = self.inner.host.set(probe);
+    }
+
+    /// Registers the handler for administrative calls on the peer port. Only the first one is kept.
+    pub(crate) fn set_administrator(&self, administrator: Administrator) {
+        let _ = self.inner.administrator.set(administrator);
     }
 
     /// Returns the ids of the voting members.

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use super::bootstrap::{Decision, Founders, Memory, decide};
 use super::data_dir::{DataDir, DataDirError, find_inaccessible_file};
-use super::introduction::{Answers, Introduction, ask_around};
+use super::introduction::{Answers, EarlyCallers, Introduction, ask_around};
 use super::log::{LogOptions, LogStore};
 use super::net::addresses::has_leader;
 use super::net::channel::Channels;
@@ -40,6 +40,9 @@ use super::types::{Entry, EntryPayload, Member, Membership, ReplicaId};
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// The upper limit for the delay between rounds, which doubles each time.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a sole founder listens for calls from an existing cluster before it creates one. Leaders and candidates call a
+/// missing member at least once a second.
+const SOLE_FOUNDER_QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// A data directory whose log and state have been opened.
 pub(super) struct OpenedDataDir {
@@ -117,6 +120,7 @@ pub(super) struct RoleResolver<'a> {
     /// The identity that the peer service reports for this replica.
     pub(super) me: &'a ArcSwap<Introduction>,
     pub(super) channels: &'a Channels,
+    pub(super) callers: &'a EarlyCallers,
 }
 
 impl RoleResolver<'_> {
@@ -149,7 +153,8 @@ impl RoleResolver<'_> {
             let mut logged = String::new();
             let mut pause = MIN_RETRY_DELAY;
             data_dir = loop {
-                match decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers) {
+                let decision = decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers);
+                match self.delay_sole_founder(decision) {
                     Decision::Continue => return Ok((opened, None)),
                     Decision::Join(id) if id == identity.replica => return Ok((opened, None)),
                     Decision::Initialize(id, members) if id == identity.replica => return Ok((opened, Some(members))),
@@ -182,6 +187,18 @@ impl RoleResolver<'_> {
         }
     }
 
+    /// Postpones the creation of a single-replica cluster while an existing cluster may still call. That cluster may have
+    /// grown since the settings were written. A replica on loopback does not wait, so that development clusters start at once.
+    fn delay_sole_founder(&self, decision: Decision) -> Decision {
+        let is_sole_founder = matches!(&decision, Decision::Initialize(_, members) if members.len() == 1);
+        let is_reachable = !self.settings.peer_listen.ip().is_loopback();
+        if is_sole_founder && is_reachable && self.callers.quiet_for() < SOLE_FOUNDER_QUIET_TIME {
+            let reason = "checking that no existing cluster has a member at this address".to_owned();
+            return Decision::Wait { reason, cluster: String::new() };
+        }
+        decision
+    }
+
     fn introduction(&self) -> Introduction {
         Introduction::clone(&self.me.load())
     }
@@ -191,10 +208,12 @@ impl RoleResolver<'_> {
     }
 
     /// Returns the peer endpoints to ask. If this replica does not know its id, its own endpoint is included so that it
-    /// can recognize itself.
+    /// can recognize itself. If the settings list only one replica, recent callers are asked too.
     fn endpoints(&self) -> impl Iterator<Item = String> {
         let own = self.founders.own.map(|_| self.settings.peer_advertise.as_str());
-        self.founders.endpoints.values().filter(move |endpoint| Some(endpoint.as_str()) != own).cloned()
+        let listed = self.founders.endpoints.values().filter(move |endpoint| Some(endpoint.as_str()) != own).cloned();
+        let callers = if self.founders.endpoints.len() == 1 { self.callers.endpoints() } else { Vec::new() };
+        listed.chain(callers)
     }
 
     /// Asks the members recorded in the data, because all replicas in the settings may have been replaced.

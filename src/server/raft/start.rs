@@ -153,6 +153,7 @@ impl Node {
         let slot = NodeSlot::default();
         let (stop_serving, stopping) = mpsc::channel(1);
         let service = Service::new(Arc::clone(&me), Arc::clone(&slot));
+        let callers = service.early_callers();
         let server = PeerServerGuard { stop: Some(stop_serving.clone()) };
         tokio::spawn(serve(listener, settings.transport.peers.clone(), service, stopping));
         let channels = Arc::new(Channels::new(settings.transport.dialer.clone()));
@@ -164,6 +165,7 @@ impl Node {
             founders: &founders,
             me: &me,
             channels: &channels,
+            callers: &callers,
         };
         let (opened, members) = resolver.find_role(folder).await?;
         let founds_alone = founders.found_alone(opened.folder.identity.replica);
@@ -316,6 +318,7 @@ async fn build_node(
         stop_serving,
         slot,
         host: OnceLock::new(),
+        administrator: OnceLock::new(),
         peer_calls: TaskTracker::new(),
         folder: opened.folder,
     };

@@ -1,6 +1,6 @@
-//! Handles requests to add replicas to the cluster and to remove them. The safety checks are in `raft::members`.
+//! Handles requests to add and remove replicas and to transfer leadership. The safety checks are in `raft::members`.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use remuda_registry::ReplicaId;
 use remuda_wire::convert::Violations;
@@ -49,6 +49,33 @@ pub(super) async fn remove_replica(
     let removing = tokio::time::timeout_at(deadline.into(), replica.node.remove_replica(ReplicaId(id), deadline));
     removing.await.map_err(|_| Failure::deadline(true))?.map_err(membership_failure)?;
     Ok(v1::RemoveReplicaResponse { header: Some(header(replica)) })
+}
+
+/// Transfers leadership to the replica `to`, or to the most up-to-date follower if `to` is 0.
+///
+/// # Errors
+/// Fails with `REPLICA_NOT_FOUND`, `TRANSFER_FAILED` or `NO_LEADER`.
+pub(super) async fn transfer_leader(
+    replica: &Replica,
+    to: u64,
+    deadline: Instant,
+) -> Result<v1::TransferLeaderResponse, Failure> {
+    let to = Some(ReplicaId(to)).filter(|to| to.0 > 0);
+    let timeout = Duration::from_millis(replica.settings.shutdown.transfer_ms.max(1_000));
+    let transferred = replica.node.transfer_leader(to, deadline.min(Instant::now() + timeout)).await;
+    let leader = transferred.map_err(|error| {
+        let reason = match error {
+            TransferError::NotLeader => reasons::NO_LEADER,
+            TransferError::NoVoter(_) => reasons::REPLICA_NOT_FOUND,
+            TransferError::Alone
+            | TransferError::Silent(_)
+            | TransferError::Another { .. }
+            | TransferError::NoSuccessor(_)
+            | TransferError::Late => reasons::TRANSFER_FAILED,
+        };
+        Failure::new(reason, error.to_string())
+    })?;
+    Ok(v1::TransferLeaderResponse { header: Some(header(replica)), leader_id: leader.0 })
 }
 
 fn header(replica: &Replica) -> v1::ResponseHeader {

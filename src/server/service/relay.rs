@@ -7,7 +7,7 @@
 //! * The relayed bytes are TLS records, which the replica cannot decrypt.
 //! * Each direction buffers a bounded amount of data, so a slow reader slows down the writer.
 
-mod agent;
+pub(super) mod agent;
 mod quota;
 
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! Tests how the CLI, the metrics and the readiness endpoint report cluster health while a replica is down.
 
 use anyhow::{Result, ensure};
+use remuda_client::Client;
+use remuda_wire::v1;
 
 use crate::failover::retried_writes::get;
 use crate::fixture::cli::Terminal;
@@ -45,5 +47,31 @@ fn health_check_fails_until_a_stopped_replica_has_caught_up() {
         })
         .await?;
         wait_until_healthy(&terminal).await
+    });
+}
+
+/// A load balancer may pick any replica, and its clients cannot follow a hint to the leader.
+#[test]
+fn follower_reports_the_leaders_checks_and_forwards_administrative_calls() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        wait_until_healthy(&Terminal::of(cluster)?).await?;
+        let leader = cluster.leader(None).await?;
+        let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
+        let id = |replica: usize| replica as u64 + 1;
+        let client = Client::fixed([cluster.endpoint(follower)])?;
+        cluster.replicas[away].kill()?;
+        until("the follower to report NO_SPARE", limits::WAIT, async || {
+            let checks = client.request(v1::GetClusterStatusRequest {}).await?.checks;
+            Ok(checks.iter().any(|check| check.name == "NO_SPARE" && !check.problem.is_empty()).then_some(()))
+        })
+        .await?;
+        until("the removal and the transfer", limits::WAIT, async || {
+            client.request(v1::RemoveReplicaRequest { id: id(away) }).await?;
+            let transferred = client.request(v1::TransferLeaderRequest { to: id(follower) }).await?;
+            let status = client.request(v1::GetClusterStatusRequest {}).await?;
+            ensure!(transferred.leader_id == id(follower) && status.replicas.len() == 2, "{status:?}");
+            Ok(Some(()))
+        })
+        .await
     });
 }

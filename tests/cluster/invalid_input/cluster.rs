@@ -12,7 +12,7 @@ pub(super) fn methods() -> Vec<Method> {
         method("remuda.v1.ClusterService/ListNeeds", json!({})).read(),
         method("remuda.v1.ClusterService/GetTime", json!({})).any("", nothing),
         method("remuda.v1.ClusterService/TransferLeader", json!({"to": 4}))
-            .refused("NO_LEADER", &[("to", 4.into())])
+            .refused("REPLICA_NOT_FOUND", &[("to", 4.into())])
             .to(Target::Leader)
             .refused("REPLICA_NOT_FOUND", &[("to", 4.into())])
             .refused("REPLICA_NOT_FOUND", &[("to", u64::MAX.into())]),
@@ -23,12 +23,9 @@ pub(super) fn methods() -> Vec<Method> {
                 &["peer_endpoints[0]"],
                 ["", "nowhere", "http://a:1", "a:-1"].map(|text| json!([text])),
             )
-            .invalid_as("peer_endpoints", &["peer_endpoints[1]"], [json!(["a:1", "a"])])
-            .refused("NO_LEADER", &[("peer_endpoints", json!(["127.0.0.1:7401"]))]),
+            .invalid_as("peer_endpoints", &["peer_endpoints[1]"], [json!(["a:1", "a"])]),
         method("remuda.v1.ClusterService/RemoveReplica", json!({"id": 9}))
             .bad("id", [0.into()])
-            .refused("NO_LEADER", &[("id", 9.into())])
-            .to(Target::Leader)
             // Removing a replica that is not a member succeeds, so that the command is safe to retry.
             .answers("/nothing", Value::Null, &[("id", 9.into())]),
         // A new cluster has the newest feature level.

@@ -54,7 +54,24 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .any("beats[].session", "one that is not known has ended")
             .any("beats[].age_ms", "an old one counts for nothing"),
         call("Status", json!({})).member_caller_cases("caller").any("lost_leader_term", "at most, it causes a probe"),
+        administer(world),
     ]
+}
+
+/// Returns the cases for `Administer`, which shares its handlers with `ClusterService`.
+fn administer(world: &Fixture) -> Method {
+    let base = json!({"cluster_id": world.caller["cluster_id"], "timeout_ms": 10_000, "remove": {"id": 9}});
+    let shared = "the cases of ClusterService pass through this call";
+    method("remuda.raft.v1.PeerService/Administer", base)
+        .to(Target::Peer)
+        .peer_rejects(Code::FailedPrecondition, "this is cluster", &[("cluster_id", "another".into())])
+        .peer_rejects(Code::FailedPrecondition, "this is cluster", &[("cluster_id", "".into())])
+        .peer_rejects(Code::Unimplemented, "does not know the call", &[("remove", Value::Null)])
+        .answers("/nothing", Value::Null, &[("timeout_ms", u64::MAX.into())])
+        .any("status", shared)
+        .any("transfer.to", shared)
+        .any("add.peer_endpoints", shared)
+        .any("remove.id", shared)
 }
 
 /// Returns the cases for `ProposeAll`, which reports an invalid proposal in its response instead of failing the stream.

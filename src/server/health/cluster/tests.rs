@@ -38,6 +38,7 @@ fn healthy_cluster() -> ClusterFacts {
         waiting: Some(Vec::new()),
         odd_clocks: None,
         other_clusters: Vec::new(),
+        invites: Vec::new(),
     }
 }
 
@@ -61,6 +62,10 @@ fn add_member(facts: &mut ClusterFacts, id: u64, votes: bool, progress: Progress
     set_progress(facts, id, progress);
 }
 
+fn add_invite(facts: &mut ClusterFacts, lifetime: Duration, remaining: Duration) {
+    facts.invites.push(InviteFacts { name: "hosts".to_owned(), lifetime, remaining });
+}
+
 fn status(facts: &mut ClusterFacts, member: usize) -> &mut MemberStatus {
     facts.members[member].status.as_mut().unwrap()
 }
@@ -82,7 +87,7 @@ fn problems(facts: &ClusterFacts) -> Vec<String> {
 #[test]
 fn each_check_detects_its_problem() {
     type Change = fn(&mut ClusterFacts);
-    let table: [(&str, Change, &[&str]); 31] = [
+    let table: [(&str, Change, &[&str]); 37] = [
         ("all is well", |_| {}, &[]),
         ("no contact", |f| f.has_leader = false, &["!NO_LEADER"]),
         ("a voter restarts", |f| set_progress(f, 3, lagging(5, 5)), &["!NO_SPARE"]),
@@ -101,6 +106,12 @@ fn each_check_detects_its_problem() {
         ("two voters, both needed", |f| f.members.truncate(2), &["?VOTER_COUNT"]),
         ("one voter", |f| f.members.truncate(1), &["?VOTER_COUNT"]),
         ("a learner catches up", |f| add_member(f, 1_042, false, lagging(900, 3)), &[]),
+        ("a replacement catches up", |f| f.members[2].votes = false, &["!NO_SPARE", "?VOTER_COUNT"]),
+        ("an invite for a day ends", |f| add_invite(f, DAY, Duration::ZERO), &[]),
+        ("an invite for two weeks is new", |f| add_invite(f, DAY * 14, DAY * 13), &[]),
+        ("an invite for two weeks ends", |f| add_invite(f, DAY * 14, DAY * 3), &["?INVITE_EXPIRES"]),
+        ("a fleet's invite ends", |f| add_invite(f, DAY * 90, DAY * 13), &["?INVITE_EXPIRES"]),
+        ("a fleet's invite has ended", |f| add_invite(f, DAY * 90, Duration::ZERO), &["?INVITE_EXPIRES"]),
         ("a learner is stuck", |f| add_member(f, 1_042, false, lagging(900, 600)), &["!LEARNER_STUCK"]),
         ("a low disk", |f| status(f, 1).disk_is_low = true, &["!DISK_LOW"]),
         ("a late snapshot", |f| status(f, 1).last_log = 1_000, &[]),

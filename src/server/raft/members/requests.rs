@@ -30,7 +30,8 @@ pub enum MembershipError {
     /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
     #[error(
         "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would create a second \
-         cluster. Add {line:?} to it, restart the replica, and repeat this command"
+         cluster. Run `remuda join` with its new bundle there, or add {line:?} to that setting and restart it. Then repeat \
+         this command"
     )]
     FoundsAlone {
         /// The id of the voter.

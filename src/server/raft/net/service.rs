@@ -4,8 +4,9 @@
 //! `UNAVAILABLE` until the node is running, though a vote request waits briefly for that.
 //!
 //! # Invariants
-//! * Every call except `Identify` passes [`Parties::check`], or [`Parties::check_raft`] for Raft's own calls, before it
-//!   has any effect.
+//! * Every call except `Identify` and `Administer` passes [`Parties::check`], or [`Parties::check_raft`] for Raft's own
+//!   calls, before it has any effect. `Administer` only has to name this cluster, because `remuda join` calls it for a
+//!   replica that is not a member yet.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use super::proposal_handler::{self, deadline_from_timeout};
 use super::{frame, snapshot};
 use crate::failpoint;
 use crate::raft::failover::{LeaderLink, OpenStream};
-use crate::raft::introduction::Introduction;
+use crate::raft::introduction::{EarlyCallers, Introduction};
 use crate::raft::node::{Node, NodeSlot};
 use crate::raft::types::{TypeConfig, term_of};
 use crate::raft::view::StopReason;
@@ -47,16 +48,25 @@ pub struct Service {
     /// The identity that `Identify` reports. It changes while the replica starts.
     introduction: Arc<ArcSwap<Introduction>>,
     slot: NodeSlot,
+    early_callers: Arc<EarlyCallers>,
 }
 
 impl Service {
     /// Creates a service that always serves `Identify`, and serves the other calls while `slot` holds the node.
     pub(in crate::raft) fn new(introduction: Arc<ArcSwap<Introduction>>, slot: NodeSlot) -> Service {
-        Service { introduction, slot }
+        Service { introduction, slot, early_callers: Arc::default() }
+    }
+
+    /// Returns the record of the calls that arrive before the node runs.
+    pub(in crate::raft) fn early_callers(&self) -> Arc<EarlyCallers> {
+        Arc::clone(&self.early_callers)
     }
 
     fn node(&self) -> Result<Node, Status> {
-        self.slot.read().clone().ok_or_else(|| Status::unavailable("the replica is starting or stopping"))
+        self.slot.read().clone().ok_or_else(|| {
+            self.early_callers.record_member_call();
+            Status::unavailable("the replica is starting or stopping")
+        })
     }
 
     /// Returns the node, waiting briefly if the replica is still starting. Replicas that start together receive vote
@@ -100,8 +110,11 @@ impl PeerService for Service {
     method!(Service, identify, peer::IdentifyRequest, peer::IdentifyResponse, |service, request| {
         let request = request.into_inner();
         let introduction = service.introduction.load_full();
-        let node = service.node().ok();
-        let Some(node) = node else { return Ok(Response::new(introduction.answer(String::new(), &[], None))) };
+        let node = service.slot.read().clone();
+        let Some(node) = node else {
+            service.early_callers.record_endpoint(&request.peer_endpoint);
+            return Ok(Response::new(introduction.answer(String::new(), &[], None)));
+        };
         let standing = request.caller.as_ref().and_then(|caller| {
             node.parties().record_address(caller, &request.peer_endpoint);
             node.membership_status_of(caller)
@@ -225,6 +238,18 @@ impl PeerService for Service {
         let (node, _) = service.authorize_member(request.caller.as_ref())?;
         node.inner.leader_link.peer_lost_leader(request.lost_leader_term);
         Ok(Response::new(node.own_status()))
+    });
+
+    method!(Service, administer, peer::AdministerRequest, peer::AdministerResponse, |service, request| {
+        let request = request.into_inner();
+        let node = service.node()?;
+        let cluster = node.cluster_id();
+        if request.cluster_id != cluster {
+            return Err(Status::failed_precondition(format!("this is cluster {cluster}, not {}", request.cluster_id)));
+        }
+        let administrator = node.inner.administrator.get();
+        let response = administrator.ok_or_else(|| Status::unavailable("the replica is starting"))?(request);
+        response.await.map(Response::new)
     });
 }
 

@@ -20,6 +20,7 @@ use super::{find_active_visit, find_job, visit_ended_error};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
+use crate::service::relay::agent::{connect_to_any, is_routable};
 
 /// The timeout for connecting to the agent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +42,7 @@ pub(super) async fn read_job_from_agent(
     let (job, _) = find_job(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
     let unreachable = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
-    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).ok_or_else(unreachable)?);
+    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).await.ok_or_else(unreachable)?);
     let mut answer = v1::GetJobOutputResponse { header: Some(replica.header(shown, false)), ..Default::default() };
     let called = tokio::time::timeout(RESPONSE_TIMEOUT, async {
         if request.list {
@@ -55,8 +56,10 @@ pub(super) async fn read_job_from_agent(
     Ok(answer)
 }
 
-fn connect(endpoint: &str) -> Option<Channel> {
+/// Connects to an agent at an address that the relay permits, or on loopback, where the agents of `remuda dev` listen.
+async fn connect(endpoint: &str) -> Option<Channel> {
     let ExecutionEndpoint { address, certificate } = ExecutionEndpoint::parse(endpoint)?;
+    let (_, address) = connect_to_any(&address, |ip| ip.is_loopback() || is_routable(ip)).await.ok()?;
     let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
     Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT_TIMEOUT))
 }

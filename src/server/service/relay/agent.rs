@@ -34,7 +34,7 @@ pub(super) async fn connect(job: &v1::Job, proof: LeaseProof) -> Result<TcpStrea
         return Err(Failure::new(reasons::HOST_UNREACHABLE, "the agent is not connected to the cluster"));
     };
     let certificate = certificate.ok_or_else(|| not_relayed(&address, "it does not use TLS"))?;
-    let (socket, resolved) = connect_to_any(&address).await?;
+    let (socket, resolved) = connect_to_any(&address, is_routable).await?;
     // Check the address that the socket is connected to, because the name may resolve differently a second time.
     match timeout(CHECK_TIMEOUT, check_proof(resolved, certificate, proof)).await {
         Ok(Ok(())) => Ok(socket),
@@ -44,13 +44,16 @@ pub(super) async fn connect(job: &v1::Job, proof: LeaseProof) -> Result<TcpStrea
 }
 
 /// Resolves `address`, and connects to the first of the permitted results that accepts the connection.
-async fn connect_to_any(address: &str) -> Result<(TcpStream, SocketAddr), Failure> {
+pub(in crate::service) async fn connect_to_any(
+    address: &str,
+    is_permitted: fn(IpAddr) -> bool,
+) -> Result<(TcpStream, SocketAddr), Failure> {
     let resolved = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(address)).await;
     let resolved = resolved.map_err(|_| unreachable(address, "the name lookup timed out"))?;
     let resolved = resolved.map_err(|error| unreachable(address, &error.to_string()))?;
     let mut failure =
         not_relayed(address, "its address is not a routable one, such as a loopback or link-local address");
-    for target in resolved.filter(|target| is_routable(target.ip())).take(MAX_ADDRESSES) {
+    for target in resolved.filter(|target| is_permitted(target.ip())).take(MAX_ADDRESSES) {
         failure = match timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
             Ok(Ok(socket)) if socket.set_nodelay(true).is_ok() => return Ok((socket, target)),
             Ok(Ok(_)) => unreachable(address, "the connection was reset"),
@@ -63,7 +66,7 @@ async fn connect_to_any(address: &str) -> Result<(TcpStream, SocketAddr), Failur
 
 /// Returns `false` for addresses that would lead to the replica's own machine or link instead of the agent's host. Those
 /// include the metadata services of clouds.
-fn is_routable(address: IpAddr) -> bool {
+pub(in crate::service) fn is_routable(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local() || address.is_broadcast(),

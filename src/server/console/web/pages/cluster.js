@@ -46,6 +46,7 @@ const CHECKS = {
   UPGRADE_UNFINISHED: "One release",
   PLAIN_TEXT: "Connections encrypted",
   REPLICA_WAITING: "No replica waits to be added",
+  INVITE_EXPIRES: "No invite for hosts is about to expire",
 };
 
 /** Renders a text, turning the parts between backticks into code elements. @param {string} text */
