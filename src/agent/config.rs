@@ -422,7 +422,7 @@ impl AgentConfig {
     }
 
     /// Returns `true` if the agent accepts commands only on loopback, although it does not reach the replicas that way.
-    pub(crate) fn is_unreachable_for_remote_clients(&self) -> bool {
+    pub fn is_unreachable_for_remote_clients(&self) -> bool {
         let is_loopback = |url: &String| {
             let uri = url.parse::<http::Uri>().unwrap_or_default();
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);

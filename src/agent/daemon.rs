@@ -43,6 +43,7 @@ use crate::processes::stop_lease;
 use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
 use crate::worker::execution::{Executions, job_lost};
 use crate::worker::link::Link;
+use crate::worker::readiness_file;
 use crate::worker::session::{HostDescription, Joining, RetirementAcks, SessionManager, SessionStatus};
 use crate::worker::state::Facts;
 use crate::worker::state_folder::{Identity, StateFolder, WorkerRecord};
@@ -163,7 +164,11 @@ impl Agent {
         let workers = Workers::start(records, context);
         let status = watch::Sender::default();
         let leaving = CancellationToken::new();
-        serve_admin_pages(config, &workers, status.subscribe(), leaving.clone()).await?;
+        let ready = readiness_check(&workers, status.subscribe(), leaving.clone());
+        if config.join_file.is_some() {
+            tokio::spawn(readiness_file::publish(config.state_dir.clone(), ready.clone(), stop.clone()));
+        }
+        serve_admin_pages(config, workers.context(), ready).await?;
         let executions = Executions {
             workers: Arc::clone(&workers),
             host: Arc::clone(&host),
@@ -440,21 +445,27 @@ fn build_connection_acceptor(
     Ok((Acceptor::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
 }
 
-/// Serves the metrics and the health checks at the `admin` address, if it is set.
-async fn serve_admin_pages(
-    config: &AgentConfig,
+/// Returns a function that checks that the agent serves at least one worker, and otherwise gives the reason.
+fn readiness_check(
     workers: &Arc<Workers>,
     status: watch::Receiver<SessionStatus>,
     leaving: CancellationToken,
-) -> anyhow::Result<()> {
-    let Some(address) = config.admin else { return Ok(()) };
-    let context = workers.context();
+) -> impl Fn() -> Result<(), String> + Clone + Send + Sync + use<> {
     // Open connections must not keep the state directory locked after the agent has stopped.
     let served = Arc::downgrade(workers);
-    let ready = move || match served.upgrade().filter(|_| !leaving.is_cancelled()) {
+    move || match served.upgrade().filter(|_| !leaving.is_cancelled()) {
         Some(workers) => status.borrow().check_ready(&workers),
         None => Err("workers none: the agent is stopping".to_owned()),
-    };
+    }
+}
+
+/// Serves the metrics and the health checks at the `admin` address, if it is set.
+async fn serve_admin_pages(
+    config: &AgentConfig,
+    context: &AgentContext,
+    ready: impl Fn() -> Result<(), String> + Clone + Send + Sync + 'static,
+) -> anyhow::Result<()> {
+    let Some(address) = config.admin else { return Ok(()) };
     let (acceptor, _) = build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
     let bound = metrics::serve(address, acceptor, Arc::clone(&context.metrics), ready, context.stop.clone()).await;
     let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;

@@ -34,6 +34,7 @@ use crate::worker::state_folder::{StateFolder, WorkerRecord};
 mod cleaner;
 pub mod execution;
 pub mod link;
+pub mod readiness_file;
 mod report;
 pub mod session;
 mod slots;

@@ -37,6 +37,7 @@ use crate::worker::Workers;
 use crate::worker::link::{self, duration, stood_at};
 use crate::worker::state::{Assignment, Input};
 use crate::worker::state_folder::{FolderError, Identity};
+use address::Advertised;
 pub use final_heartbeat::RetirementAcks;
 pub use joining::Joining;
 use lag::WatchLag;
@@ -118,6 +119,7 @@ struct OpenSession {
     revision: u64,
     interval: Duration,
     refused: usize,
+    advertised: Advertised,
 }
 
 /// The reason why the agent stopped sending heartbeats and watching assignments for a session.
@@ -127,6 +129,8 @@ enum SessionEnd {
     Ended,
     /// The agent wants a new session, to retry registering the workers that were refused.
     RetryRefusedWorkers,
+    /// The agent wants a new session, because its host's address has changed.
+    AddressChanged,
     /// The agent is stopping.
     Stopped,
 }
@@ -161,6 +165,9 @@ impl SessionManager {
                     session = opened.session,
                     "opening a new session to register the refused workers again"
                 ),
+                SessionEnd::AddressChanged => {
+                    tracing::info!(session = opened.session, "this host's address has changed: opening a new session")
+                }
                 SessionEnd::Stopped => return Ok(()),
             }
             if began.elapsed() > limits::STABLE_SESSION_DURATION {
@@ -185,7 +192,8 @@ impl SessionManager {
                 self.report_failure(status::ALL_RETIRED.to_owned());
                 return std::future::pending().await;
             }
-            let endpoint = self.advertised_endpoint().await;
+            let advertised = self.advertised_endpoint().await;
+            let endpoint = advertised.endpoint.clone();
             let message = self.build_open_session_request(self.advance_incarnation(floor).await?, endpoint);
             failpoint::hit("agent.session.after_incarnation");
             // `ask` retries with the same incarnation, so a request whose response was lost gets the same session.
@@ -193,7 +201,7 @@ impl SessionManager {
                 Ok(response) => {
                     failpoint::hit("agent.session.after_open");
                     self.save_machine(&message.machine_id).await;
-                    return Ok(self.handle_session_opened(&message, &response));
+                    return Ok(self.handle_session_opened(&message, &response, advertised));
                 }
                 Err(refusal) => refusal,
             };
@@ -245,11 +253,11 @@ impl SessionManager {
 
     /// Returns the endpoint at which clients can reach this agent, waiting for a route to the replicas if it depends on
     /// one.
-    async fn advertised_endpoint(&self) -> String {
+    async fn advertised_endpoint(&self) -> Advertised {
         let mut backoff = link::REFUSED;
         loop {
             match address::resolve_wildcard(&self.host.execution_endpoint, &self.host.replicas).await {
-                Ok(endpoint) => return endpoint,
+                Ok(advertised) => return advertised,
                 Err(error) => self.report_failure(format!(
                     "cannot find this host's address: {error}; check `endpoints`, or set `advertise`"
                 )),
@@ -298,6 +306,7 @@ impl SessionManager {
         &self,
         request: &v1::OpenSessionRequest,
         response: &v1::OpenSessionResponse,
+        advertised: Advertised,
     ) -> OpenSession {
         let (revision, term) = stood_at(response.header.as_ref());
         let session = response.session;
@@ -335,7 +344,7 @@ impl SessionManager {
             "session opened"
         );
         let interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(limits::MAX_HEARTBEAT_INTERVAL);
-        OpenSession { session, revision, interval, refused }
+        OpenSession { session, revision, interval, refused, advertised }
     }
 
     /// Sends heartbeats and watches the workers' assignments until the session ends.
@@ -359,11 +368,13 @@ impl SessionManager {
             }
             SessionEnd::RetryRefusedWorkers
         };
+        let moved = opened.advertised.wait_until_outdated(&self.host.execution_endpoint, &self.host.replicas);
         tokio::select! {
             end = self.send_heartbeats(opened, &lag) => end,
             end = self.watch(opened, &lag) => end,
             end = ended_elsewhere => end,
             end = retry => end,
+            () = moved => SessionEnd::AddressChanged,
         }
     }
 
