@@ -1,8 +1,8 @@
-# Three replicas on one machine, each with its own volume. The cluster survives the loss of a container or a volume, but not of the
-# machine. Build the image from packaging/Containerfile as described in docs/operations/containers.md, and then run:
+# A trial setup with three replicas on one machine, each with its own volume. Build the image from packaging/Containerfile as described
+# in docs/operations/containers.md, and then run:
 #   docker compose --file cluster/compose.yml up --detach
-# Clients and agents connect to ports 7400, 7410 and 7420 of this machine. If they run on other machines, set REMUDA_HOST to this
-# machine's address. Traffic is neither encrypted nor authenticated.
+# Clients and agents connect to ports 7400, 7410 and 7420 on loopback, or on the address in REMUDA_HOST. There is no TLS and there
+# are no accounts, so anyone who can reach these ports can run commands as root on every worker host.
 name: remuda
 
 x-replica: &replica

@@ -1,6 +1,5 @@
-# A cluster of three replicas. Build an image from packaging/Containerfile, push it, and set `image` below. Then run:
-#   kubectl apply -f cluster/k8s/remuda.yml
-# See docs/operations/containers.md for how to scale the cluster and recover from lost volumes.
+# A cluster of three replicas, with TLS and accounts. Build an image from packaging/Containerfile, push it, and set `image` below.
+# The pods need the secret `remuda-certs`. docs/operations/containers.md shows how to create it, and how to scale and restore.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -11,8 +10,14 @@ data:
     data_dir = "/var/lib/remuda/replica"
     # The initial members, which a replica also uses to find the others. Each replica identifies its entry by its own address.
     cluster = ["1=remuda-0.remuda:7401,7400", "2=remuda-1.remuda:7401,7400", "3=remuda-2.remuda:7401,7400"]
-    # There is no encryption or authentication, so only pods that you trust with full access should be able to reach these ports.
-    insecure = true
+
+    [access]
+    required = true
+
+    [tls]
+    cert = "/etc/remuda-certs/remuda.pem"
+    key = "/etc/remuda-certs/remuda.key"
+    ca = "/etc/remuda-certs/ca.pem"
 
     [listen]
     client = "0.0.0.0:7400"
@@ -88,13 +93,16 @@ spec:
             # This name includes the namespace, because clients may run in other namespaces.
             - name: REMUDA_SERVER__ADVERTISE__CLIENT
               value: $(POD_NAME).remuda.$(POD_NAMESPACE).svc:7400
+            # Commands that `kubectl exec` runs use the admin socket, which needs no account.
+            - name: REMUDA_ENDPOINTS
+              value: unix:/var/lib/remuda/replica/admin.sock
           ports:
             - {name: client, containerPort: 7400}
             - {name: peer, containerPort: 7401}
             - {name: admin, containerPort: 7402}
           # There is no liveness probe. A stalled replica exits by itself, and restarting one that has no leader would not help.
           readinessProbe:
-            httpGet: {path: /readyz, port: admin}
+            httpGet: {path: /readyz, port: admin, scheme: HTTPS}
             periodSeconds: 5
           resources:
             requests: {cpu: 500m, memory: 512Mi}
@@ -103,10 +111,13 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: settings, mountPath: /etc/remuda}
+            - {name: certs, mountPath: /etc/remuda-certs, readOnly: true}
             - {name: data, mountPath: /var/lib/remuda/replica}
       volumes:
         - name: settings
           configMap: {name: remuda}
+        - name: certs
+          secret: {secretName: remuda-certs, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

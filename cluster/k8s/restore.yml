@@ -19,9 +19,12 @@ spec:
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts:
         - {name: settings, mountPath: /etc/remuda}
+        - {name: certs, mountPath: /etc/remuda-certs, readOnly: true}
         - {name: data, mountPath: /var/lib/remuda/replica}
   volumes:
     - name: settings
       configMap: {name: remuda}
+    - name: certs
+      secret: {secretName: remuda-certs, defaultMode: 0440}
     - name: data
       persistentVolumeClaim: {claimName: data-remuda-0}
