@@ -16,7 +16,7 @@ use std::fmt;
 use std::io::IsTerminal as _;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -34,6 +34,11 @@ const INVITE_PREFIX: &str = "remuda_invite_v";
 const BUNDLE_PREFIX: &str = "remuda_bundle_v";
 /// The format version that follows the prefix.
 const VERSION: &str = "1";
+/// The format version of a bundle from which replicas have been dropped. Release 0.2.0 must refuse such a bundle, because it
+/// would create a new cluster at the new addresses.
+const CHANGED_BUNDLE_VERSION: &str = "2";
+/// How long a bundle can create a cluster or change its members. After that, it can only reinstall a member.
+pub(crate) const BUNDLE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 /// The number of hexadecimal digits in the checksum, which is plenty to detect accidental damage.
 const CHECKSUM_DIGITS: usize = 16;
 /// The client port of a replica whose address has no port.
@@ -47,10 +52,10 @@ pub(crate) enum Credentials {
     Bundle(Bundle),
 }
 
-/// Everything that one founding replica needs.
-#[derive(Serialize, Deserialize)]
+/// Everything that one replica needs.
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Bundle {
-    /// The replica's ID, which is its position in `replicas`, counted from 1.
+    /// The replica's position in `replicas`, counted from 1. It is also the ID of a founding replica.
     pub(crate) replica_id: usize,
     pub(crate) replicas: Vec<ReplicaAddress>,
     /// The CA certificate, as PEM.
@@ -59,6 +64,15 @@ pub(crate) struct Bundle {
     pub(crate) cert: String,
     /// The replica's private key, as PEM.
     pub(crate) key: String,
+    /// Whether the cluster has already run, so that the bundle must not create one.
+    #[serde(default)]
+    pub(crate) cluster_exists: bool,
+    /// The addresses that are no longer among the replicas. Members at these addresses are removed.
+    #[serde(default)]
+    pub(crate) former_replicas: Vec<ReplicaAddress>,
+    /// The names that were deliberately dropped from the certificates.
+    #[serde(default)]
+    pub(crate) removed_tls_names: Vec<String>,
 }
 
 /// The host and client port of a replica. Its peer and admin ports are the next two.
@@ -96,6 +110,11 @@ impl ReplicaAddress {
     /// Returns `host:port` for another port on the same host.
     pub(crate) fn with_port(&self, port: u16) -> String {
         if self.host.contains(':') { format!("[{}]:{port}", self.host) } else { format!("{}:{port}", self.host) }
+    }
+
+    /// Returns the `host:port` at which other replicas reach this one.
+    pub(crate) fn peer_endpoint(&self) -> String {
+        self.with_port(self.port + 1)
     }
 
     /// Returns the name of this replica's bundle file, which includes the port unless it is the default.
@@ -152,7 +171,7 @@ impl Credentials {
         let truncated = || format!("the {kind} is truncated: copy all of it again");
         let damaged = || format!("the {kind} is damaged, because a part is missing or was changed: copy it again");
         let (version, rest) = rest.split_once('.').ok_or_else(truncated)?;
-        if version != VERSION {
+        if version != VERSION && (kind, version) != ("bundle", CHANGED_BUNDLE_VERSION) {
             let newer = || format!("the {kind} was created by a newer release of Remuda: upgrade this one");
             return Err(if version.parse::<u8>().is_ok() { newer() } else { damaged() });
         }
@@ -174,15 +193,39 @@ impl Credentials {
             Self::Invite(login) => (INVITE_PREFIX, login.to_json()),
             Self::Bundle(bundle) => (BUNDLE_PREFIX, serde_json::json!(bundle).to_string()),
         };
-        format!("{prefix}{VERSION}.{}.{}", STANDARD_NO_PAD.encode(&payload), checksum(payload.as_bytes()))
+        let has_former_replicas = matches!(self, Self::Bundle(bundle) if !bundle.former_replicas.is_empty());
+        let version = if has_former_replicas { CHANGED_BUNDLE_VERSION } else { VERSION };
+        format!("{prefix}{version}.{}.{}", STANDARD_NO_PAD.encode(&payload), checksum(payload.as_bytes()))
     }
 }
 
 impl Bundle {
-    fn is_consistent(&self) -> bool {
-        (1..=self.replicas.len()).contains(&self.replica_id)
-            && self.replicas.iter().all(|replica| ReplicaAddress::parse(&replica.to_string()).as_ref() == Ok(replica))
+    /// Returns the address of the replica that this bundle is for.
+    pub(crate) fn address(&self) -> &ReplicaAddress {
+        &self.replicas[self.replica_id - 1]
     }
+
+    /// Returns `true` if the bundle is older than [`BUNDLE_LIFETIME`].
+    pub(crate) fn is_expired(&self) -> bool {
+        is_older_than_a_bundle_lasts(&self.cert)
+    }
+
+    fn is_consistent(&self) -> bool {
+        let is_valid = |replica: &ReplicaAddress| ReplicaAddress::parse(&replica.to_string()).as_ref() == Ok(replica);
+        (1..=self.replicas.len()).contains(&self.replica_id)
+            && self.replicas.iter().chain(&self.former_replicas).all(is_valid)
+    }
+}
+
+/// Returns the start of the validity period of the first certificate in `pem`, or `None` if there is no certificate.
+pub(crate) fn valid_from(pem: &str) -> Option<SystemTime> {
+    Some(make::describe_text(Path::new("the certificate"), pem).ok()?.0.first()?.validity.from)
+}
+
+/// Returns `true` if a certificate was issued more than [`BUNDLE_LIFETIME`] ago.
+pub(crate) fn is_older_than_a_bundle_lasts(pem: &str) -> bool {
+    // Certificates are backdated, so compare with one that is issued now.
+    valid_from(pem).is_some_and(|from| from + BUNDLE_LIFETIME < make::Validity::days(0).from)
 }
 
 /// Returns `true` for the characters that terminals, mail and chat programs insert into a long line: whitespace, line
@@ -244,7 +287,7 @@ mod tests {
     fn samples() -> [String; 2] {
         let login = Login::new(vec!["10.0.0.1:7400".to_owned()], new_ca(), AccessToken::new("me".into(), [7; 32]));
         let replicas = vec![ReplicaAddress::parse("fd00::1").unwrap()];
-        let bundle = Bundle { replica_id: 1, replicas, ca: new_ca(), cert: "cert".to_owned(), key: "key".to_owned() };
+        let bundle = Bundle { replica_id: 1, replicas, ca: new_ca(), ..Bundle::default() };
         [Credentials::Invite(login).encode(), Credentials::Bundle(bundle).encode()]
     }
 
@@ -284,7 +327,7 @@ mod tests {
             }
             assert!(problem(&sample[1..]).contains("beginning is missing"));
             assert!(problem(&format!("{sample}\n{sample}")).contains("more than one"));
-            assert!(problem(&sample.replacen("_v1.", "_v2.", 1)).contains("newer release"));
+            assert!(problem(&sample.replacen("_v1.", "_v3.", 1)).contains("newer release"));
         }
         assert!(problem(" \n").contains("is empty"));
     }

@@ -20,8 +20,8 @@ use sha2::{Digest as _, Sha256};
 use crate::pem_file::PemFile;
 use crate::{ReplicaFiles, TlsError, error_messages, provider};
 
-/// The minimum time between two checks of the files for changes.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum time between two checks of certificate files for changes.
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A function that builds a value from the files' contents and the previous value, if any.
 type BuildFromFilesFn<T> = Box<dyn Fn(&[PemFile], Option<&T>) -> Result<T, TlsError> + Send + Sync>;

@@ -48,6 +48,7 @@ use rustls::pki_types::ServerName;
 pub use coalesced::CoalescedWrites;
 pub use custom::{ByteStream, connect_with};
 pub use dial::{DialError, Dialer, connect, connect_with_guard, tls_mismatch};
+pub use files::RELOAD_INTERVAL;
 pub use joint_tasks::{JointTasks, own_task};
 pub use listen::{Acceptor, CANCELLED_CALLS, Connection, Protocol, incoming};
 

@@ -119,3 +119,67 @@ fn one_directory_holds_a_replica_and_a_host() -> Result<()> {
         2 error: {}/agent.toml was edited{}\n";
     machine.shows(&[("a replica and a host", &script, expected)])
 }
+
+#[test]
+fn later_bundles_keep_the_names_and_cannot_create_a_cluster() -> Result<()> {
+    let machine = Machine::bare()?;
+    let ports = Ports::take()?;
+    // No daemon is started, and `join` finds these ports closed.
+    let prelude = format!(
+        "{HELPERS}export XDG_CONFIG_HOME=$PWD/config; ca=config/remuda/ca/prod; first={} second={}
+        bundle=127.0.0.1-${{first#*:}}.bundle
+        quiet remuda cluster init prod $first --tls-name lb.example; quiet remuda join $bundle --dir node
+        log_in() {{ mkdir -p config/remuda/clusters; jq -n --arg first $first --rawfile ca $ca/ca.pem \
+            '{{endpoints: [$first], $ca, token: (\"remuda_me_\" + \"07\" * 32)}}' > config/remuda/clusters/$1.json; }}
+        has_name() {{ remuda cert show node/replica.pem | grep -c lb.example; }}\n",
+        ports.client(1),
+        ports.client(5),
+    );
+    let cases = [
+        (
+            "a renewal keeps the balancer's name until it is removed",
+            "quiet remuda cluster init prod; quiet remuda join $bundle --dir node; has_name
+            quiet remuda cluster init prod --remove-tls-name lb.example; quiet remuda join $bundle --dir node; has_name",
+            "1\n0\n",
+        ),
+        (
+            "release 0.2.0 did not record the name",
+            "rm $ca/cluster.json; echo $first > $ca/replicas; sleep 1; quiet remuda cluster init prod
+            refused remuda join $bundle --dir node",
+            "2 error: the installed certificate is valid for lb.example, but the bundle's is not{}\n",
+        ),
+        (
+            "any login shows that the cluster has run",
+            "quiet remuda cluster init prod; quiet remuda join $bundle --dir before; log_in colleague
+            quiet remuda cluster init prod; quiet remuda join $bundle --dir after; grep -H bootstrap {before,after}/server.toml",
+            "after/server.toml:bootstrap = false\n",
+        ),
+        (
+            "a change needs confirmation, and updates the login",
+            "log_in prod; refused remuda cluster init prod $second; quiet remuda cluster init prod $second --change
+            [ $(jq -r '.endpoints[]' config/remuda/clusters/prod.json) = $second ] && echo updated
+            cut -d . -f 1 127.0.0.1-${second#*:}.bundle",
+            "2 error: the cluster prod was created with other replicas{} add --change{}\nupdated\nremuda_bundle_v2\n",
+        ),
+        (
+            "a lost CA is not replaced by accident, and can be replaced on purpose",
+            "log_in prod; rm -r $ca *.bundle; refused remuda cluster init prod $first; ls config/remuda/ca
+            quiet remuda cert ca --dir $ca; refused remuda cluster init prod
+            quiet remuda cluster init prod $first --change --tls-name lb.example; refused remuda join $bundle --dir node
+            cat $ca/ca.pem >> node/ca.pem; quiet remuda join $bundle --dir node",
+            "2 error: the CA of the cluster prod is not in {} Restore that directory from your backup{}\n\
+             2 error: the replicas of the cluster prod are not recorded{}\n\
+             2 error: the bundle belongs to another cluster{} may hold the cluster's only data\n",
+        ),
+        (
+            "a restore checks the backup first, and never overwrites data",
+            "echo text > backup; refused remuda join $bundle --dir node --restore backup
+            mkdir -p node/replica/replica; refused remuda join $bundle --dir node --restore backup",
+            "2 error: backup: {}\n2 error: {} holds a replica's data{}\n",
+        ),
+    ];
+    for (name, script, expected) in cases {
+        machine.shows(&[(name, &format!("{prelude}{script}"), expected)])?;
+    }
+    Ok(())
+}

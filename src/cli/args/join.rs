@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use remuda_wire::convert::limits::SESSION_WORKERS_MAX;
@@ -13,10 +14,14 @@ A bundle from `remuda cluster init` makes this machine a replica. An invite from
 it a worker host. The command writes ordinary settings and keys to /etc/remuda, then enables and starts the systemd service. Without
 systemd, it prints the command that starts the daemon.
 
-It is safe to repeat, and never overwrites a file that you have edited. Options that you omit keep their previous values.
+A replica of an existing cluster is added to it, and the command waits until it can vote. On a host, the command waits until the agent
+serves a worker.
+
+It is safe to repeat, and keeps your edits to the settings. Options that you omit keep their previous values.
 
 Examples:
   sudo remuda join 10.0.0.1.bundle
+  sudo remuda join 10.0.0.1.bundle --restore /srv/backups
   sudo remuda join - --workers 4 <hosts.invite
   remuda join hosts.invite --dir ~/remuda";
 
@@ -31,10 +36,20 @@ pub(crate) struct JoinArgs {
     /// Pool for this host's workers. Required unless the invite is for exactly one pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// Address to listen on. A host defaults to 0.0.0.0:7500. A replica defaults to the address in its bundle, and needs
-    /// this option if that address belongs to a NAT gateway
+    /// Address to listen on. A host defaults to port 7500 on all its addresses. A replica defaults to the address in its
+    /// bundle, and needs this option if that address belongs to a NAT gateway
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
     pub(crate) listen: Option<ListenAddress>,
+    /// Address at which clients and replicas reach this host, if it is not the one from which the host reaches the replicas
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = value_parsers::parse_endpoint)]
+    pub(crate) advertise: Option<String>,
+    /// Restore this backup, or the newest one in this directory, and make this replica the first of the restored cluster
+    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
+    pub(crate) restore: Option<PathBuf>,
+    /// Maximum time that can have passed since the last change in the backup, such as 2h. Only needed if the old cluster's clock
+    /// was wrong
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration, requires = "restore")]
+    pub(crate) lost: Option<Duration>,
     /// Keep settings, keys and data in this directory instead of /etc/remuda and /var/lib/remuda. This does not need
     /// root, and starts no service
     #[arg(long, value_name = "DIR", value_parser = value_parsers::path_parser())]

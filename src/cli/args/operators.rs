@@ -370,7 +370,7 @@ pub(crate) struct ReturnGetArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Create a new cluster's CA, and a bundle for each replica to pass to `remuda join`
+    /// Write a bundle for each replica to pass to `remuda join`, in order to create, change or renew a cluster
     #[command(after_help = super::setup::INIT_HELP_FOOTER)]
     Init(super::ClusterInitArgs),
     /// Show the replicas, the current leader, and each replica's replication progress

@@ -11,10 +11,13 @@ pub(super) const INIT_HELP_FOOTER: &str = "\
 Run this on your own machine. It contacts no other machine. The CA and its key are kept in ~/.config/remuda/ca/NAME. Each bundle
 contains one replica's private key, so delete the bundles once the replicas have joined.
 
-Repeating the command with the same replicas writes bundles with new certificates from the same CA.
+Repeat the command to renew the certificates, reinstall a replica, change the replicas or restore a backup, and pass the new bundles
+to `remuda join`. It remembers the replicas and the names from --tls-name. Once the cluster has run, its bundles cannot create another.
 
-Example:
-  remuda cluster init prod 10.0.0.1 10.0.0.2 10.0.0.3";
+Examples:
+  remuda cluster init prod 10.0.0.1 10.0.0.2 10.0.0.3
+  remuda cluster init prod --tls-name lb.example
+  remuda cluster init prod 10.0.0.1 10.0.0.2 10.0.0.4 --change";
 
 pub(super) const LOGIN_HELP_FOOTER: &str = "\
 The invite is checked with the cluster and then saved in ~/.config/remuda/clusters, where only you can read it. The command line and
@@ -29,12 +32,18 @@ pub(crate) struct ClusterInitArgs {
     /// Name for the cluster on this machine, such as prod
     pub(crate) name: String,
     /// Host name or IP address of each replica, usually three. Clients use PORT, by default 7400, and the peer and admin
-    /// ports are the next two
-    #[arg(value_name = "HOST[:PORT]", required = true, value_delimiter = ',', value_parser = ReplicaAddress::parse)]
+    /// ports are the next two. For an existing cluster, defaults to its current replicas
+    #[arg(value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = ReplicaAddress::parse)]
     pub(crate) replicas: Vec<ReplicaAddress>,
+    /// Confirm that an existing cluster should have these replicas instead of its current ones
+    #[arg(long)]
+    pub(crate) change: bool,
     /// Additional host name or address for every replica's certificate, such as that of a load balancer. Can be repeated
     #[arg(long, value_name = "HOST")]
     pub(crate) tls_name: Vec<String>,
+    /// Name to drop from the certificates. Can be repeated
+    #[arg(long, value_name = "HOST")]
+    pub(crate) remove_tls_name: Vec<String>,
     /// Directory to write the bundles to
     #[arg(long, value_name = "DIR", default_value = ".", value_parser = value_parsers::path_parser())]
     pub(crate) dir: PathBuf,

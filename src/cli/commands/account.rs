@@ -4,15 +4,14 @@
 //! therefore never appears in a log.
 
 mod invite;
+mod remove;
 mod secret_file;
 
 use std::time::Duration;
 
 use remuda_client::{AccessToken, CallOptions, Client};
 use remuda_daemon::files;
-use remuda_wire::v1::{
-    CreateAccountRequest, ListAccountsRequest, RemoveAccountRequest, RemoveAccountResponse, Role, WhoAmIRequest,
-};
+use remuda_wire::v1::{CreateAccountRequest, ListAccountsRequest, Role, WhoAmIRequest};
 use serde_json::json;
 
 use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
@@ -36,7 +35,7 @@ pub(crate) async fn run_account_command(context: &Context, command: AccountComma
         AccountCommand::Whoami => output::print(format, &context.client()?.request(WhoAmIRequest {}).await?),
         AccountCommand::Token => print_saved_token(context),
         AccountCommand::Remove(args) => {
-            output::print(format, &remove_account(&context.client()?, args.name, args.stop).await?)
+            output::print(format, &remove::remove_account(&context.client()?, &args.name, args.stop).await?)
         }
     }
 }
@@ -51,19 +50,10 @@ fn print_saved_token(context: &Context) -> Result<(), Failure> {
     output::print_value(context.output, &json!({"name": token.account().as_str(), "token": token.text()}), None)
 }
 
-async fn remove_account(client: &Client, name: String, stop: bool) -> Result<RemoveAccountResponse, Failure> {
-    // Accept the `accounts/` prefix, because listings, events and logs show names with it.
-    let name = name.strip_prefix("accounts/").unwrap_or(&name).to_owned();
-    let answered =
-        client.request_with(CallOptions::default().with_effect(), RemoveAccountRequest { name: name.clone() }).await?;
-    crate::commands::jobs::stop_or_report_account_jobs(client, &name, stop).await?;
-    Ok(answered.answer)
-}
-
 async fn run_create_command(context: &Context, args: AccountCreateArgs) -> Result<(), Failure> {
     let format = context.output;
     let (client, template) = if args.invite {
-        let (client, template) = InviteTemplate::prepare(context, &args.advertise).await?;
+        let (client, template) = InviteTemplate::prepare(context, &args).await?;
         (client, Some(template))
     } else {
         (context.client()?, None)

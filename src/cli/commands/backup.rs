@@ -189,7 +189,7 @@ fn summary_to_json(summary: &BackupSummary) -> Value {
 
 /// Unpacks and loads a backup to verify it. The unpacked copy is removed afterward, even if a signal interrupts the
 /// check.
-async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure> {
+pub(crate) async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure> {
     let is_stream = files::is_stream(path);
     if !is_stream {
         File::open(path).map_err(|error| backup_read_failure(path, &error))?;
@@ -226,10 +226,14 @@ async fn restore_backup(context: &Context, args: &RestoreArgs) -> Result<(), Fai
         return Err(Failure::usage("only one of the backup and the configuration can be standard input"));
     }
     let first = load_first_replica_config(&args.settings)?;
-    let file = if args.file.is_dir() { directory::find_newest_backup(&args.file)? } else { args.file.clone() };
-    let (archive, _) = open_backup(&file)?;
+    let (archive, _) = open_backup(&choose_backup(&args.file)?)?;
     let successor = new_cluster::restore(&first, archive).await?;
     report_new_cluster(context, &first, &successor)
+}
+
+/// Returns `path`, or the newest backup in it if it is a directory.
+pub(crate) fn choose_backup(path: &Path) -> Result<PathBuf, Failure> {
+    if path.is_dir() { directory::find_newest_backup(path) } else { Ok(path.to_owned()) }
 }
 
 /// Opens a backup and returns it with its length in bytes. Fails early if a regular file is truncated.

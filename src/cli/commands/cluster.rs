@@ -3,6 +3,7 @@
 
 mod init;
 pub(crate) mod members;
+mod record;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,7 +65,8 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
                 }
                 streams::print_note(format_args!("remuda: {problem}"));
             }
-            check_health(&status, args.check)
+            check_health(&status, args.check)?;
+            if args.check { check_is_settled(&status) } else { Ok(()) }
         }
         ClusterCommand::Transfer(args) => {
             let timeouts = CallOptions {
@@ -87,20 +89,37 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
     }
 }
 
-/// Returns the cluster's status, as the leader reports it if the leader can be reached.
+/// Returns the cluster's status, including the leader's view if the leader can be reached.
 pub(super) async fn fetch_status(client: &Client) -> Result<GetClusterStatusResponse, remuda_client::Error> {
     let mut status = client.request(GetClusterStatusRequest {}).await?;
-    let served_by = status.header.as_ref().map_or(0, |h| h.served_by);
-    // The leader has the most complete status. The first response told the client who leads, so a second call
-    // goes there.
+    // A follower of an earlier release does not ask the leader. The first response told the client who leads, so a second
+    // call goes there.
     let at_leader = CallOptions { first: client.endpoints().leader(), ..CallOptions::default() };
     if status.leader_id != 0
-        && status.leader_id != served_by
+        && !has_leader_view(&status)
         && let Ok(response) = client.request_with(at_leader, GetClusterStatusRequest {}).await
     {
         status = response.answer;
     }
     Ok(status)
+}
+
+/// Returns `true` if the status comes from the leader, or includes the checks that only the leader can run.
+fn has_leader_view(status: &GetClusterStatusResponse) -> bool {
+    status.header.as_ref().is_some_and(|header| header.served_by == status.leader_id)
+        || status.checks.iter().any(|check| check.name == "NO_SPARE")
+}
+
+/// Fails if the status shows too little, or shows a replica that cannot vote yet. A rolling restart must not continue then.
+fn check_is_settled(status: &GetClusterStatusResponse) -> Result<(), Failure> {
+    if !has_leader_view(status) {
+        let problem = "the leader's view of the cluster is missing, so not all checks could run; try again";
+        return Err(Failure::Unhealthy(problem.to_owned()));
+    }
+    match status.replicas.iter().find(|replica| replica.role == "LEARNER") {
+        Some(learner) => Err(Failure::Unhealthy(format!("replica {} is catching up and cannot vote yet", learner.id))),
+        None => Ok(()),
+    }
 }
 
 /// Describes the replicas that cannot serve calls, or returns `None` if all can.
@@ -167,8 +186,8 @@ fn check_health(status: &GetClusterStatusResponse, check: bool) -> Result<(), Fa
 
 #[cfg(test)]
 mod tests {
-    use remuda_wire::v1::Replica;
     use remuda_wire::v1::health_check::Result as CheckResult;
+    use remuda_wire::v1::{Replica, ResponseHeader};
 
     use super::*;
 
@@ -198,6 +217,17 @@ mod tests {
         assert_eq!(code(status(1, "FOLLOWER", &[("NO_SPARE", CheckResult::Failed)]), false), None);
         assert_eq!(code(status(1, "FOLLOWER", &[("NO_SPARE", CheckResult::Failed)]), true), Some(10));
         assert_eq!(code(status(1, "FOLLOWER", &[("VOTER_COUNT", CheckResult::Warning)]), true), None);
+    }
+
+    #[test]
+    fn check_does_not_pass_on_a_partial_status_or_with_a_learner() {
+        let complete = [("NO_SPARE", CheckResult::Passed)];
+        assert!(check_is_settled(&status(1, "FOLLOWER", &complete)).is_ok());
+        assert!(check_is_settled(&status(1, "LEARNER", &complete)).is_err());
+        assert!(check_is_settled(&status(1, "FOLLOWER", &[("NO_LEADER", CheckResult::Passed)])).is_err());
+        // Release 0.1.0 has no checks.
+        let header = Some(ResponseHeader { served_by: 1, ..Default::default() });
+        assert!(check_is_settled(&GetClusterStatusResponse { header, ..status(1, "FOLLOWER", &[]) }).is_ok());
     }
 
     #[test]

@@ -2,23 +2,29 @@
 //!
 //! ```text
 //!   bundle ──> replica.rs ─┐
-//!                          ├─> Plan ──> files.rs installs it ──> service.rs starts the daemon
+//!                          ├─> Plan ──> files.rs installs it ──> service.rs starts the daemon ──> startup.rs waits for it
 //!   invite ──> host.rs ────┘
 //! ```
 //!
-//! `settings.rs` decides whether an existing settings file may be replaced.
+//! `settings.rs` decides whether an existing settings file may be replaced. For a replica, `restore.rs` fills the data directory
+//! from a backup, and `membership.rs` adds the replica to an existing cluster.
 //!
 //! # Invariants
 //!
 //! * Nothing is written until the bundle or invite and all existing files have been checked.
 //! * Repeating the command changes no file and restarts no service.
-//! * A file that someone has edited is never overwritten.
+//! * Edits to a settings file are kept. Only a replica's `cluster` and `bootstrap` follow its bundle.
 
+mod certificate;
 mod files;
 mod host;
+mod membership;
 mod replica;
+mod replica_settings;
+mod restore;
 mod service;
 mod settings;
+mod startup;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -31,8 +37,11 @@ use crate::invite::Credentials;
 use crate::output::formatting::key_value_list;
 use crate::output::streams::print_note;
 use crate::output::{self, Format};
+use crate::run_until_signal;
 use files::{Layout, NewFile, User};
+use restore::Restore;
 use service::Service;
+use startup::StartupCheck;
 
 /// The changes that make this machine a replica or a host.
 struct Plan {
@@ -46,25 +55,21 @@ struct Plan {
     user: Option<User>,
     /// The addresses on which the daemon listens.
     addresses: Vec<SocketAddr>,
+    /// The backup to restore before the daemon starts.
+    restore: Option<Restore>,
+    /// Whether a running daemon must be restarted. It reloads certificates and tokens by itself.
+    needs_restart: bool,
     /// The sign that the daemon has started successfully.
     started: StartupCheck,
     /// Messages to print once the files are installed.
     notes: Vec<String>,
 }
 
-/// A way to tell that a daemon has started successfully.
-enum StartupCheck {
-    /// The replica's peer port accepts connections. It cannot do more until the other replicas have joined.
-    Listening(SocketAddr),
-    /// The cluster has accepted the agent.
-    Enrolled(host::Enrollment),
-}
-
 pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(), Failure> {
     let credentials = Credentials::read(&args.file)?;
     let layout = Layout::new(args.dir.as_deref())?;
     let (role, plan) = match credentials {
-        Credentials::Bundle(bundle) => ("replica", replica::plan(&layout, &bundle, args)?),
+        Credentials::Bundle(bundle) => ("replica", replica::plan(&layout, &bundle, args).await?),
         Credentials::Invite(invite) => ("host", host::plan(&layout, &invite, args).await?),
     };
     let service = if layout.is_system && !args.no_start { Service::find(plan.daemon) } else { None };
@@ -74,10 +79,18 @@ pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(
 
     files::install(&layout, &plan)?;
     plan.notes.iter().for_each(print_note);
+    if let Some(restore) = &plan.restore {
+        restore.run(&plan.settings_path, plan.user)?;
+    }
     let command = service::manual_command(&plan);
     match &service {
-        Some(service) => service.start(&plan).await?,
-        None => print_note(format_args!("no service was started; to start the {role}, run: {command}")),
+        Some(service) => run_until_signal(service.start(&plan)).await?,
+        None => {
+            print_note(format_args!("no service was started; to start the {role}, run: {command}"));
+            if !args.no_start {
+                run_until_signal(plan.started.finish_without_service(plan.needs_restart)).await?;
+            }
+        }
     }
 
     let settings = plan.settings_path.display().to_string();

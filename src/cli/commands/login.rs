@@ -2,6 +2,7 @@
 //! and location.
 
 use std::io::ErrorKind;
+use std::path::Path;
 use std::time::Duration;
 
 use remuda_client::Login;
@@ -39,9 +40,7 @@ pub(crate) async fn log_in(context: &Context, args: &LoginArgs) -> Result<(), Fa
     if account.role() == Role::Join {
         return Err(Failure::usage("this invite is for worker hosts: pass it to `remuda join` on a host"));
     }
-    atomic_file::create_private_directory(folder_of(&path))?;
-    let text = format!("{}\n", login.to_json());
-    atomic_file::write(&atomic_file::resolve_target(&path)?, &text, 0o600, Durability::ContentAndName)?;
+    save_login(&path, &login)?;
 
     if let Some(previous) = previous.filter(|previous| previous.token() != login.token()) {
         print_note(format_args!("replaced the previous login, which used account {}", previous.token().account()));
@@ -57,6 +56,13 @@ pub(crate) async fn log_in(context: &Context, args: &LoginArgs) -> Result<(), Fa
     }
     let result = json!({"cluster": name, "account": account.name, "role": role, "file": file});
     output::print_value(context.output, &result, None)
+}
+
+/// Writes a login to its file, which only its owner can read.
+pub(crate) fn save_login(path: &Path, login: &Login) -> Result<(), Failure> {
+    atomic_file::create_private_directory(folder_of(path))?;
+    let text = format!("{}\n", login.to_json());
+    atomic_file::write(&atomic_file::resolve_target(path)?, &text, 0o600, Durability::ContentAndName)
 }
 
 pub(crate) fn log_out(args: &LogoutArgs) -> Result<(), Failure> {

@@ -4,6 +4,7 @@
 //! uses the admin socket of the replica on this machine.
 
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,9 +12,9 @@ use remuda_client::{AccessToken, CallOptions, Client, Error, Login, reason};
 use remuda_daemon::files;
 use remuda_wire::v1::GetClusterStatusRequest;
 
-use crate::args::Context;
+use crate::args::{AccountCreateArgs, Context, RoleArg};
 use crate::error::Failure;
-use crate::invite::Credentials;
+use crate::invite::{self, Credentials};
 
 /// The settings of the replica on this machine, as the package and `remuda join` install them.
 const LOCAL_SETTINGS: &str = "/etc/remuda/server.toml";
@@ -29,9 +30,8 @@ pub(super) struct InviteTemplate {
 }
 
 impl InviteTemplate {
-    /// Connects to the cluster and prepares its invites. They list `advertised`, or the replicas' own client endpoints
-    /// if that is empty.
-    pub(super) async fn prepare(context: &Context, advertised: &[String]) -> Result<(Client, Self), Failure> {
+    /// Connects to the cluster and prepares the invites for an account with these options.
+    pub(super) async fn prepare(context: &Context, args: &AccountCreateArgs) -> Result<(Client, Self), Failure> {
         let local = if context.has_default_connection() { LocalReplica::find()? } else { None };
         let client = match &local {
             Some(replica) => Client::new([replica.socket_endpoint()])?,
@@ -42,11 +42,15 @@ impl InviteTemplate {
             (None, Some(replica)) => replica.read_ca()?,
             (None, None) => read_ca_of_socket(&client)?,
         };
+        // Hosts are usually in the replicas' network, whereas colleagues connect the way that the admin does. The first response
+        // would add the leader to the client's endpoints.
+        let own = if args.role == RoleArg::Join { Vec::new() } else { client.endpoints().urls() };
         let status = client.request_with(CallOptions::within(CLUSTER_TIMEOUT), GetClusterStatusRequest {}).await;
         let replicas = status.map_err(|error| explain_failure(error, local.is_some()))?.answer.replicas;
-        let mut endpoints: Vec<String> = advertised.iter().map(|endpoint| endpoint.trim().to_owned()).collect();
+        let mut endpoints: Vec<String> = args.advertise.iter().map(|endpoint| endpoint.trim().to_owned()).collect();
         if endpoints.is_empty() {
-            endpoints.extend(replicas.into_iter().map(|replica| replica.client_endpoint));
+            let replicas = replicas.into_iter().map(|replica| replica.client_endpoint).collect();
+            endpoints = choose_endpoints(&own, replicas);
         }
         endpoints.retain(|endpoint| !endpoint.is_empty());
         let ca = only_certificates(&ca);
@@ -55,15 +59,29 @@ impl InviteTemplate {
         Ok((client, Self { endpoints, ca }))
     }
 
-    /// Returns `true` if an existing invite has this template's endpoints and CA.
+    /// Returns `true` if an existing invite is for this template's cluster. Its endpoints may be outdated.
     pub(super) fn matches(&self, invite: &Login) -> bool {
-        invite.endpoints() == self.endpoints && invite.ca() == self.ca
+        invite::is_same_ca(invite.ca(), &self.ca)
     }
 
     /// Returns the invite for the account that `token` belongs to.
     pub(super) fn encode(&self, token: &AccessToken) -> String {
         Credentials::Invite(Login::new(self.endpoints.clone(), self.ca.clone(), token.clone())).encode()
     }
+}
+
+/// Returns the endpoints for an invite. These are the caller's `own` if they all lead to the replicas indirectly, as through a
+/// load balancer. A local socket or tunnel would be useless on another machine.
+fn choose_endpoints(own: &[String], replicas: Vec<String>) -> Vec<String> {
+    let own = own.iter().map(|url| url.split_once("://").map_or(url.as_str(), |(_, rest)| rest).trim_end_matches('/'));
+    let own: Vec<String> = own.map(str::to_owned).collect();
+    let is_local = |endpoint: &str| {
+        endpoint.starts_with("unix:")
+            || endpoint.starts_with("localhost:")
+            || endpoint.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+    };
+    let is_indirect = |endpoint: &String| !is_local(endpoint) && !replicas.contains(endpoint);
+    if !own.is_empty() && own.iter().all(is_indirect) { own } else { replicas }
 }
 
 /// The settings of the replica on this machine that are needed to create an invite.
@@ -147,6 +165,18 @@ mod tests {
     use remuda_transport::make::{self, Validity};
 
     use super::*;
+
+    #[test]
+    fn invite_lists_the_balancer_through_which_it_was_created() {
+        let choose = |own: &[&str]| {
+            let own: Vec<String> = own.iter().map(|&url| url.to_owned()).collect();
+            choose_endpoints(&own, vec!["r1:7400".to_owned(), "r2:7400".to_owned()]).join(" ")
+        };
+        assert_eq!(choose(&["https://lb.example:7400"]), "lb.example:7400");
+        for direct in [&["https://r1:7400", "https://gone:7400"][..], &["unix:/a.sock"], &["https://[::1]:7400"], &[]] {
+            assert_eq!(choose(direct), "r1:7400 r2:7400");
+        }
+    }
 
     #[test]
     fn private_key_in_the_ca_file_is_left_out() {

@@ -11,12 +11,14 @@ use std::time::{Duration, SystemTime};
 use remuda_client::{AccessToken, Client, Outcome};
 use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
+use remuda_wire::reasons;
 use remuda_wire::v1::{Account, CreateAccountRequest, ListAccountsRequest};
 
 use super::invite::InviteTemplate;
 use super::{create_account, format_secret};
 use crate::error::Failure;
 use crate::invite::Credentials;
+use crate::output::streams::print_note;
 use crate::state::atomic_file;
 
 /// The allowance for clock differences when an account's expiry is compared with a requested lifetime.
@@ -37,7 +39,8 @@ pub(crate) async fn ensure_account_with_token_file(
 
 /// Creates an account and stores its access token in the file at `path`, or its invite if there is a `template`.
 ///
-/// If the file exists, this only confirms that its token belongs to a valid account with the requested settings.
+/// If the file exists, this confirms that its token belongs to a valid account with the requested settings. An invite keeps its
+/// token, and gets the current endpoints.
 pub(super) async fn create_with_secret_file(
     client: &Client,
     request: CreateAccountRequest,
@@ -65,7 +68,7 @@ async fn confirm_existing_file(
     template: Option<&InviteTemplate>,
 ) -> Result<(), Failure> {
     let file = path.display();
-    let name = &request.name;
+    let name = &request.name.clone();
     let token = read_token(path, template).filter(|token| token.account().as_str() == name);
     let token = token.ok_or_else(|| Failure::usage(format!("{file} already exists: choose another file")))?;
     let now = SystemTime::now();
@@ -86,7 +89,18 @@ async fn confirm_existing_file(
         )));
     }
     // The account exists, so this only checks that it has the same token.
-    Ok(create_account(client, request, &token).await?)
+    match create_account(client, request, &token).await {
+        // The cluster's clock decides whether the account has expired, and it may be slightly ahead of this machine's.
+        Err(error) if error.is(reasons::TOKEN_REVOKED.name) => return Err(invalid(&start_over)),
+        confirmed => confirmed?,
+    }
+    if let Some(invite) = template.map(|template| template.encode(&token))
+        && !files::read(path).is_ok_and(|text| text.trim() == invite)
+    {
+        write_secret(path, &invite)?;
+        print_note(format_args!("updated the endpoints and the CA in {file}"));
+    }
+    Ok(())
 }
 
 /// Returns the token in a file that this command wrote earlier, or `None` if the file has other contents.

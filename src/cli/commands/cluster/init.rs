@@ -1,13 +1,14 @@
-//! The `remuda cluster init` command, which creates a cluster's CA and a bundle for each of its replicas.
+//! The `remuda cluster init` command, which writes a bundle for each of a cluster's replicas. The first run creates the
+//! cluster's CA, and later runs renew the certificates or change the replicas.
 //!
-//! The CA is kept next to the saved logins, in `ca/NAME`, together with the list of replicas that it was created for.
+//! The CA is kept next to the saved logins, in `ca/NAME`, together with a `record` of the replicas.
 //!
 //! # Invariants
 //!
 //! * The CA's key is in no bundle, and an existing CA is never replaced.
-//! * A CA is reused only for the same replicas. Otherwise the replicas of two clusters would trust each other.
+//! * Only the bundles of a cluster that shows no sign of having run can create a cluster. Otherwise a second cluster could form,
+//!   whose replicas the first one's clients would trust.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use remuda_client::Login;
@@ -17,8 +18,10 @@ use remuda_transport::REPLICA_NAME;
 use remuda_transport::make::{self, Pair, Validity};
 use serde_json::json;
 
+use super::record::ClusterRecord;
 use crate::args::ClusterInitArgs;
 use crate::commands::cert::{CA_VALIDITY_DAYS, CertFiles, REPLICA_VALIDITY_DAYS};
+use crate::commands::login::save_login;
 use crate::error::Failure;
 use crate::invite::{self, Bundle, Credentials, ReplicaAddress};
 use crate::output::formatting::format_table;
@@ -30,40 +33,53 @@ use crate::state::atomic_file;
 const MAX_REPLICAS: usize = 7;
 /// The number of consecutive ports that a replica uses: client, peer and admin.
 const PORTS_PER_REPLICA: u16 = 3;
-/// The file in the CA's directory that lists the cluster's founding replicas.
-const REPLICAS_FILE: &str = "replicas";
 
 pub(super) fn init_cluster(format: Format, args: &ClusterInitArgs) -> Result<(), Failure> {
     let login_path = Login::path(&args.name).map_err(|error| Failure::usage(error.message()))?;
     let ca_directory = folder_of(folder_of(&login_path)).join("ca").join(&args.name);
     check_replicas(&args.replicas)?;
-    let replica_list: String = args.replicas.iter().map(|replica| format!("{replica}\n")).collect();
-    let existing_ca = read_existing_ca(&ca_directory, &args.name, &replica_list)?;
-    let is_new = existing_ca.is_none();
-    let ca = existing_ca.map_or_else(|| make::ca(Validity::days(CA_VALIDITY_DAYS)), Ok)?;
+    let ca_files = CertFiles::in_directory(&ca_directory, "ca");
+    let is_new = !ca_files.key.exists() && !ca_files.cert.exists();
+    let (ca, mut record) = if is_new {
+        check_cluster_is_new(args, &login_path, &ca_directory)?;
+        let record = ClusterRecord::for_founders(&args.replicas);
+        (make::ca(Validity::days(CA_VALIDITY_DAYS))?, record)
+    } else {
+        let ca = ca_files.read()?;
+        let mut record = ClusterRecord::load(&ca_directory)?;
+        record.has_run |= login_path.exists() || shows_signs_of_use(&ca);
+        (ca, record)
+    };
+    let is_changed = !args.replicas.is_empty() && !record.has_replicas(&args.replicas);
+    if record.replicas.is_empty() || is_changed {
+        check_change_is_confirmed(args, &record)?;
+        record.set_replicas(&args.replicas);
+        record.has_run = true;
+    }
+    record.update_tls_names(&args.tls_name, &args.remove_tls_name);
     // Prepare everything before writing anything, so that invalid input leaves no files behind.
-    let bundles = (1..=args.replicas.len()).map(|replica_id| prepare_bundle(args, &ca, replica_id));
+    let validity = record.next_validity(REPLICA_VALIDITY_DAYS);
+    let bundles = (1..=record.replicas.len()).map(|id| prepare_bundle(&args.dir, &record, &ca, validity, id));
     let bundles: Vec<(PathBuf, String)> = bundles.collect::<Result<_, _>>()?;
 
     atomic_file::create_private_directory(&args.dir)?;
+    atomic_file::create_private_directory(&ca_directory)?;
+    record.save(&ca_directory)?;
     if is_new {
-        atomic_file::create_private_directory(&ca_directory)?;
-        atomic_file::write(&ca_directory.join(REPLICAS_FILE), &replica_list, 0o644, Durability::Content)?;
-        CertFiles::in_directory(&ca_directory, "ca").write(&ca)?;
+        ca_files.write(&ca)?;
     }
     for (path, text) in &bundles {
         atomic_file::write(path, text, 0o600, Durability::Content)?;
     }
+    if is_changed {
+        update_login_endpoints(&args.name, &login_path, &record)?;
+    }
 
     let files: Vec<String> = bundles.iter().map(|(path, _)| path.display().to_string()).collect();
-    print_bundles(format, &args.replicas, &files, &ca_directory)?;
+    print_bundles(format, &record.replicas, &files, &ca_directory)?;
     let verb = if is_new { "created" } else { "reused" };
     print_note(format_args!("{verb} the CA in {}: back it up, and keep its key private", ca_directory.display()));
-    if args.replicas.len().is_multiple_of(2) {
-        print_note("warning: an even number of replicas tolerates no more failures than one replica fewer");
-    }
-    let host = &args.replicas[0].host;
-    print_note(format_args!("next, give each replica its bundle: ssh {host} sudo remuda join - <{}", files[0]));
+    print_next_steps(&record, &files[0]);
     Ok(())
 }
 
@@ -85,30 +101,60 @@ fn check_replicas(replicas: &[ReplicaAddress]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads the CA that an earlier run created for the same replicas. Returns `None` if the directory has no CA.
-fn read_existing_ca(directory: &Path, name: &str, replica_list: &str) -> Result<Option<Pair>, Failure> {
-    let files = CertFiles::in_directory(directory, "ca");
-    if !files.key.exists() && !files.cert.exists() {
-        return Ok(None);
-    }
-    let original_list = fs::read_to_string(directory.join(REPLICAS_FILE)).unwrap_or_default();
-    if original_list != replica_list {
+/// Checks that a cluster without a CA on this machine is really a new one, and that its replicas are given.
+fn check_cluster_is_new(args: &ClusterInitArgs, login_path: &Path, ca_directory: &Path) -> Result<(), Failure> {
+    let name = &args.name;
+    if login_path.exists() || args.change {
         return Err(Failure::File(format!(
-            "the cluster {name} was created with other replicas ({}). Choose another name for a new cluster, or use \
-             `remuda cluster add` to extend this one. If it never ran, you can delete {} and start again",
-            original_list.split_whitespace().collect::<Vec<_>>().join(" "),
-            directory.display()
+            "the CA of the cluster {name} is not in {}, and its replicas and hosts would not trust a new one. Restore that \
+             directory from your backup. If it is lost, follow \"Replace the CA\" in the manual's security page, which keeps \
+             all data. For a new cluster, choose another name",
+            ca_directory.display()
         )));
     }
-    files.read().map(Some)
+    if args.replicas.is_empty() {
+        return Err(Failure::usage(format!(
+            "there is no cluster {name} on this machine: list its replicas to create it"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns `true` if a saved login trusts the CA, or if the CA is too old for a cluster that is still being set up.
+fn shows_signs_of_use(ca: &Pair) -> bool {
+    let trusts_ca = |name: &String| Login::load(name).is_ok_and(|login| invite::is_same_ca(login.ca(), &ca.cert));
+    Login::saved_names().iter().any(trusts_ca) || invite::is_older_than_a_bundle_lasts(&ca.cert)
+}
+
+fn check_change_is_confirmed(args: &ClusterInitArgs, record: &ClusterRecord) -> Result<(), Failure> {
+    let name = &args.name;
+    if args.change && !args.replicas.is_empty() {
+        Ok(())
+    } else if record.replicas.is_empty() {
+        Err(Failure::File(format!(
+            "the replicas of the cluster {name} are not recorded: list all of them, and add --change"
+        )))
+    } else {
+        Err(Failure::File(format!(
+            "the cluster {name} was created with other replicas ({}). To add, replace or remove replicas, list all that it \
+             should have and add --change. For a new cluster, or if this one never ran, choose another name",
+            format_addresses(&record.replicas)
+        )))
+    }
 }
 
 /// Returns the path and contents of a replica's bundle file. Fails if an unrelated file is at that path.
-fn prepare_bundle(args: &ClusterInitArgs, ca: &Pair, replica_id: usize) -> Result<(PathBuf, String), Failure> {
-    let replica = &args.replicas[replica_id - 1];
-    let hosts: Vec<String> = std::iter::once(&replica.host).chain(&args.tls_name).cloned().collect();
-    let Pair { cert, key } = make::replica(ca, &hosts, REPLICA_NAME, Validity::days(REPLICA_VALIDITY_DAYS))?;
-    let path = atomic_file::resolve_target(&args.dir.join(replica.bundle_file_name()))?;
+fn prepare_bundle(
+    directory: &Path,
+    record: &ClusterRecord,
+    ca: &Pair,
+    validity: Validity,
+    replica_id: usize,
+) -> Result<(PathBuf, String), Failure> {
+    let replica = &record.replicas[replica_id - 1];
+    let hosts: Vec<String> = std::iter::once(&replica.host).chain(&record.tls_names).cloned().collect();
+    let Pair { cert, key } = make::replica(ca, &hosts, REPLICA_NAME, validity)?;
+    let path = atomic_file::resolve_target(&directory.join(replica.bundle_file_name()))?;
     let is_earlier_bundle = |text: String| matches!(Credentials::decode(&text), Ok(Credentials::Bundle(old)) if invite::is_same_ca(&old.ca, &ca.cert));
     if path.exists() && !files::read(&path).is_ok_and(is_earlier_bundle) {
         return Err(Failure::File(format!(
@@ -116,8 +162,50 @@ fn prepare_bundle(args: &ClusterInitArgs, ca: &Pair, replica_id: usize) -> Resul
             path.display()
         )));
     }
-    let bundle = Bundle { replica_id, replicas: args.replicas.clone(), ca: ca.cert.clone(), cert, key };
+    let bundle = Bundle {
+        replica_id,
+        replicas: record.replicas.clone(),
+        ca: ca.cert.clone(),
+        cert,
+        key,
+        cluster_exists: record.has_run,
+        former_replicas: record.former_replicas.clone(),
+        removed_tls_names: record.removed_tls_names.clone(),
+    };
     Ok((path, format!("{}\n", Credentials::Bundle(bundle).encode())))
+}
+
+/// Points the cluster's saved login at the new replicas, unless it uses other addresses, such as a load balancer's.
+fn update_login_endpoints(name: &str, path: &Path, record: &ClusterRecord) -> Result<(), Failure> {
+    let known: Vec<String> = record.replicas.iter().chain(&record.former_replicas).map(ToString::to_string).collect();
+    let lists_replicas = |login: &Login| login.endpoints().iter().all(|endpoint| known.contains(endpoint));
+    let Some(login) = Login::load(name).ok().filter(lists_replicas) else { return Ok(()) };
+    let endpoints = record.replicas.iter().map(ToString::to_string).collect();
+    save_login(path, &Login::new(endpoints, login.ca().to_owned(), login.token().clone()))?;
+    print_note(format_args!("your saved login {name} now lists these replicas"));
+    Ok(())
+}
+
+fn format_addresses(replicas: &[ReplicaAddress]) -> String {
+    replicas.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+}
+
+fn print_next_steps(record: &ClusterRecord, first_file: &str) {
+    if record.replicas.len().is_multiple_of(2) {
+        print_note("warning: an even number of replicas tolerates no more failures than one replica fewer");
+    }
+    if !record.tls_names.is_empty() {
+        print_note(format_args!("the certificates are also valid for {}", record.tls_names.join(", ")));
+    }
+    if record.has_run {
+        print_note("these bundles are for the existing cluster, and cannot create a new one");
+    }
+    if !record.former_replicas.is_empty() {
+        let former = format_addresses(&record.former_replicas);
+        print_note(format_args!("once these replicas have joined, any at the former addresses are removed: {former}"));
+    }
+    let host = &record.replicas[0].host;
+    print_note(format_args!("next, give each replica its bundle: ssh {host} sudo remuda join - <{first_file}"));
 }
 
 fn print_bundles(format: Format, replicas: &[ReplicaAddress], files: &[String], ca: &Path) -> Result<(), Failure> {

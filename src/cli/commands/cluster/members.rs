@@ -11,6 +11,7 @@ use remuda_wire::v1::{
     AddReplicaRequest, AddReplicaResponse, GetClusterStatusRequest, GetClusterStatusResponse, RemoveReplicaRequest,
 };
 
+use super::has_leader_view;
 use crate::args::{AddReplicaArgs, Context, RemoveReplicaArgs};
 use crate::error::Failure;
 use crate::output;
@@ -91,12 +92,11 @@ async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> 
     }
 }
 
-/// Returns one of `members` that has left the cluster. Only the leader's status is trusted, because a follower may not
+/// Returns one of `members` that has left the cluster. Only the leader's view is trusted, because a follower may not
 /// know about a new member yet.
 fn find_removed_member(status: &GetClusterStatusResponse, members: &BTreeSet<u64>) -> Option<u64> {
-    let is_from_leader = status.header.as_ref().is_some_and(|header| header.served_by == status.leader_id);
     let is_gone = |id: &&u64| status.replicas.iter().all(|replica| replica.id != **id);
-    members.iter().find(is_gone).copied().filter(|_| is_from_leader)
+    members.iter().find(is_gone).copied().filter(|_| has_leader_view(status))
 }
 
 fn all_are_voters(status: &GetClusterStatusResponse, ids: &[u64]) -> bool {

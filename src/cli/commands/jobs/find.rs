@@ -189,10 +189,20 @@ async fn live_jobs_in_pool(client: &Client, pool: &str) -> Result<(Vec<JobEntry>
 }
 
 async fn running_jobs_in_pool(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
+    Ok(busy_workers(client, pool).await?.into_iter().filter_map(job_running_on).collect())
+}
+
+/// Returns the jobs that run on the workers of one agent.
+pub(super) async fn running_jobs_on_agent(client: &Client, agent: &str) -> Result<Vec<JobEntry>, Error> {
+    let workers = busy_workers(client, "").await?.into_iter();
+    Ok(workers.filter(|worker| worker.agent == agent).filter_map(job_running_on).collect())
+}
+
+async fn busy_workers(client: &Client, pool: &str) -> Result<Vec<Worker>, Error> {
     let parent = pool.to_owned();
     let states = vec![worker::State::Busy.into()];
     let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
-    Ok(busy.workers.into_iter().filter_map(job_running_on).collect())
+    Ok(busy.workers)
 }
 
 fn job_running_on(mut worker: Worker) -> Option<JobEntry> {

@@ -96,13 +96,11 @@ pub(crate) async fn stop_or_report_account_jobs(
     account: &str,
     should_stop: bool,
 ) -> Result<(), Failure> {
-    let mut jobs = match find::list_jobs(client, &JobQuery::default()).await {
+    let jobs = match list_account_jobs(client, account).await {
         // The caller may have removed its own account.
         Err(_) if !should_stop => return Ok(()),
         jobs => jobs?,
     };
-    let holder = format!("accounts/{account}");
-    jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
     let names = formatting::join_names_with_limit(jobs.iter().map(|job| job.name().to_owned()), MAX_LISTED_NAMES);
     let names = remuda_daemon::escape::line(&names);
     for job in jobs.iter().filter(|_| should_stop) {
@@ -116,4 +114,15 @@ pub(crate) async fn stop_or_report_account_jobs(
         )),
     }
     Ok(())
+}
+
+/// Returns the jobs that an account has started or, for an agent's account, the jobs on its host.
+async fn list_account_jobs(client: &Client, account: &str) -> Result<Vec<JobEntry>, Error> {
+    if let Some(agent) = account.strip_prefix("agents/") {
+        return find::running_jobs_on_agent(client, agent).await;
+    }
+    let holder = format!("accounts/{account}");
+    let mut jobs = find::list_jobs(client, &JobQuery::default()).await?;
+    jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
+    Ok(jobs)
 }

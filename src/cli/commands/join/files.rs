@@ -61,10 +61,10 @@ impl Layout {
             None => Ok(Some(NewFile { path, text: ca.to_owned(), mode: PUBLIC_FILE_MODE, owner: None })),
             Some(installed) if invite::is_same_ca(&installed, ca) => Ok(None),
             Some(_) => Err(Failure::File(format!(
-                "the {source} belongs to another cluster than this machine, whose CA is in {}. To move the machine, stop \
-                 Remuda on it and remove its settings in {} and its data in {}",
+                "the {source} belongs to another cluster than this machine, whose CA is in {}. If the cluster's CA has been \
+                 replaced since, get a new {source}. If the CA was lost, restore its directory from your backup, or follow \
+                 \"Replace the CA\" in the manual's security page. Keep {}, which may hold the cluster's only data",
                 path.display(),
-                self.settings_dir.display(),
                 self.data_root.display()
             ))),
         }
@@ -75,8 +75,8 @@ impl Layout {
 #[derive(Clone, Copy)]
 pub(super) struct User {
     pub(super) name: &'static str,
-    uid: u32,
-    gid: u32,
+    pub(super) uid: u32,
+    pub(super) gid: u32,
 }
 
 impl User {

@@ -1,18 +1,20 @@
 //! Plans the files that make this machine a worker host, from an invite.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use remuda_agent::config::AgentConfig;
+use remuda_agent::worker::readiness_file;
 use remuda_agent::worker::state_folder::Identity;
 use remuda_client::{AccessToken, Error, Login, Outcome};
 use remuda_wire::reasons::{JOIN_SPENT, TOKEN_EXPIRED, TOKEN_UNKNOWN};
 use remuda_wire::v1::{Account, Role};
 
+use super::Plan;
 use super::files::{Layout, NewFile, SECRET_FILE_MODE, read_if_present};
 use super::settings::{SettingsFile, toml_path};
-use super::{Plan, StartupCheck};
+use super::startup::StartupCheck;
 use crate::args::JoinArgs;
 use crate::error::Failure;
 use crate::invite;
@@ -26,24 +28,10 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the cluster to say whether it knows this host's agent. The cluster has responded just before.
 const ENROLLMENT_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks whether the cluster has given this host's agent an account of its own.
-pub(super) struct Enrollment {
-    invite: Login,
-    state_dir: PathBuf,
-}
-
-impl Enrollment {
-    /// Returns `true` if the agent has an identity and the cluster accepts it.
-    pub(super) async fn is_complete(&self) -> bool {
-        let Ok(text) = std::fs::read(self.state_dir.join("agent.json")) else { return false };
-        let Ok(identity) = serde_json::from_slice::<Identity>(&text) else { return false };
-        let token = AccessToken::of_agent(&identity.id, identity.key);
-        let login = Login::new(self.invite.endpoints().to_vec(), self.invite.ca().to_owned(), token);
-        invite::verify(&login, ENROLLMENT_QUERY_TIMEOUT).await.is_ok()
-    }
-}
-
 pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Result<Plan, Failure> {
+    if args.restore.is_some() {
+        return Err(Failure::usage("--restore needs a replica's bundle, but this is an invite"));
+    }
     let mut files = Vec::from_iter(layout.plan_ca(invite.ca(), "invite")?);
     let settings_path = layout.settings_dir.join("agent.toml");
     let settings = SettingsFile::read(settings_path.clone(), SETTINGS_TEMPLATE, AgentConfig::load, |config| {
@@ -51,14 +39,16 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     })?;
     let state_dir =
         settings.current().map_or_else(|| layout.data_root.join("agent"), |config| config.state_dir.clone());
-    let enrollment = Enrollment { invite: invite.clone(), state_dir: state_dir.clone() };
     let installed_token = read_if_present(&token_path(layout))?.and_then(|text| AccessToken::parse(&text).ok());
     let is_repeated = installed_token.as_ref() == Some(invite.token());
 
-    let account = match verify_join_invite(invite).await {
+    let verified = verify_join_invite(invite).await;
+    let has_responded = verified.as_ref().err().is_none_or(is_used_up);
+    let agent_account = if has_responded { find_agent_account(invite, &state_dir).await } else { None };
+    let account = match verified {
         Ok(account) => Some(account),
         // A boot script may repeat the command long after the invite has done its work.
-        Err(failure) if is_repeated && is_used_up(&failure) && enrollment.is_complete().await => None,
+        Err(_) if is_repeated && agent_account.is_some() => None,
         Err(failure) => return Err(failure),
     };
     if !is_repeated {
@@ -67,28 +57,79 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     }
 
     let mut notes = Vec::new();
-    let has_options = args.workers.is_some() || args.pool.is_some() || args.listen.is_some();
+    let has_options =
+        args.workers.is_some() || args.pool.is_some() || args.listen.is_some() || args.advertise.is_some();
     let generate = |previous: Option<&AgentConfig>| {
         let known_pool = settings.current().and_then(|config| config.workers.first()).map(|worker| &worker.pool);
         let pool = choose_pool(args.pool.as_deref(), known_pool.map(String::as_str), account.as_ref())?;
         Ok(generate_settings(layout, invite, args, &pool, previous))
     };
     let (config, settings_file) = settings.plan(has_options, generate, &mut notes)?;
+    if settings_file.is_some() {
+        check_can_serve(&config, agent_account.as_ref())?;
+    }
+    // An agent that is being refused retries less and less often, so restart it to see the effect of a fix at once.
+    let needs_restart = settings_file.is_some() || readiness_file::read(&state_dir).is_some_and(|ready| ready.is_err());
     files.extend(settings_file);
     Ok(Plan {
         daemon: "agent",
         files,
         settings_path,
-        data_dir: state_dir,
+        data_dir: state_dir.clone(),
         user: None,
         addresses: vec![config.listen],
-        started: StartupCheck::Enrolled(enrollment),
+        restore: None,
+        needs_restart,
+        started: StartupCheck::Serving(state_dir),
         notes,
     })
 }
 
 fn token_path(layout: &Layout) -> PathBuf {
     layout.settings_dir.join("join.token")
+}
+
+/// Returns the account that the invite's cluster has given this host's agent, or `None` if it has not joined or was removed.
+async fn find_agent_account(invite: &Login, state_dir: &Path) -> Option<Account> {
+    let identity: Identity = serde_json::from_slice(&std::fs::read(state_dir.join("agent.json")).ok()?).ok()?;
+    let token = AccessToken::of_agent(&identity.id, identity.key);
+    let login = Login::new(invite.endpoints().to_vec(), invite.ca().to_owned(), token);
+    invite::verify(&login, ENROLLMENT_QUERY_TIMEOUT).await.ok()
+}
+
+/// Refuses new settings with which no client could use the host's workers.
+fn check_can_serve(config: &AgentConfig, agent_account: Option<&Account>) -> Result<(), Failure> {
+    if config.is_unreachable_for_remote_clients() {
+        return Err(Failure::usage(format!(
+            "other machines cannot reach {}: choose another address with --listen, or add --advertise if it is forwarded",
+            config.listen
+        )));
+    }
+    let advertised = config.advertise.as_deref().map(without_scheme);
+    if let Some((address, Err(error))) = advertised.map(|address| (address, address.to_socket_addrs())) {
+        return Err(Failure::usage(format!("--advertise: cannot resolve {address}: {error}")));
+    }
+    // An agent from before accounts existed has no list of pools.
+    let Some(account) = agent_account.filter(|account| !account.pools.is_empty()) else { return Ok(()) };
+    match config.workers.iter().find(|worker| !covers(&account.pools, &worker.pool)) {
+        Some(worker) => Err(Failure::usage(format!(
+            "this host has joined for {}, so it cannot serve the pool {}. Run `remuda account remove {}`, and then join with an \
+             invite that was created afterward",
+            account.pools.join(", "),
+            worker.pool,
+            account.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn without_scheme(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
+}
+
+/// Returns `true` if an account's pool patterns include `pool`.
+fn covers(patterns: &[String], pool: &str) -> bool {
+    patterns.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == pool, |start| pool.starts_with(start)))
 }
 
 /// Checks with the cluster that the invite can add another host, and returns its account.
@@ -124,12 +165,26 @@ fn choose_pool(requested: Option<&str>, current: Option<&str>, account: Option<&
     let Some(pool) = requested.or(current).or(only_pool) else {
         return Err(Failure::usage("the invite is not limited to one pool, so choose one with --pool"));
     };
-    let matches = |pattern: &String| pattern.strip_suffix('*').map_or(pattern == pool, |start| pool.starts_with(start));
     match allowed {
-        Some(allowed) if !allowed.iter().any(matches) => {
+        Some(allowed) if !covers(allowed, pool) => {
             Err(Failure::usage(format!("the invite does not cover the pool {pool}, only {}", allowed.join(", "))))
         }
         _ => Ok(pool.to_owned()),
+    }
+}
+
+/// Returns the wildcard address to listen on. The agent advertises the address from which it reaches the replicas, so it listens
+/// in both families if it can, and otherwise in theirs.
+fn choose_wildcard(endpoints: &[String]) -> IpAddr {
+    let is_dual_stack = std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "0")
+        && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
+    let has_ipv4 = |endpoint: &String| {
+        without_scheme(endpoint).to_socket_addrs().map_or(true, |mut addresses| addresses.any(|it| it.is_ipv4()))
+    };
+    if !is_dual_stack && endpoints.iter().any(has_ipv4) {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
     }
 }
 
@@ -140,11 +195,14 @@ fn generate_settings(
     pool: &str,
     previous: Option<&AgentConfig>,
 ) -> String {
-    // The agent advertises the address from which it reaches the replicas, so it must listen in the same family.
-    let uses_ipv6 = invite.endpoints().iter().any(|endpoint| endpoint.contains('['));
-    let wildcard: IpAddr = if uses_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     let listen = args.listen.map(|listen| listen.or_port(DEFAULT_PORT)).or(previous.map(|previous| previous.listen));
-    let listen = listen.unwrap_or(SocketAddr::new(wildcard, DEFAULT_PORT));
+    let listen = listen.unwrap_or_else(|| SocketAddr::new(choose_wildcard(invite.endpoints()), DEFAULT_PORT));
+    let advertise = args.advertise.as_deref().or(previous.and_then(|previous| previous.advertise.as_deref()));
+    let advertise = advertise.map(without_scheme).map_or_else(String::new, |address| {
+        let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let address = if has_port { address.to_owned() } else { format!("{address}:{}", listen.port()) };
+        format!("advertise = {}\n", toml::Value::from(address))
+    });
     let previous_count = previous.and_then(|previous| previous.workers.first()?.count);
     let count = args.workers.or(previous_count).unwrap_or(1);
     let endpoints = toml::Value::from(invite.endpoints().to_vec());
@@ -158,7 +216,7 @@ ca = {ca}
 join_file = {join_file}
 state_dir = {state_dir}
 listen = "{listen}"
-
+{advertise}
 [[workers]]
 pool = {pool}
 count = {count}

@@ -4,16 +4,9 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use tokio::net::TcpStream;
-
-use super::{Plan, StartupCheck};
+use super::Plan;
 use crate::error::Failure;
-
-/// How long a daemon may take to start. An agent that was refused earlier also needs time for its next attempt.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An installed systemd unit.
 pub(super) struct Service {
@@ -43,40 +36,24 @@ impl Service {
         })
     }
 
-    /// Enables and starts the service, and waits until it works. A running service is restarted only if its settings
-    /// have changed, because it reloads certificates and tokens by itself.
+    /// Enables and starts the service, and waits until it works.
     pub(super) async fn start(&self, plan: &Plan) -> Result<(), Failure> {
-        let has_new_settings = plan.files.iter().any(|file| file.path == plan.settings_path);
-        let started = async {
-            self.systemctl("enable")?;
-            self.systemctl(if has_new_settings { "restart" } else { "start" })?;
-            let waited = tokio::time::timeout(STARTUP_TIMEOUT, self.wait_until_started(&plan.started)).await;
-            waited.map_err(|_| match plan.started {
-                StartupCheck::Listening(address) => format!("it is not listening on {address}"),
-                StartupCheck::Enrolled(_) => "the cluster has not accepted the agent".to_owned(),
-            })?
-        };
-        started.await.map_err(|problem: String| {
+        let failed = |what: &str, problem: String| {
             let unit = &self.unit;
             Failure::other(format!(
-                "the files are in place, but {unit} did not start: {problem}\nsee `journalctl -u {unit}`, then repeat \
-                 this command"
+                "the files are in place, but {unit} {what}: {problem}\nsee `journalctl -u {unit}`, then repeat this command"
             ))
-        })
-    }
-
-    async fn wait_until_started(&self, check: &StartupCheck) -> Result<(), String> {
-        loop {
-            let is_started = match check {
-                StartupCheck::Listening(address) => TcpStream::connect(address).await.is_ok(),
-                StartupCheck::Enrolled(enrollment) => enrollment.is_complete().await,
-            };
-            self.systemctl("is-active").map_err(|_| "it has exited".to_owned())?;
-            if is_started {
-                return Ok(());
-            }
-            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+        };
+        let verb = if plan.needs_restart { "restart" } else { "start" };
+        self.systemctl("enable")
+            .and_then(|()| self.systemctl(verb))
+            .map_err(|problem| failed("did not start", problem))?;
+        if !plan.needs_restart && !plan.files.is_empty() {
+            // The next command may depend on a new name in the certificate.
+            tokio::time::sleep(remuda_transport::RELOAD_INTERVAL).await;
         }
+        let check_running = || self.systemctl("is-active").map_err(|_| "it has exited".to_owned());
+        plan.started.wait(check_running).await.map_err(|problem| failed(plan.started.failure(), problem))
     }
 
     /// Runs `systemctl VERB UNIT`, and returns its error message if it fails.

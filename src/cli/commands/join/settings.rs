@@ -6,7 +6,7 @@
 //! |---|---|
 //! | None, or the package's commented template | It is replaced. |
 //! | Generated and unchanged | It is regenerated, and options that were not given keep their values. |
-//! | Edited, and it uses the keys that `join` installs | It is kept, unless the options ask for other settings. |
+//! | Edited, and it uses the keys that `join` installs | It is kept or amended, unless the options ask for other settings. |
 //! | Anything else | The command fails. |
 
 use std::io::Write as _;
@@ -78,10 +78,10 @@ impl<C: Clone> SettingsFile<C> {
             if has_options && !is_original(None)? && !is_original(Some(config))? {
                 return Err(Failure::File(format!(
                     "{path} was edited, so it is not overwritten. Make the change in that file and restart the \
-                     service, or repeat this command without --workers, --pool and --listen"
+                     service, or repeat this command without --workers, --pool, --listen and --advertise"
                 )));
             }
-            notes.push(format!("kept {path}, because it was edited"));
+            notes.push(format!("kept your edits to {path}"));
             return Ok((config.clone(), None));
         }
         let body = generate(self.current())?;
@@ -89,6 +89,17 @@ impl<C: Clone> SettingsFile<C> {
         let config = self.validate(&text)?;
         let is_changed = self.existing.as_ref().is_none_or(|(existing, _)| *existing != text);
         Ok((config, is_changed.then(|| NewFile { path: self.path.clone(), text, mode: PUBLIC_FILE_MODE, owner: None })))
+    }
+
+    /// Returns the text of the file if someone has edited it.
+    pub(super) fn edited_text(&self) -> Option<&str> {
+        self.existing.as_ref().map(|(text, _)| text.as_str()).filter(|text| !is_unedited(text))
+    }
+
+    /// Checks an amended version of the edited text, and returns the file to write.
+    pub(super) fn plan_amendment(&self, text: String) -> Result<NewFile, Failure> {
+        self.validate(&text)?;
+        Ok(NewFile { path: self.path.clone(), text, mode: PUBLIC_FILE_MODE, owner: None })
     }
 
     /// Loads generated settings as the daemon will.

@@ -1,0 +1,390 @@
+//! Makes a replica a member of an existing cluster, and removes the replicas that it replaces.
+//!
+//! A replica's machine has no account, so the calls go to the peer ports, with the bundle's certificate. The leader decides
+//! whether each change is safe.
+//!
+//! # Invariants
+//!
+//! * A bundle changes the set of addresses only if it has not expired and knows every current member. An outdated bundle can
+//!   therefore do no more than reinstall a member.
+//! * A member is removed only if the bundle lists it as a former replica, and only when all the bundle's replicas can vote.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use remuda_client::Error;
+use remuda_server::raft::net::channel::{Channels, Purpose};
+use remuda_transport::{Dialer, REPLICA_NAME, ReplicaFiles};
+use remuda_wire::raft::v1::administer_request::Call;
+use remuda_wire::raft::v1::administer_response::Reply;
+use remuda_wire::raft::v1::{AdministerRequest, Caller, IdentifyRequest, IdentifyResponse};
+use remuda_wire::{reasons, v1};
+use tempfile::TempDir;
+use tonic::{Code, Status};
+
+use super::files::{Layout, read_if_present};
+use super::startup::Progress;
+use crate::error::Failure;
+use crate::invite::{BUNDLE_LIFETIME, Bundle, ReplicaAddress};
+use crate::output::streams::print_note;
+
+/// The timeout for asking a replica for its identity.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a call to the leader, which may have to commit two log entries.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to look for a leader before any file is written. It covers an election.
+const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The membership that a bundle asks for, and the connections to the cluster's peer ports.
+pub(super) struct Membership {
+    replicas: ListedReplicas,
+    /// The address at which this machine's replica can be called from here, once it is known.
+    local: Option<String>,
+    channels: Channels,
+    /// The private directory with the certificate and key that `channels` use.
+    _credentials: TempDir,
+}
+
+/// The peer endpoints that a bundle names.
+struct ListedReplicas {
+    own: String,
+    wanted: Vec<String>,
+    former: Vec<String>,
+    is_expired: bool,
+}
+
+/// What is known about this machine and its cluster before any file is written.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// Whether this machine holds a replica's data.
+    pub(super) has_data: bool,
+    /// Whether this machine's replica is running with that data.
+    pub(super) is_running_member: bool,
+    pub(super) has_leader: bool,
+}
+
+/// The responses of the replicas that could be reached, by peer endpoint.
+type Responses = BTreeMap<String, IdentifyResponse>;
+
+impl ListedReplicas {
+    /// Checks that the bundle may add and remove replicas in a cluster with these members.
+    fn check_may_change<'a>(&self, mut members: impl Iterator<Item = &'a String>) -> Result<(), String> {
+        if self.is_expired {
+            let days = BUNDLE_LIFETIME.as_secs() / 86_400;
+            return Err(format!(
+                "this bundle is more than {days} days old: get a new one by repeating `remuda cluster init`"
+            ));
+        }
+        match members.find(|member| !self.wanted.contains(member) && !self.former.contains(member)) {
+            Some(unknown) => Err(format!(
+                "this bundle is outdated or incomplete, because it does not list the cluster's replica with the peer port \
+                 {unknown}. Get a new one from `remuda cluster init --change`, with all replicas"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the bundle may install its replica in the cluster that `member` belongs to.
+    fn check_may_install(&self, member: &IdentifyResponse) -> Result<(), String> {
+        let members = || member.members.iter().map(|member| &member.peer_endpoint);
+        if members().any(|member| *member == self.own) { Ok(()) } else { self.check_may_change(members()) }
+    }
+
+    /// Returns the next member to remove, if any. Fails with the reason if the former replicas must stay for now.
+    fn next_removal<'a>(&self, status: &'a v1::GetClusterStatusResponse) -> Result<Option<&'a v1::Replica>, String> {
+        let former = status.replicas.iter().filter(|member| self.former.contains(&member.peer_endpoint));
+        // Removing a replica that is down never costs the quorum, and removing the leader last saves a transfer.
+        let Some(next) = former.min_by_key(|member| (is_voting(member), member.id == status.leader_id)) else {
+            return Ok(None);
+        };
+        self.check_may_change(status.replicas.iter().map(|member| &member.peer_endpoint))?;
+        let votes =
+            |peer: &String| status.replicas.iter().any(|member| member.peer_endpoint == *peer && is_voting(member));
+        match self.wanted.iter().find(|peer| !votes(peer)) {
+            Some(missing) => Err(format!("`remuda join` removes them once {missing} can vote too")),
+            None => Ok(Some(next)),
+        }
+    }
+}
+
+impl Membership {
+    /// Prepares the calls. `listen` is the peer address in this machine's current settings, if it has any.
+    pub(super) fn new(layout: &Layout, bundle: &Bundle, listen: Option<SocketAddr>) -> Result<Self, Failure> {
+        let failed = |error: std::io::Error| Failure::other(format!("cannot write a temporary file: {error}"));
+        let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+        let credentials = tempfile::Builder::new().permissions(owner_only).tempdir().map_err(failed)?;
+        let write = |name: &str, text: &str| {
+            let path = credentials.path().join(name);
+            std::fs::write(&path, text).map(|()| path).map_err(failed)
+        };
+        // While the CA is being replaced, the installed file has both the old and the new one.
+        let ca = read_if_present(&layout.ca_path())?.unwrap_or_else(|| bundle.ca.clone());
+        let files = ReplicaFiles {
+            cert: write("replica.pem", &bundle.cert)?,
+            key: write("replica.key", &bundle.key)?,
+            ca: write("ca.pem", &ca)?,
+            name: REPLICA_NAME.to_owned(),
+        };
+        let peers = |replicas: &[ReplicaAddress]| replicas.iter().map(ReplicaAddress::peer_endpoint).collect();
+        let replicas = ListedReplicas {
+            own: bundle.address().peer_endpoint(),
+            wanted: peers(&bundle.replicas),
+            former: peers(&bundle.former_replicas),
+            is_expired: bundle.is_expired(),
+        };
+        let channels = Channels::new(Some(Dialer::to_replicas(&files, false)?));
+        Ok(Self { replicas, local: listen.map(local_endpoint), channels, _credentials: credentials })
+    }
+
+    /// Sets the peer address on which this machine's replica will listen.
+    pub(super) fn listening_on(self, listen: SocketAddr) -> Self {
+        Self { local: Some(local_endpoint(listen)), ..self }
+    }
+
+    /// Fails if a replica with data runs at any of the cluster's addresses, because a restore would create a second cluster.
+    pub(super) async fn check_no_replica_runs(&self) -> Result<(), Failure> {
+        match self.survey().await.into_iter().find(|(_, response)| !response.empty) {
+            Some((endpoint, _)) => Err(Failure::File(format!(
+                "a replica of the cluster is running at {endpoint}. To add this machine to that cluster, omit --restore. To go back \
+                 to the backup, stop all replicas first"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Looks for the cluster, and fails if this machine cannot join it with the bundle. `has_directory` tells whether a replica
+    /// has run here.
+    pub(super) async fn check_can_join(&self, has_directory: bool) -> Result<Findings, Failure> {
+        let has_others = self.others().next().is_some();
+        let deadline = Instant::now() + LEADER_SEARCH_TIMEOUT;
+        let mut responses = self.survey().await;
+        while find_leader(&responses).is_none() && (has_others || !responses.is_empty()) && Instant::now() < deadline {
+            tokio::time::sleep(LEADER_SEARCH_INTERVAL).await;
+            responses = self.survey().await;
+        }
+        check_one_cluster(&responses).map_err(Failure::File)?;
+        let own = self.own_response(&responses);
+        let has_data = own.map_or(has_directory, |own| !own.empty);
+        let leader = find_leader(&responses).map(|(_, leader)| leader);
+        match leader.or(responses.values().find(|response| !response.members.is_empty())) {
+            Some(member) => self.replicas.check_may_install(member).map_err(Failure::File)?,
+            // If the bundle lists no other replica, the cluster may still call this one once it runs.
+            None if has_data || (!has_others && !self.replicas.is_expired) => {}
+            None => {
+                self.replicas.check_may_change(std::iter::empty()).map_err(Failure::File)?;
+                return Err(Failure::other(self.describe_missing_cluster()));
+            }
+        }
+        Ok(Findings { has_data, is_running_member: has_data && own.is_some(), has_leader: leader.is_some() })
+    }
+
+    /// Returns `true` if this machine's replica responds.
+    pub(super) async fn is_running(&self) -> bool {
+        let Some(local) = &self.local else { return false };
+        self.identify(local).await.is_some()
+    }
+
+    /// Makes the next change that the membership needs, and reports how far it has come.
+    pub(super) async fn advance(&self) -> Progress {
+        let responses = self.survey().await;
+        let Some(own) = self.own_response(&responses) else {
+            return Progress::Waiting("the replica does not respond on its peer port".to_owned());
+        };
+        if let Err(problem) = check_one_cluster(&responses) {
+            return Progress::Refused(problem);
+        }
+        let Some((endpoint, leader)) = find_leader(&responses) else {
+            let has_cluster = responses.values().any(|response| !response.empty || !response.cluster_id.is_empty());
+            if has_cluster && self.others().next().is_none() && own.empty {
+                return Progress::Waiting("the cluster has not admitted the replica yet".to_owned());
+            }
+            return Progress::Waiting(if has_cluster {
+                "no leader responds".to_owned()
+            } else {
+                self.describe_missing_cluster()
+            });
+        };
+        let changed = async {
+            let Some(member) = leader.members.iter().find(|member| member.store_id == own.store_id) else {
+                if let Err(problem) = self.replicas.check_may_install(leader) {
+                    return Ok(Progress::Refused(problem));
+                }
+                let add = v1::AddReplicaRequest { peer_endpoints: vec![self.replicas.own.clone()] };
+                self.call_leader(endpoint, leader, Call::Add(add)).await?;
+                return Ok(Progress::Advancing(CATCHING_UP.to_owned()));
+            };
+            let Some(Reply::Status(status)) =
+                self.call_leader(endpoint, leader, Call::Status(Default::default())).await?
+            else {
+                return Err(Status::internal("the leader sent no status"));
+            };
+            match status.replicas.iter().find(|replica| replica.id == member.id) {
+                Some(own) if is_voting(own) => {}
+                Some(own) if own.role == "LEARNER" => return Ok(Progress::Advancing(CATCHING_UP.to_owned())),
+                _ => return Ok(Progress::Waiting(format!("the leader cannot reach {}", self.replicas.own))),
+            }
+            match self.replicas.next_removal(&status) {
+                Ok(Some(former)) => {
+                    self.call_leader(endpoint, leader, Call::Remove(v1::RemoveReplicaRequest { id: former.id }))
+                        .await?;
+                    print_note(format_args!(
+                        "removed the replica at {}; disable its service if it still runs",
+                        former.client_endpoint
+                    ));
+                    return Ok(Progress::Advancing("removing the former replicas".to_owned()));
+                }
+                Ok(None) => {}
+                Err(reason) => print_note(format_args!("the former replicas are still members: {reason}")),
+            }
+            Ok(Progress::Done)
+        };
+        changed.await.unwrap_or_else(|status| progress_after_error(&status))
+    }
+
+    /// Returns the peer endpoints of the other replicas, past and present.
+    fn others(&self) -> impl Iterator<Item = &String> {
+        self.replicas.wanted.iter().chain(&self.replicas.former).filter(|peer| **peer != self.replicas.own)
+    }
+
+    fn own_response<'a>(&self, responses: &'a Responses) -> Option<&'a IdentifyResponse> {
+        responses.get(self.local.as_ref()?)
+    }
+
+    fn describe_missing_cluster(&self) -> String {
+        let others: Vec<&str> = self.others().map(String::as_str).collect();
+        let place = if others.is_empty() { String::new() } else { format!(" at {}", others.join(", ")) };
+        format!(
+            "this bundle is for a cluster that has already run, but none of its replicas responds{place}. Start them, or check \
+             the firewall. If all their data is lost, restore a backup on the first replica with --restore. For a new cluster, \
+             give `remuda cluster init` another name"
+        )
+    }
+
+    /// Asks this machine's replica, those in the bundle, and the members that they name.
+    async fn survey(&self) -> Responses {
+        let mut asked = BTreeSet::from([self.replicas.own.clone()]);
+        let mut next: BTreeSet<String> = self.others().chain(&self.local).cloned().collect();
+        let mut responses = Responses::new();
+        while !next.is_empty() {
+            let found = join_all(next.iter().map(async |peer| Some((peer.clone(), self.identify(peer).await?)))).await;
+            responses.extend(found.into_iter().flatten());
+            asked.append(&mut next);
+            let members = responses.values().flat_map(|response| &response.members).map(|member| &member.peer_endpoint);
+            next = members.filter(|peer| !asked.contains(*peer)).cloned().collect();
+        }
+        responses
+    }
+
+    async fn identify(&self, endpoint: &str) -> Option<IdentifyResponse> {
+        let mut client = self.channels.client(endpoint, Purpose::Node).ok()?;
+        // A leader reveals itself only if the request has a caller.
+        let call = client.identify(IdentifyRequest { caller: Some(Caller::default()), ..Default::default() });
+        Some(tokio::time::timeout(IDENTIFY_TIMEOUT, call).await.ok()?.ok()?.into_inner())
+    }
+
+    async fn call_leader(
+        &self,
+        endpoint: &str,
+        leader: &IdentifyResponse,
+        call: Call,
+    ) -> Result<Option<Reply>, Status> {
+        let mut client =
+            self.channels.client(endpoint, Purpose::Node).map_err(|error| Status::from_error(error.into()))?;
+        let timeout_ms = CHANGE_TIMEOUT.as_secs() * 1_000;
+        let call = client.administer(AdministerRequest {
+            cluster_id: leader.cluster_id.clone(),
+            timeout_ms,
+            call: Some(call),
+        });
+        let response = tokio::time::timeout(CHANGE_TIMEOUT + IDENTIFY_TIMEOUT, call).await;
+        Ok(response.map_err(|_| Status::deadline_exceeded("the leader does not respond"))??.into_inner().reply)
+    }
+}
+
+/// The progress message of a replica that is a learner.
+const CATCHING_UP: &str = "the replica is catching up with the cluster";
+
+/// Returns the address at which this machine reaches its own listener on `listen`.
+fn local_endpoint(mut listen: SocketAddr) -> String {
+    if listen.ip().is_unspecified() {
+        listen.set_ip(if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    listen.to_string()
+}
+
+fn is_voting(member: &v1::Replica) -> bool {
+    ["LEADER", "FOLLOWER"].contains(&member.role.as_str())
+}
+
+fn find_leader(responses: &Responses) -> Option<(&String, &IdentifyResponse)> {
+    let leaders = responses.iter().filter(|(_, response)| response.standing.is_some());
+    leaders.max_by_key(|(_, response)| response.standing.map(|standing| standing.term))
+}
+
+/// Fails if the replicas belong to several clusters, as when one from before a restore is still running.
+fn check_one_cluster(responses: &Responses) -> Result<(), String> {
+    let members = responses.values().filter(|response| !response.empty && !response.cluster_id.is_empty());
+    let clusters: BTreeMap<_, _> = members.map(|response| (&response.cluster_id, &response.peer_endpoint)).collect();
+    if clusters.len() <= 1 {
+        return Ok(());
+    }
+    let places: Vec<String> = clusters.iter().map(|(cluster, endpoint)| format!("{cluster} at {endpoint}")).collect();
+    Err(format!(
+        "the replicas belong to different clusters ({}). After a restore, stop those of the old cluster and set their data aside",
+        places.join(", ")
+    ))
+}
+
+/// Decides whether an error from the leader is likely to pass.
+fn progress_after_error(status: &Status) -> Progress {
+    if status.code() == Code::Unimplemented {
+        return Progress::Refused(
+            "the leader runs an earlier release: upgrade it, or use `remuda cluster add`".to_owned(),
+        );
+    }
+    let error = Error::from_status(status);
+    if status.code() == Code::FailedPrecondition && !error.is(reasons::REPLICA_UNREACHABLE.name) {
+        Progress::Refused(error.message().to_owned())
+    } else {
+        Progress::Waiting(error.message().to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the next removal for a bundle that replaces `a` and `b` with `c` and `d`. Each member is `PEER=ROLE`.
+    fn next_removal(members: &str, is_expired: bool) -> Result<Option<String>, String> {
+        let peers = |peers: &[&str]| peers.iter().map(|&peer| peer.to_owned()).collect();
+        let listed =
+            ListedReplicas { own: "d".to_owned(), wanted: peers(&["c", "d"]), former: peers(&["a", "b"]), is_expired };
+        let member = |(id, text): (u64, &str)| {
+            let (peer, role) = text.split_once('=').unwrap();
+            v1::Replica { id, peer_endpoint: peer.to_owned(), role: role.to_owned(), ..Default::default() }
+        };
+        let replicas = (1..).zip(members.split(' ')).map(member).collect();
+        let status = v1::GetClusterStatusResponse { leader_id: 1, replicas, ..Default::default() };
+        listed.next_removal(&status).map(|next| next.map(|next| next.peer_endpoint.clone()))
+    }
+
+    #[test]
+    fn former_replicas_are_removed_only_when_all_new_ones_vote() {
+        let removes = |peer: &str| Ok(Some(peer.to_owned()));
+        assert_eq!(next_removal("a=LEADER b=FOLLOWER c=FOLLOWER d=FOLLOWER", false), removes("b"));
+        assert_eq!(next_removal("c=LEADER a=FOLLOWER b=UNREACHABLE d=FOLLOWER", false), removes("b"));
+        assert_eq!(next_removal("c=LEADER d=FOLLOWER e=FOLLOWER", true), Ok(None));
+        for (members, is_expired, reason) in [
+            ("a=LEADER d=FOLLOWER", false, "once c can vote"),
+            ("a=LEADER c=LEARNER d=FOLLOWER", false, "once c can vote"),
+            ("a=LEADER c=UNREACHABLE d=FOLLOWER", false, "once c can vote"),
+            ("a=LEADER c=FOLLOWER d=FOLLOWER e=FOLLOWER", false, "outdated or incomplete"),
+            ("a=LEADER c=FOLLOWER d=FOLLOWER", true, "days old"),
+        ] {
+            assert!(next_removal(members, is_expired).is_err_and(|problem| problem.contains(reason)), "{members}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Generates a replica's settings from its bundle, and updates the list of replicas in settings that someone has edited.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+
+use remuda_server::config::{MemberAddress, ServerConfig};
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::certificate::{cert_path, key_path};
+use super::files::Layout;
+use super::settings::toml_path;
+use crate::error::Failure;
+use crate::invite::{Bundle, MAX_CLIENT_PORT, ReplicaAddress};
+
+/// The settings that tell a replica about its cluster.
+#[derive(Debug)]
+pub(super) struct ClusterSettings {
+    replica_id: u64,
+    pub(super) members: BTreeMap<u64, MemberAddress>,
+    pub(super) bootstrap: bool,
+}
+
+impl ClusterSettings {
+    /// Applies a bundle's list of replicas to the current one. Replicas keep their IDs, because a founder's data directory
+    /// records its own. Replicas that the bundle has never heard of stay too.
+    pub(super) fn new(bundle: &Bundle, current: Option<&ServerConfig>, bootstrap: bool) -> Self {
+        let mut members = current.map(|current| current.cluster.clone()).unwrap_or_default();
+        let mut last_id = members.keys().next_back().copied().unwrap_or(0);
+        members.retain(|_, member| bundle.former_replicas.iter().all(|former| former.peer_endpoint() != member.peer));
+        let mut replica_id = 0;
+        for replica in &bundle.replicas {
+            let peer = replica.peer_endpoint();
+            let known = members.iter().find(|(_, member)| member.peer == peer).map(|(id, _)| *id);
+            let id = known.unwrap_or_else(|| {
+                last_id += 1;
+                members.insert(last_id, MemberAddress { peer, client: Some(replica.to_string()) });
+                last_id
+            });
+            if replica == bundle.address() {
+                replica_id = id;
+            }
+        }
+        Self { replica_id, members, bootstrap }
+    }
+
+    /// Returns `text` with these values for `cluster` and `bootstrap`, and otherwise unchanged.
+    pub(super) fn amend(&self, text: &str) -> Result<String, Failure> {
+        #[derive(Deserialize)]
+        struct Places {
+            cluster: Spanned<toml::Value>,
+            bootstrap: Option<Spanned<toml::Value>>,
+        }
+        let places: Places =
+            toml::from_str(text).map_err(|error| Failure::File(format!("cannot update the settings: {error}")))?;
+        let mut replacements = vec![(places.cluster.span(), self.to_toml().to_string())];
+        match places.bootstrap {
+            Some(value) => replacements.push((value.span(), self.bootstrap.to_string())),
+            None if self.bootstrap => {}
+            None => {
+                let list_end = places.cluster.span().end;
+                let line_end = text[list_end..].find(['\r', '\n']).map_or(text.len(), |offset| list_end + offset);
+                replacements.push((line_end..line_end, "\nbootstrap = false".to_owned()));
+            }
+        }
+        replacements.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
+        let mut text = text.to_owned();
+        for (span, value) in replacements {
+            text.replace_range(span, &value);
+        }
+        Ok(text)
+    }
+
+    /// Returns the value of the `cluster` setting.
+    fn to_toml(&self) -> toml::Value {
+        let entry = |(id, member): (&u64, &MemberAddress)| {
+            let MemberAddress { peer, client } = member;
+            let Some(client) = client else { return format!("{id}={peer}") };
+            match (peer.rsplit_once(':'), client.rsplit_once(':')) {
+                (Some((peer_host, _)), Some((host, port))) if peer_host == host => format!("{id}={peer},{port}"),
+                _ => format!("{id}={peer},{client}"),
+            }
+        };
+        self.members.iter().map(entry).collect::<Vec<_>>().into()
+    }
+}
+
+/// Returns the address for the client port. Fails if the bundle is meant for another machine.
+pub(super) fn choose_listen_address(address: &ReplicaAddress) -> Result<SocketAddr, Failure> {
+    let host = &address.host;
+    let refuse = |problem: String| {
+        Failure::File(format!(
+            "this bundle is for the replica at {host}, {problem}. Use this machine's own bundle. If {host} is \
+             forwarded to this machine, as with NAT, add --listen 0.0.0.0"
+        ))
+    };
+    let resolved = (host.as_str(), address.port).to_socket_addrs();
+    let resolved = resolved.map_err(|error| refuse(format!("which cannot be resolved ({error})")))?;
+    let local: Vec<SocketAddr> = resolved.filter(|address| UdpSocket::bind((address.ip(), 0)).is_ok()).collect();
+    let first = *local.first().ok_or_else(|| refuse("which is not an address of this machine".to_owned()))?;
+    if host.parse::<IpAddr>().is_ok() || host == "localhost" {
+        return Ok(first);
+    }
+    // A name may resolve differently elsewhere. Debian, for example, maps a machine's own name to 127.0.1.1.
+    let has_ipv6 = local.iter().any(|address| address.is_ipv6() && !address.ip().is_loopback());
+    let wildcard: IpAddr = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    Ok(SocketAddr::new(wildcard, address.port))
+}
+
+/// Returns the whole settings file for a replica whose client port is at `client`.
+pub(super) fn generate(layout: &Layout, cluster: &ClusterSettings, client: SocketAddr) -> Result<String, Failure> {
+    if !(1..=MAX_CLIENT_PORT).contains(&client.port()) {
+        return Err(Failure::usage(format!("--listen: a replica's port must be from 1 to {MAX_CLIENT_PORT}")));
+    }
+    let peer = SocketAddr::new(client.ip(), client.port() + 1);
+    let loopback = if client.ip().is_loopback() { client.ip() } else { Ipv4Addr::LOCALHOST.into() };
+    let admin = SocketAddr::new(loopback, client.port() + 2);
+    let replica_id = cluster.replica_id;
+    let bootstrap = if cluster.bootstrap { "" } else { "bootstrap = false\n" };
+    let cluster = cluster.to_toml();
+    let data_dir = toml_path(&layout.data_root.join("replica"));
+    let cert = toml_path(&cert_path(layout));
+    let key = toml_path(&key_path(layout));
+    let ca = toml_path(&layout.ca_path());
+    Ok(format!(
+        r#"replica_id = {replica_id}
+data_dir = {data_dir}
+cluster = {cluster}
+{bootstrap}
+[access]
+required = true
+
+[listen]
+client = "{client}"
+peer = "{peer}"
+admin = "{admin}"
+
+[tls]
+cert = {cert}
+key = {key}
+ca = {ca}
+"#
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use remuda_daemon::settings::Sources;
+
+    use super::*;
+
+    fn load(text: &str) -> ServerConfig {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        ServerConfig::load(&Sources { file: Some(file.path().to_owned()), ..Sources::default() }).unwrap()
+    }
+
+    #[test]
+    fn edited_settings_keep_their_ids_comments_and_unknown_replicas() {
+        let addresses = |hosts: &[&str]| hosts.iter().map(|host| ReplicaAddress::parse(host).unwrap()).collect();
+        let bundle = Bundle {
+            replica_id: 1,
+            replicas: addresses(&["b", "d"]),
+            former_replicas: addresses(&["a"]),
+            ..Bundle::default()
+        };
+        let amended = |text: &str| {
+            let cluster = ClusterSettings::new(&bundle, Some(&load(text)), false);
+            assert_eq!(cluster.replica_id, 2);
+            cluster.amend(text).unwrap()
+        };
+        let before = "[\n  '1=a:7401,7400',\n  '2=b:7401,7400',\n  '7=c:7401',\n]";
+        let after = r#"["2=b:7401,7400", "7=c:7401", "8=d:7401,7400"]"#;
+        let rest = "data_dir = '/data'\n[backup]\ndir = '/backups'\n";
+        assert_eq!(
+            amended(&format!("cluster = {before} # ours\n{rest}")),
+            format!("cluster = {after} # ours\nbootstrap = false\n{rest}")
+        );
+        assert_eq!(
+            amended(&format!("bootstrap = true\r\ncluster = {before}\r\n{rest}")),
+            format!("bootstrap = false\r\ncluster = {after}\r\n{rest}")
+        );
+    }
+}
