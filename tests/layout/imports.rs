@@ -33,6 +33,8 @@ impl Imports {
             at += match token {
                 TokenTree::Punct(punct) if punct.as_char() == '#' && is_for_tests(rest) => length_of_item(rest),
                 TokenTree::Ident(word) if word == "mod" => self.declare(rest, module, directory),
+                // A `use<..>` bound is not an import.
+                TokenTree::Ident(word) if word == "use" && rest.get(1).is_some_and(|next| is_punct(next, '<')) => 1,
                 TokenTree::Ident(word) if word == "use" => self.import(rest, module),
                 TokenTree::Ident(_) => {
                     let path = path_at(rest);

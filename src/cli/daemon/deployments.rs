@@ -100,7 +100,7 @@ fn kubernetes_starts_three_replicas_that_find_each_other() {
         (&service["spec"]["selector"], labels),
         (&of_kind("PodDisruptionBudget")["spec"]["selector"]["matchLabels"], labels),
         (&spread["labelSelector"]["matchLabels"], labels),
-        (&container["readinessProbe"]["httpGet"], &json!({"path": "/readyz", "port": "admin"})),
+        (&container["readinessProbe"]["httpGet"], &json!({"path": "/readyz", "port": "admin", "scheme": "HTTPS"})),
     ] {
         assert_eq!(found, wanted);
     }
@@ -136,7 +136,7 @@ fn a_backup_is_restored_into_the_first_replicas_volume() {
     let replica = &set["spec"]["template"]["spec"]["containers"][0];
     assert_eq!(container["volumeMounts"], replica["volumeMounts"]);
     assert_eq!(container["env"][0]["value"], "remuda-0.remuda:7401");
-    assert_eq!(pod["spec"]["volumes"][1]["persistentVolumeClaim"]["claimName"], "data-remuda-0");
+    assert_eq!(pod["spec"]["volumes"][2]["persistentVolumeClaim"]["claimName"], "data-remuda-0");
     for key in ["runAsUser", "runAsGroup", "fsGroup"] {
         assert_eq!(
             pod["spec"]["securityContext"][key], set["spec"]["template"]["spec"]["securityContext"][key],

@@ -6,7 +6,7 @@ use remuda_wire::v1;
 
 use crate::failover::retried_writes::get;
 use crate::fixture::cli::Terminal;
-use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster, with_unchecked_cluster};
 use crate::fixture::metrics::counter;
 
 const CHECK: [&str; 3] = ["cluster", "status", "--check"];
@@ -53,7 +53,7 @@ fn health_check_fails_until_a_stopped_replica_has_caught_up() {
 /// A load balancer may pick any replica, and its clients cannot follow a hint to the leader.
 #[test]
 fn follower_reports_the_leaders_checks_and_forwards_administrative_calls() {
-    with_cluster(ClusterOptions::default(), async |cluster| {
+    with_unchecked_cluster(ClusterOptions::default(), async |cluster| {
         wait_until_healthy(&Terminal::of(cluster)?).await?;
         let leader = cluster.leader(None).await?;
         let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -111,6 +111,8 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         agent_failpoints: "agent.clean.before_receipt=hold*1",
         pool: pool_with_extra_directory,
         proxied: true,
+        // The agent opens its session through the lagging follower, which forwards calls only until it gives up on its leader.
+        slow_elections: "[raft]\nelection_min_ms = 60000\nelection_max_ms = 61000\n",
         ..ClusterOptions::default()
     };
     with_cluster(options, async |cluster| {
