@@ -11,14 +11,22 @@ pub const DUE_MAX: usize = FRAME_COMMANDS_MAX;
 /// The maximum number of workers leased to queued requests in one log entry. This bounds the work of an entry that
 /// frees many workers; later entries serve the remaining requests.
 pub const GRANTS_PER_ENTRY_MAX: usize = 256;
-/// The maximum number of classes (distinct label sets) in a pool. Each new selector is matched against every class.
+/// The maximum number of classes (distinct label sets) in a pool below feature level 5.
 pub const CLASSES_PER_POOL_MAX: usize = 1_000;
+/// The maximum number of classes in a pool from [`LARGE_POOLS_LEVEL`]. Every host has its own class, and each new
+/// selector is matched against every class.
+const CLASSES_PER_LARGE_POOL_MAX: usize = 20_000;
+/// The number of pairs of a wait queue and a class that it matches at which a pool accepts no new selector into its
+/// queue. Each pair takes about 60 bytes. A pool with up to 2,000 classes never reaches it.
+pub(crate) const WAITING_MATCHES_PER_POOL_MAX: usize = 2_000_000;
 /// The maximum number of distinct selectors among a pool's queued requests. A freed worker is offered to the queue of
 /// each selector that matches its labels.
 pub const WAITING_SELECTORS_PER_POOL_MAX: usize = 1_000;
 /// The maximum number of selectors per pool whose matching label sets are cached. The cache is cleared when it
 /// overflows.
 pub const SELECTOR_CACHE_MAX: usize = 4_096;
+/// The maximum number of class numbers in a pool's selector cache. Each takes four bytes.
+pub(crate) const SELECTOR_CACHE_CLASSES_MAX: usize = 4_000_000;
 /// The maximum number of requirements in a selector. Each is evaluated against every distinct label set in the pool.
 pub const SELECTOR_REQUIREMENTS_MAX: usize = 64;
 /// The maximum number of workers per agent. An entry that opens or ends a session updates each of them.
@@ -152,6 +160,8 @@ pub(crate) const REVOKED_TOKENS_LEVEL: u32 = 5;
 /// The feature level from which a lease-only worker is not cleaned while a former holder may still be using it, and from which a
 /// free worker is cleaned again when it is resumed or when its labels, annotations or hooks change.
 pub(crate) const HANDOVER_LEVEL: u32 = 5;
+/// The feature level that raises the limit on a pool's classes to [`CLASSES_PER_LARGE_POOL_MAX`].
+const LARGE_POOLS_LEVEL: u32 = 5;
 /// The shortest time that the holder of a lease-only worker gets to stop after its lease was taken away. Holders renew after a
 /// third of their granted time, so at least two thirds of this remain once they know, and `remuda acquire` needs six seconds.
 pub(crate) const HOLDER_STOP_TIME_MIN: Millis = Millis::secs(10);
@@ -224,3 +234,8 @@ pub const RESTORED_TIME: Millis = Millis::mins(15);
 /// The minimum time for which a lease restored from a backup stays valid while it waits for its agent to reconnect and
 /// confirm it.
 pub const INHERITED_LEASE_MIN: Millis = Millis::mins(10);
+
+/// Returns the maximum number of classes (distinct label sets) in a pool of a cluster at this feature level.
+pub const fn class_limit(feature_level: u32) -> usize {
+    if feature_level >= LARGE_POOLS_LEVEL { CLASSES_PER_LARGE_POOL_MAX } else { CLASSES_PER_POOL_MAX }
+}

@@ -204,9 +204,8 @@ impl State {
             }
         }
         // A free worker that matches an eligible waiter is reserved for a multi-worker acquire, so it is not spare.
-        let has_spare = index.classes.values().any(|class| {
-            !class.free.is_empty() && class.wait_keys.iter().all(|key| index.first_in_turn(key).is_none())
-        });
+        let mut free_classes = index.best_free.values().map(|class| &index.classes[class]);
+        let has_spare = free_classes.any(|class| class.wait_keys.iter().all(|key| index.first_in_turn(key).is_none()));
         if served > 0 && !has_spare {
             found.push(Need {
                 kind: NeedKind::PoolTooSmall,

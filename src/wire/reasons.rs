@@ -336,7 +336,7 @@ reasons! {
         "Open a new session and follow the instructions that the cluster sends in it; Remuda's agent does this automatically."
     TOO_MANY_CLASSES(TooManyClasses) ResourceExhausted Absent 0
         "The workers of the pool have too many distinct sets of labels."
-        "Move values that are unique to one worker from its labels to its annotations."
+        "Each host has its own set. Upgrade the cluster, use another pool, or move unique labels to annotations."
     NO_AVAILABLE_WORKER(NoAvailableWorker) ResourceExhausted Absent 1000
         "No matching worker is free, or a limit of the pool holds the job back."
         "Retry later, wait for longer, or add workers."

@@ -1,7 +1,7 @@
 //! Chooses workers for acquire requests and leases them.
 //!
-//! The choice uses the ordered set of free workers in each matching label class, and never scans all workers or
-//! waiters. A freed worker is offered only to the heads of the queues that match its class. Shared pools order their
+//! The choice uses the ordered set of free workers in each label class, and the ordered set of the best free worker of
+//! every class. It never scans all workers or waiters. A freed worker is offered only to the heads of the queues that match its class. Shared pools order their
 //! waiters differently; see `shared_pools.rs`.
 //!
 //! An acquire for several workers reserves matching workers while it is first in the queue. The reservations are
@@ -76,7 +76,8 @@ impl Entry<'_> {
             }
         }
         let classes = self.state.matching_classes(pool, selector);
-        self.state.free_workers_in_classes(pool, classes.iter(), place, count as usize)
+        let contains = |class: &u32| classes.binary_search(class).is_ok();
+        self.state.free_workers_in_classes(pool, classes.iter(), contains, place, count as usize)
     }
 
     /// Leases an Available worker to `holder`, making it Busy. Returns the lease's epoch.
@@ -345,22 +346,26 @@ impl State {
     }
 
     /// Returns the `count` preferred free workers from these label classes (groups of workers with identical labels),
-    /// or `None` if too few are available to this requester.
+    /// or `None` if too few are available to this requester. `contains` tests whether a class is among `classes`.
     fn free_workers_in_classes<'a>(
         &self,
         pool: &PoolId,
-        classes: impl Iterator<Item = &'a u32>,
+        classes: impl ExactSizeIterator<Item = &'a u32>,
+        contains: impl Fn(&u32) -> bool,
         place: RequesterPriority,
         count: usize,
     ) -> Option<Vec<WorkerId>> {
         let (pool, index) = self.index.pools.get_key_value(pool)?;
+        let is_unreserved = |class: &u32| self.has_first_claim_on_class(pool, index, *class, place);
+        // The best `count` workers are in the `count` classes whose best workers come first. The search for those
+        // classes gives up once it has cost as much as a scan of the matching classes.
+        let searched = index.best_free.values().take(classes.len());
+        let first: Vec<_> = searched.filter(|class| contains(class) && is_unreserved(class)).take(count).collect();
+        if first.len() == count || index.best_free.len() <= classes.len() {
+            return best_free_workers(pool, index, first.into_iter(), count);
+        }
         let has_free = |class: &u32| !index.classes[class].free.is_empty();
-        best_free_workers(
-            pool,
-            index,
-            classes.filter(|class| has_free(class) && self.has_first_claim_on_class(pool, index, **class, place)),
-            count,
-        )
+        best_free_workers(pool, index, classes.filter(|class| has_free(class) && is_unreserved(class)), count)
     }
 
     /// Returns the free workers to lease to the first request of a wait queue in a pool without fair sharing, or `None`
@@ -373,7 +378,8 @@ impl State {
             return self.is_free_for(&id, selector, place).then(|| vec![id]);
         }
         let queue = self.index.pools.get(pool)?.wait_queues.get(key)?;
-        self.free_workers_in_classes(pool, queue.classes.iter(), place, *count as usize)
+        let contains = |class: &u32| queue.classes.contains(class);
+        self.free_workers_in_classes(pool, queue.classes.iter(), contains, place, *count as usize)
     }
 }
 

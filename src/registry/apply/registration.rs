@@ -50,7 +50,7 @@ impl Entry<'_> {
         self.pool(&id.pool)?;
         let Some(worker) = self.state.workers.get(id) else {
             if !self.has_room_for_label_set(id, &presence.labels, None) {
-                let limit = limits::CLASSES_PER_POOL_MAX as u64;
+                let limit = limits::class_limit(self.state.feature_level()) as u64;
                 return Err(Refusal::TooManyClasses { pool: id.pool.clone(), limit });
             }
             return Ok(RegistrationKind::New);
@@ -77,7 +77,7 @@ impl Entry<'_> {
     fn has_room_for_label_set(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
         let index = self.state.index.pools.get(&id.pool).expect("the caller has found the pool");
         let ends = leaving.and_then(|class| index.classes.get(&class)).is_some_and(|class| class.members == 1);
-        let room = index.classes.len() < limits::CLASSES_PER_POOL_MAX + usize::from(ends);
+        let room = index.classes.len() < limits::class_limit(self.state.feature_level()) + usize::from(ends);
         labels.len() <= limits::LABELS_MAX && (room || index.get_or_create_label_class.contains_key(labels))
     }
 

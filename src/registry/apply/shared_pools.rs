@@ -200,11 +200,8 @@ impl State {
                     .requested_worker(pool, name, queue)
                     .filter(|worker| worker.state.kind() == StateKind::Available);
                 named.extend(worker.filter(|_| is_open()).map(|worker| (worker.class, worker.id.clone())));
-            } else {
-                let mut free = queue.classes.iter().filter(|class| !index.classes[*class].free.is_empty()).peekable();
-                if free.peek().is_some() && is_open() {
-                    classes.extend(free.copied());
-                }
+            } else if !index.best_free.is_empty() && is_open() {
+                classes.extend(index.classes_with_free_workers(queue));
             }
         }
         let mut firsts: BTreeMap<WaiterId, (FairShareRank, Vec<u32>)> = BTreeMap::new();

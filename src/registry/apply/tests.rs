@@ -9,6 +9,7 @@ mod edge_cases;
 mod failures;
 mod handover;
 mod jobs;
+mod large_pools;
 mod multi_acquire;
 mod needs;
 mod new_cluster;

@@ -146,7 +146,7 @@ impl State {
             ensure(pool.closed.is_none() || (empties && !pool.grants_pending), || {
                 format!("pool {id} is deleted but still in use")
             })?;
-            let bounded = index.classes.len() <= limits::CLASSES_PER_POOL_MAX
+            let bounded = index.classes.len() <= limits::class_limit(self.feature_level())
                 && index.wait_queues.len() <= limits::WAITING_SELECTORS_PER_POOL_MAX
                 && index.waiting <= limits::WAITERS_PER_POOL_MAX;
             ensure(bounded, || format!("pool {id} has more classes or waiters than it may"))?;

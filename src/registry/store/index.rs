@@ -63,6 +63,9 @@ pub(crate) struct PoolIndex {
     pub(crate) counts: [u64; 7],
     pub(crate) get_or_create_label_class: BTreeMap<Arc<Labels>, u32>,
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
+    /// The preferred free worker of each class that has one, with the number of that class, in the order in which
+    /// workers are chosen.
+    pub(crate) best_free: BTreeMap<(Offer, Arc<str>), u32>,
     pub(crate) wait_queues: BTreeMap<QueueKey, WaitQueue>,
     pub(crate) waiting: u64,
     /// The number of job keys that have dirty workers counted against them.
@@ -288,6 +291,8 @@ impl Index {
                 pool.classes.get_mut(&class).expect("the entry was just found in this collection").free =
                     free.into_iter().collect();
             }
+            let heads = pool.classes.iter().filter_map(|(number, class)| Some((class.free.first()?.clone(), *number)));
+            pool.best_free = heads.collect();
         }
         self.admissions = admissions.into_iter().collect();
         self.agent_workers =
@@ -333,14 +338,13 @@ impl Index {
         let queue = wait_queues.entry(key.clone()).or_insert_with(|| {
             let (name, selector) = &waiter.key;
             let fitting = classes.iter_mut().filter(|(_, class)| selector.matches(&class.labels));
-            let mut queue = WaitQueue::default();
-            for (number, class) in fitting {
-                queue.classes.insert(*number);
+            let numbers = fitting.map(|(number, class)| {
                 if name.is_none() {
                     class.wait_keys.insert(key.clone());
                 }
-            }
-            queue
+                *number
+            });
+            WaitQueue { classes: numbers.collect(), waiters: BTreeSet::new() }
         });
         queue.waiters.insert((waiter.rank, waiter.id));
     }
@@ -371,7 +375,13 @@ impl PoolIndex {
         class.members -= 1;
         class.counts[keys.kind as usize] -= 1;
         if let Some(offer) = keys.offer {
-            class.free.remove(&(offer, id.name.clone()));
+            let entry = (offer, id.name.clone());
+            let was_best = class.free.first() == Some(&entry);
+            class.free.remove(&entry);
+            if was_best {
+                self.best_free.remove(&entry);
+                self.best_free.extend(class.free.first().map(|next| (next.clone(), keys.class)));
+            }
         }
         if let Some(at) = keys.idle {
             self.idle.remove(&(at, id.clone()));
@@ -432,7 +442,15 @@ impl PoolIndex {
         class.members += 1;
         class.counts[keys.kind as usize] += 1;
         if let Some(offer) = keys.offer {
-            class.free.insert((offer, id.name.clone()));
+            let entry = (offer, id.name.clone());
+            let best = class.free.first();
+            if best.is_none_or(|best| entry < *best) {
+                if let Some(best) = best {
+                    self.best_free.remove(best);
+                }
+                self.best_free.insert(entry.clone(), keys.class);
+            }
+            class.free.insert(entry);
         }
         if let Some(at) = keys.idle {
             self.idle.insert((at, id.clone()));
@@ -509,6 +527,15 @@ impl PoolIndex {
         self.get_or_create_label_class.remove(&class.labels);
         for queue in self.wait_queues.values_mut() {
             queue.classes.remove(&number);
+        }
+    }
+
+    /// Returns the classes that match a queue and have a free worker, in no particular order.
+    pub(crate) fn classes_with_free_workers(&self, queue: &WaitQueue) -> Vec<u32> {
+        if self.best_free.len() < queue.classes.len() {
+            self.best_free.values().copied().filter(|class| queue.classes.contains(class)).collect()
+        } else {
+            queue.classes.iter().copied().filter(|class| !self.classes[class].free.is_empty()).collect()
         }
     }
 

@@ -420,8 +420,8 @@ impl State {
         self.selector_cache.remove(pool);
     }
 
-    /// Returns the label classes (groups of workers with identical labels) that match a selector. The result is cached
-    /// until the pool's classes change.
+    /// Returns the label classes (groups of workers with identical labels) that match a selector, in ascending
+    /// order. The result is cached until the pool's classes change.
     pub(crate) fn matching_classes(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
         if let Some(classes) = self.selector_cache.get(pool).and_then(|selector_cache| selector_cache.get(selector)) {
             return classes.clone();
@@ -430,7 +430,8 @@ impl State {
         let fits = index.classes.iter().filter(|(_, class)| selector.matches(&class.labels));
         let classes: Arc<[u32]> = fits.map(|(number, _)| *number).collect();
         let selector_cache = self.selector_cache.entry(pool.clone()).or_default();
-        if selector_cache.len() >= crate::limits::SELECTOR_CACHE_MAX {
+        let cached: usize = selector_cache.values().map(|classes| classes.len()).sum();
+        if selector_cache.len() >= limits::SELECTOR_CACHE_MAX || cached >= limits::SELECTOR_CACHE_CLASSES_MAX {
             selector_cache.clear();
         }
         selector_cache.insert(selector.clone(), classes.clone());

@@ -269,10 +269,8 @@ impl State {
         if selector.requirements.is_empty() {
             return index.counts;
         }
-        for (number, class) in &index.classes {
-            if self.classes.get(&(pool.clone(), *number)).is_some_and(|labels| selector.matches(labels)) {
-                counts.iter_mut().zip(class.counts).for_each(|(sum, count)| *sum += count);
-            }
+        for class in index.classes.values().filter(|class| selector.matches(&class.labels)) {
+            counts.iter_mut().zip(class.counts).for_each(|(sum, count)| *sum += count);
         }
         counts
     }
