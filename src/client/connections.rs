@@ -11,12 +11,17 @@
 //!   others   all other calls
 //! ```
 //!
+//! A connection is closed after a few seconds without calls, because a replica accepts a limited number. The endpoint set
+//! keeps the connection of the latest lease call open, so that is the only one that a running job needs.
+//!
 //! # Invariants
 //! * The number of connections is bounded, regardless of the number of calls. The exception is a relayed connection to an
 //!   agent, which has a connection of its own in place of a direct one.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
@@ -24,6 +29,10 @@ use crate::route::EndpointConnector;
 
 /// Limits for the connections to one replica.
 mod limits {
+    use std::time::Duration;
+
+    /// The interval at which a connection is checked for calls. It is closed if it had none since the previous check.
+    pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(4);
     /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
     pub(super) const MAX_CONNECTIONS: usize = 8;
     /// The number of concurrent calls on a connection at which the client opens another connection. It is slightly
@@ -52,16 +61,23 @@ pub enum Purpose {
 /// A guard that counts a call as in flight on its connection until the guard is dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct InFlightGuard {
-    _call: Arc<()>,
+    _call: Arc<CallCounter>,
+}
+
+/// Counts the calls in flight on a connection: each call holds a clone of the `Arc` around this.
+#[derive(Debug, Default)]
+struct CallCounter {
+    /// Whether a call has started since the last check.
+    was_used: AtomicBool,
 }
 
 #[derive(Debug)]
 struct Connection {
-    channel: Channel,
-    /// Counts the calls in flight: each call holds a clone of this `Arc`.
-    calls: Arc<()>,
-    /// A task that never completes by itself. It finishes only when the runtime that drives this connection shuts down.
-    runtime_sentinel: AbortOnDropHandle<()>,
+    /// The channel, or `None` once it has been closed for being idle.
+    channel: Arc<Mutex<Option<Channel>>>,
+    calls: Arc<CallCounter>,
+    /// The task that closes the idle channel. It also finishes when the runtime that drives the connection shuts down.
+    closer: AbortOnDropHandle<()>,
 }
 
 /// All connections to one replica.
@@ -107,9 +123,9 @@ impl ReplicaConnections {
             Purpose::Watch => &mut self.watches,
             Purpose::Other => &mut self.others,
         };
-        // A client can outlive the runtime in which it was first used, so discard connections whose runtime has shut
-        // down.
-        open.retain(|connection| !connection.runtime_sentinel.is_finished());
+        // Discard the connections that were idle, or whose runtime has shut down. A client can outlive the runtime in
+        // which it was first used.
+        open.retain(|connection| !connection.closer.is_finished() && connection.mark_used());
         let full = |connection: &Connection| connection.calls_in_flight() >= limits::MAX_CALLS_PER_CONNECTION;
         if open.iter().all(full) && open.len() < limits::MAX_CONNECTIONS {
             let mut route = self.route.clone();
@@ -123,19 +139,50 @@ impl ReplicaConnections {
             .iter()
             .min_by_key(|connection| connection.calls_in_flight())
             .expect("there is at least one connection, because one is opened when there is none");
-        (least.channel.clone(), InFlightGuard { _call: Arc::clone(&least.calls) })
+        let guard = InFlightGuard { _call: Arc::clone(&least.calls) };
+        // The channel is gone only if this thread was suspended for a whole idle period since it was marked as used.
+        (least.channel.lock().clone().unwrap_or_else(|| self.route.connect()), guard)
     }
 }
 
 impl Connection {
     fn open(route: &EndpointConnector) -> Self {
-        let runtime_sentinel = AbortOnDropHandle::new(tokio::spawn(std::future::pending()));
-        Self { channel: route.connect(), calls: Arc::default(), runtime_sentinel }
+        let channel = Arc::new(Mutex::new(Some(route.connect())));
+        let calls = Arc::default();
+        let watched = (Arc::clone(&channel), Arc::downgrade(&calls));
+        let closer = tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(limits::IDLE_CHECK_INTERVAL).await;
+                if close_if_idle(&watched.0, &watched.1) {
+                    return;
+                }
+            }
+        });
+        Self { channel, calls, closer: AbortOnDropHandle::new(closer) }
+    }
+
+    /// Postpones the closing of the connection. Returns `false` if it is already closed.
+    fn mark_used(&self) -> bool {
+        let channel = self.channel.lock();
+        self.calls.was_used.store(true, Ordering::Relaxed);
+        channel.is_some()
     }
 
     fn calls_in_flight(&self) -> usize {
         Arc::strong_count(&self.calls) - 1
     }
+}
+
+/// Drops the channel and returns `true` if it has had no call since the previous check. The connection closes as soon as
+/// no stream uses it either.
+fn close_if_idle(channel: &Mutex<Option<Channel>>, calls: &Weak<CallCounter>) -> bool {
+    let mut channel = channel.lock();
+    let has_calls = calls.strong_count() > 1;
+    let was_used = calls.upgrade().is_some_and(|calls| calls.was_used.swap(has_calls, Ordering::Relaxed));
+    if !has_calls && !was_used {
+        *channel = None;
+    }
+    channel.is_none()
 }
 
 #[cfg(test)]
@@ -167,6 +214,24 @@ mod tests {
         assert!(connections.waits.iter().all(|connection| connection.calls_in_flight() == 0));
     }
 
+    #[tokio::test]
+    async fn closes_a_connection_only_after_an_interval_without_calls() {
+        let mut connections = no_connections();
+        let check = |connections: &ReplicaConnections| {
+            let [connection] = &connections.waits[..] else { panic!("{connections:?}") };
+            close_if_idle(&connection.channel, &Arc::downgrade(&connection.calls))
+        };
+        let long_call = connections.least_loaded(Purpose::Wait);
+        assert!(!check(&connections) && !check(&connections));
+        drop(long_call);
+        assert!(!check(&connections), "the call ended in this interval");
+        drop(connections.least_loaded(Purpose::Wait));
+        assert!(!check(&connections), "a short call was made in this interval");
+        assert!(check(&connections));
+        let _call = connections.least_loaded(Purpose::Wait);
+        assert!(!check(&connections), "the closed connection was replaced");
+    }
+
     #[test]
     fn replaces_a_connection_whose_runtime_has_shut_down() {
         let mut connections = no_connections();
@@ -174,9 +239,9 @@ mod tests {
         for _ in 0..limits::MAX_CONNECTIONS * 2 {
             let runtime = runtime();
             runtime.block_on(async { drop(connections.least_loaded(Purpose::Lease)) });
-            assert!(!connections.leases[0].runtime_sentinel.is_finished());
+            assert!(!connections.leases[0].closer.is_finished());
             drop(runtime);
-            assert!(connections.leases[0].runtime_sentinel.is_finished());
+            assert!(connections.leases[0].closer.is_finished());
         }
         assert_eq!(connections.leases.len(), 1);
     }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rand::seq::SliceRandom as _;
 use remuda_transport::Dialer;
 use tonic::transport::Channel;
 
@@ -29,6 +30,7 @@ mod choice;
 mod direct;
 mod discovery;
 mod health;
+mod home;
 mod list;
 #[cfg(test)]
 mod tests;
@@ -83,6 +85,12 @@ struct EndpointSet {
     leader_term: u64,
     /// The index at which the next round-robin choice starts when the leader cannot be used.
     next: usize,
+    /// The URL of the endpoint that was chosen at random to be tried first. A sticky client can return to it.
+    home: String,
+    /// A guard that keeps the connection of the latest lease call open, because the next renewal will use it.
+    last_lease_call: Option<InFlightGuard>,
+    /// A guard that does the same for the other calls of a sticky client, such as an agent's heartbeats.
+    last_sticky_call: Option<InFlightGuard>,
 }
 
 #[derive(Debug)]
@@ -203,7 +211,20 @@ impl Endpoints {
         // discover those.
         let fixed = members.iter().any(|member| member.url.starts_with(UNIX_SOCKET_PREFIX));
         let identity = ClusterIdentity::new(members.iter().map(|member| member.url.clone()).collect());
-        let set = EndpointSet { members, identity, dialer, fixed, sticky: false, leader: None, leader_term: 0, next };
+        let home = members[next].url.clone();
+        let set = EndpointSet {
+            members,
+            identity,
+            dialer,
+            fixed,
+            sticky: false,
+            leader: None,
+            leader_term: 0,
+            next,
+            home,
+            last_lease_call: None,
+            last_sticky_call: None,
+        };
         Ok(Self { set: Mutex::new(set), credentials: None })
     }
 
@@ -245,7 +266,12 @@ impl Endpoints {
     /// Makes the set keep choosing the same endpoint until it fails, even if it is not the leader.
     #[must_use]
     pub fn sticky(mut self) -> Self {
-        self.set.get_mut().sticky = true;
+        let set = self.set.get_mut();
+        set.sticky = true;
+        // Each client has its own order, so that those of a failed replica do not all move to the same one.
+        set.members.shuffle(&mut rand::rng());
+        set.home.clone_from(&set.members[set.next].url);
+        set.leader = None;
         self
     }
 

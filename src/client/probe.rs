@@ -117,13 +117,21 @@ async fn wait_until_healthy(endpoints: &Endpoints, url: &str, purpose: Purpose) 
     let mut delay = PROBE_RETRY_DELAY;
     loop {
         let sent_at = Instant::now();
-        if tokio::time::timeout(PROBE_TIMEOUT, is_healthy(endpoints, url, purpose)).await == Ok(true) {
-            endpoints.record_served(url);
+        if responds_in_time(endpoints, url, purpose).await {
             return sent_at.elapsed();
         }
         tokio::time::sleep(delay).await;
         delay = MAX_INTERVAL.min(delay * 2);
     }
+}
+
+/// Probes a replica once. Returns `true`, and records that, if it is healthy.
+pub(crate) async fn responds_in_time(endpoints: &Endpoints, url: &str, purpose: Purpose) -> bool {
+    let responds = tokio::time::timeout(PROBE_TIMEOUT, is_healthy(endpoints, url, purpose)).await == Ok(true);
+    if responds {
+        endpoints.record_served(url);
+    }
+    responds
 }
 
 /// Returns `true` if the replica belongs to the client's cluster and is in contact with a leader.

@@ -55,7 +55,13 @@ impl Endpoints {
         if set.leader != Some(index) {
             set.next = if set.sticky { index } else { (index + 1) % count };
         }
-        Some(set.members[index].start_call(purpose))
+        let (chosen, in_use) = set.members[index].start_call(purpose);
+        match purpose {
+            Purpose::Lease => set.last_lease_call = Some(in_use.clone()),
+            Purpose::Other if set.sticky => set.last_sticky_call = Some(in_use.clone()),
+            Purpose::Other | Purpose::Wait | Purpose::Watch => {}
+        }
+        Some((chosen, in_use))
     }
 
     /// Returns the endpoint with this URL, or `None` if it is not in the set. Must be called within a Tokio runtime.

@@ -82,6 +82,18 @@ async fn a_sticky_set_stays_with_one_endpoint_until_that_fails() {
 }
 
 #[tokio::test]
+async fn sticky_sets_leave_a_failed_endpoint_for_different_ones() {
+    let next_after_failure = |_| {
+        let set = three_endpoints().sticky();
+        let first = set.choose(&[]).unwrap().url;
+        set.failed(&first);
+        (first, set.choose(&[]).unwrap().url)
+    };
+    let moves: std::collections::BTreeSet<_> = (0..300).map(next_after_failure).collect();
+    assert!(moves.len() == 6 && moves.iter().all(|(from, to)| from != to), "{moves:?}");
+}
+
+#[tokio::test]
 async fn chooses_each_endpoint_once() {
     let set = three_endpoints();
     let mut tried = Vec::new();

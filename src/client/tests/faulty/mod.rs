@@ -119,3 +119,21 @@ async fn a_call_stays_unless_another_replica_is_healthier() {
         assert_eq!((slow.scripts.acquire.seen().len(), other.scripts.acquire.seen().len()), (1, 0));
     }
 }
+
+#[tokio::test]
+async fn sticky_client_returns_to_its_first_replica_once_that_is_healthy() {
+    let replicas = [granting_after(Duration::ZERO).await, granting_after(Duration::ZERO).await];
+    let client = Client::sticky(replicas.iter().map(Replica::url)).unwrap();
+    let in_use = async || client.request_with(CallOptions::default(), v1::GetTimeRequest {}).await.unwrap().url;
+    let home_url = client.endpoints().return_home().await.unwrap();
+    let home = replicas.iter().find(|replica| replica.url() == home_url).unwrap();
+
+    lose_leader(home);
+    assert_ne!(in_use().await, home_url);
+    assert_eq!(client.endpoints().return_home().await, None);
+
+    home.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1) }));
+    assert_ne!(in_use().await, home_url);
+    assert_eq!(client.endpoints().return_home().await.as_ref(), Some(&home_url));
+    assert_eq!(client.endpoints().choose(&[]).unwrap().url, home_url);
+}
