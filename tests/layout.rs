@@ -326,7 +326,7 @@ fn developer_docs_name_existing_files_and_functions() {
 /// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
 /// background loops that propose commands nor the streams depend on a service. Each module in `tasks/` is a layer of its
 /// own.
-const SERVER_LAYERS: [&str; 28] = [
+const SERVER_LAYERS: [&str; 31] = [
     "util",
     "config",
     "raft_runtime",
@@ -335,6 +335,7 @@ const SERVER_LAYERS: [&str; 28] = [
     "backups",
     "digest",
     "watchdog",
+    "client_connections",
     "hub",
     "metrics",
     "health",
@@ -343,6 +344,8 @@ const SERVER_LAYERS: [&str; 28] = [
     "open_acquires",
     "pages",
     "worker_list",
+    "waiting_calls",
+    "recent_queues",
     "minutes",
     "refused_agents",
     "unreachable_agents",

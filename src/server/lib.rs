@@ -20,6 +20,7 @@
 
 pub mod access;
 pub mod admin;
+mod client_connections;
 pub mod config;
 pub mod console;
 pub mod failure;
@@ -31,6 +32,7 @@ pub mod open_acquires;
 pub mod pages;
 pub mod raft;
 mod raft_runtime;
+mod recent_queues;
 pub mod refused_agents;
 pub mod replica;
 pub mod serve;
@@ -39,6 +41,7 @@ mod tasks;
 pub mod transport;
 pub mod unreachable_agents;
 mod util;
+pub mod waiting_calls;
 pub mod watch;
 pub mod worker_list;
 
@@ -203,7 +206,7 @@ fn start_serving(
     clients: TcpListener,
     console: &Console,
 ) -> Result<(JoinHandle<()>, HealthReporter), ServeError> {
-    let Replica { node, liveness, renewals, pages, health: monitor, closing, .. } = &**replica;
+    let Replica { node, liveness, renewals, pages, health: monitor, acquires, waiting_calls, closing, .. } = &**replica;
     let (routes, health) = serve::routes(replica)?;
     console.open(replica.clone(), routes.clone());
     service::leader_calls::serve_peers(replica);
@@ -215,6 +218,7 @@ fn start_serving(
         tokio::spawn(backups.clone().run(closing.clone()));
     }
     tokio::spawn(monitor.clone().run(closing.clone()));
+    tokio::spawn(waiting_calls.clone().run(monitor.clone(), acquires.clone(), closing.clone()));
     tokio::spawn(serve::report_health(health.clone(), replica.clone()));
     match serve::bind_socket(&replica.settings.data_dir) {
         Ok(socket) => drop(tokio::spawn(serve::serve_socket(socket, routes.clone(), replica.clone()))),
@@ -285,13 +289,15 @@ impl StartupComponents {
         self.liveness.attach(node.clone());
         self.metrics.attach(node);
         let backups = Backups::new(node, &settings);
-        node.introduce_host(health::host::probe(&settings, backups.as_ref()));
+        node.introduce_host(health::host::probe(&settings, backups.as_ref(), self.metrics.connections()));
         let replica = Arc::new(Replica {
             node: node.clone(),
             hub: self.hub.clone(),
             liveness: self.liveness.clone(),
             renewals: Renewals::new(node.clone(), self.metrics.clone(), self.closing.clone()),
             acquires: self.acquires.clone(),
+            waiting_calls: Default::default(),
+            recent_queues: Default::default(),
             access: Access::new(settings.requires_accounts()),
             pages: Pages::new(node.cluster_id(), node.replica_id()),
             metrics: self.metrics.clone(),

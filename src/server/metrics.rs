@@ -30,6 +30,7 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::worker::Verdict;
 use remuda_registry::{Event, PoolId};
 
+use crate::client_connections::ClientConnections;
 use crate::raft::Node;
 use crate::raft::log::LogMetrics;
 use crate::raft::metrics::RaftMetrics;
@@ -60,6 +61,7 @@ pub struct Metrics {
     replication: ReplicationMetrics,
     health: Family<CheckName, Gauge>,
     log_lines_lost: Counter,
+    connections: ClientConnections,
 }
 
 impl Default for Metrics {
@@ -79,13 +81,20 @@ impl Metrics {
         calls.register(&mut registry);
         let ours = registry.sub_registry_with_prefix("remuda");
         pools.register(ours);
+        let connections = ClientConnections::default();
+        connections.register(ours, per_replica_help);
         let lost = per_replica_help("Log lines that were lost because writing to standard error was too slow");
         ours.register("log_lines_lost", lost, log_lines_lost.clone());
         let health: Family<CheckName, Gauge> = Family::default();
         let checks = "Checks of the cluster's health: 0 passed, 1 warning, 2 failed. Only the leader reports them: aggregate by max";
         ours.register("health", checks, health.clone());
         replication.register(registry.sub_registry_with_prefix("remuda_raft"));
-        Self { registry: Mutex::new(registry), calls, pools, replication, health, log_lines_lost }
+        Self { registry: Mutex::new(registry), calls, pools, replication, health, log_lines_lost, connections }
+    }
+
+    /// Returns the count of the client port's connections.
+    pub(crate) fn connections(&self) -> ClientConnections {
+        self.connections.clone()
     }
 
     /// Registers the metrics of replication and of the log.

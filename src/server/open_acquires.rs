@@ -45,6 +45,11 @@ impl OpenAcquires {
         self.calls.lock().keys().cloned().collect()
     }
 
+    /// Returns `true` if calls are waiting and the leader has accepted no report for too long.
+    pub(crate) fn is_report_overdue(&self) -> bool {
+        self.reported_at.lock().elapsed() > LEADER_REPORT_TIMEOUT && !self.calls.lock().is_empty()
+    }
+
     /// Records that the leader has accepted this replica's periodic report of its waiting acquire calls.
     pub fn set_reported(&self) {
         *self.reported_at.lock() = Instant::now();

@@ -172,7 +172,7 @@ impl Remedy {
             Self::RenameReserved => format!("uses names that cannot be released ({names}): {RENAME}"),
             Self::CreatePool => format!("needs a pool that does not exist; run `remuda pool create {pool}`"),
             Self::ReduceLabels => {
-                "would exceed the pool's limit on distinct label sets: move unique labels to annotations".to_owned()
+                "would exceed the pool's limit on distinct label sets: use another pool, or move unique labels to annotations".to_owned()
             }
             Self::EmptyStateDirectory => {
                 "runs from a copy of another agent's state_dir: stop it, empty that directory and start it again"

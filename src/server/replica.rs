@@ -20,11 +20,13 @@ use crate::open_acquires::OpenAcquires;
 use crate::pages::{Page, PageToken, Pages};
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
+use crate::recent_queues::RecentQueues;
 use crate::refused_agents::RefusedAgents;
 use crate::tasks::backups::Backups;
 use crate::tasks::liveness::Liveness;
 use crate::tasks::renewals::Renewals;
 use crate::unreachable_agents::UnreachableAgents;
+use crate::waiting_calls::WaitingCalls;
 
 /// The components of a running replica that its services share.
 pub struct Replica {
@@ -38,6 +40,10 @@ pub struct Replica {
     pub renewals: Arc<Renewals>,
     /// The acquire calls that are waiting on this replica.
     pub acquires: Arc<OpenAcquires>,
+    /// The signal that makes waiting calls and streams check their contact with the leader.
+    pub waiting_calls: Arc<WaitingCalls>,
+    /// The pools' queues as they were within the last second.
+    pub(crate) recent_queues: RecentQueues,
     /// The snapshots of paginated lists that are in progress.
     pub pages: Arc<Pages>,
     /// The authentication and authorization of callers.

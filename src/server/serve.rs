@@ -9,14 +9,12 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
 
 use hyper::rt::Executor as _;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
-use parking_lot::Mutex;
 use remuda_transport::{Acceptor, CANCELLED_CALLS, CoalescedWrites, Connection, JointTasks};
 use remuda_wire::FILE_DESCRIPTOR_SET;
 use remuda_wire::v1::access_service_server::AccessServiceServer;
@@ -29,7 +27,6 @@ use remuda_wire::v1::pool_service_server::PoolServiceServer;
 use remuda_wire::v1::relay_service_server::RelayServiceServer;
 use remuda_wire::v1::worker_service_server::WorkerServiceServer;
 use tokio::net::{TcpListener, TcpStream, UnixListener};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -47,15 +44,12 @@ use crate::service::middleware::{CallMiddleware, Party};
 use crate::service::pool::PoolService;
 use crate::service::relay::RelayService;
 use crate::service::worker::WorkerService;
-use crate::util::{descriptors, ticks};
+use crate::util::ticks;
 
 /// Limits and timeouts of the client port.
 mod limits {
     use std::time::Duration;
 
-    /// The maximum number of open connections, if the open file limit allows that many. Further connections wait in the
-    /// listen queue.
-    pub(super) const MAX_CONNECTIONS: usize = 16_384;
     /// The maximum number of concurrent calls on one connection.
     pub(super) const MAX_STREAMS: u32 = 1_024;
     /// The number of open calls on a connection at which its writes are coalesced. With fewer calls, another response
@@ -73,8 +67,6 @@ mod limits {
     /// The timeout for the first byte of a connection. gRPC clients send it immediately, but a port check may never
     /// send one.
     pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
-    /// The minimum interval between warnings that the connection limit has been reached.
-    pub(super) const CONNECTION_LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
     /// The interval at which the gRPC health status is updated from the readiness checks.
     pub(super) const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 }
@@ -168,17 +160,14 @@ fn http2_builder(tasks: &JointTasks) -> Builder<JointTasks> {
 /// Accepts connections until the replica closes, then waits a short time for them to finish.
 pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>) {
     let graceful = GracefulShutdown::new();
-    let limit = ConnectionLimit::new(descriptors::connection_limit(limits::MAX_CONNECTIONS));
+    let connections = replica.metrics.connections();
+    connections.derive_limit();
     let newcomers = Arc::<Newcomers>::default();
     loop {
-        let accepted = async {
-            let permit = limit.acquire().await;
-            (permit, listener.accept().await)
-        };
-        let (permit, stream, address) = tokio::select! {
-            accepted = accepted => match accepted {
-                (permit, Ok((stream, address))) => (permit, stream, address),
-                (_, Err(error)) => {
+        let (stream, address) = tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                     continue;
@@ -186,6 +175,8 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
             },
             () = replica.closing.cancelled() => break,
         };
+        // A client moves to another replica as soon as its connection is closed. In the listen queue it would time out.
+        let Some(counted) = connections.admit() else { continue };
         let newcomer = replica.access.is_required().then(|| newcomers.enter());
         let party = Party::new(Origin::Port(address), newcomer);
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party.clone());
@@ -195,7 +186,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         let replica = replica.clone();
         let builder = http2_builder(&tasks);
         tasks.execute(async move {
-            let _permit = permit;
+            let _counted = counted;
             let established = tokio::select! {
                 established = handshake(replica.node.transport().clients.clone(), stream) => established,
                 () = replica.closing.cancelled() => None,
@@ -279,31 +270,6 @@ pub fn bind_socket(data_dir: &Path) -> io::Result<UnixListener> {
     let socket = UnixListener::bind(&path)?;
     std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     Ok(socket)
-}
-
-/// Limits the number of open connections, and warns when the limit is reached.
-struct ConnectionLimit {
-    permits: Arc<Semaphore>,
-    warned_at: Mutex<Option<Instant>>,
-}
-
-impl ConnectionLimit {
-    fn new(connections: usize) -> Self {
-        Self { permits: Arc::new(Semaphore::new(connections)), warned_at: Mutex::default() }
-    }
-
-    /// Waits for a permit to open another connection.
-    async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
-        if self.permits.available_permits() == 0 {
-            let mut warned_at = self.warned_at.lock();
-            if warned_at.is_none_or(|at| at.elapsed() >= limits::CONNECTION_LIMIT_WARNING_INTERVAL) {
-                *warned_at = Some(Instant::now());
-                tracing::warn!("connection limit reached: new clients must wait until others disconnect");
-            }
-        }
-        // The semaphore is never closed.
-        self.permits.clone().acquire_owned().await.ok()
-    }
 }
 
 /// Waits for a new connection's first byte and performs the handshake that the port requires. Returns `None` if the

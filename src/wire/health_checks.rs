@@ -15,7 +15,7 @@ pub struct HealthCheck {
 }
 
 /// All cluster health checks. Those that can fail come before those that only warn.
-pub const ALL: [HealthCheck; 16] = [
+pub const ALL: [HealthCheck; 17] = [
     HealthCheck {
         name: reasons::NO_LEADER.name,
         meaning: "Nothing can be leased, renewed or returned. Jobs keep running, and leases do not expire in the meantime.",
@@ -96,5 +96,10 @@ pub const ALL: [HealthCheck; 16] = [
         name: "INVITE_EXPIRES",
         meaning: "A long-lived invite for hosts will expire soon or has just expired. New hosts cannot join with it afterward.",
         remedy: "Give new hosts another invite from `remuda account create --role join --invite`, then remove the old account.",
+    },
+    HealthCheck {
+        name: "CONNECTIONS_HIGH",
+        meaning: "A replica uses at least 80% of the connections that its client port accepts. At the limit it refuses new ones.",
+        remedy: "Raise the replica's limit on open files, with `LimitNOFILE` in its unit and `prlimit --nofile` for the running process.",
     },
 ];

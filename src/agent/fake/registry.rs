@@ -254,7 +254,12 @@ impl Service {
                 let fresh = memory.assignments.values().filter(|a| known.get(&a.worker) != Some(*a) && !lags);
                 let assignments: Vec<_> = fresh.cloned().collect();
                 known.extend(assignments.iter().map(|a| (a.worker.clone(), a.clone())));
-                live.then(|| v1::WatchAssignmentsResponse { header: header(at), assignments, whole, more: false })
+                live.then(|| v1::WatchAssignmentsResponse {
+                    header: header(at),
+                    assignments,
+                    whole,
+                    ..Default::default()
+                })
             };
             let Some(message) = message else {
                 let _ = stream.send(Err(session_ended_error())).await;

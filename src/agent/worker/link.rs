@@ -1,7 +1,7 @@
 //! The agent's connection to the replicas, built on the client library.
 //!
 //! Any replica can serve any agent call. An agent sticks to one replica for as long as it responds, which spreads
-//! agents across the replicas. A call may be resent after it took effect; sessions, run tokens and incarnations prevent
+//! agents across the replicas. After a failure it returns to its first replica within two minutes. A call may be resent after it took effect; sessions, run tokens and incarnations prevent
 //! a second effect. The agent backs off after every attempt, not just after trying all replicas, because thousands of
 //! agents retry at once while the cluster has no leader.
 
@@ -30,6 +30,15 @@ mod limits {
     pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
     /// The interval at which a call that keeps failing is logged.
     pub(super) const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(5);
+    /// The range of the random delay between attempts to return to the agent's first replica. It spreads a fleet's
+    /// reconnections over time.
+    pub(super) const RETURN_HOME_DELAY: std::ops::Range<Duration> = Duration::from_secs(20)..Duration::from_secs(120);
+    /// The interval between progress messages of a replica that does not announce one.
+    pub(super) const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+    /// The longest interval between progress messages that the agent accepts.
+    pub(super) const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+    /// How late a progress message may be before the agent leaves the replica.
+    pub(super) const PROGRESS_GRACE: Duration = Duration::from_secs(1);
 }
 
 /// The backoff after a failed session, watch or call. It is capped at about the duration of an election, so that agents
@@ -137,8 +146,19 @@ impl Link {
         .await
     }
 
+    /// Waits until the agent's calls have returned to its first replica, so that the stream of assignments from `url`
+    /// should follow them. Never returns if that stream already comes from there.
+    pub async fn wait_until_returned_home(&self, url: &str) {
+        loop {
+            tokio::time::sleep(rand::random_range(limits::RETURN_HOME_DELAY)).await;
+            if self.client.endpoints().return_home().await.is_some_and(|home| home != url) {
+                return;
+            }
+        }
+    }
+
     /// Waits until the replica at `url` fails to respond to a call.
-    pub(crate) async fn wait_until_unresponsive(&self, url: &str) {
+    pub async fn wait_until_unresponsive(&self, url: &str) {
         let mut unresponsive = self.unresponsive.subscribe();
         while unresponsive.changed().await.is_ok() && *unresponsive.borrow_and_update() != url {}
     }
@@ -159,6 +179,12 @@ pub fn is_refusal(error: &Error) -> bool {
         Code::Aborted | Code::Cancelled | Code::DataLoss | Code::Internal | Code::ResourceExhausted | Code::Unknown
     );
     error.is_from_cluster() && !error.is_transient() && !is_replica_problem
+}
+
+/// Returns how long a stream of assignments may be silent after `message`, or before its first message.
+pub fn silence_timeout(message: Option<&v1::WatchAssignmentsResponse>) -> Duration {
+    let announced = message.and_then(|message| duration(message.progress_interval.as_ref()));
+    announced.unwrap_or(limits::DEFAULT_PROGRESS_INTERVAL).min(limits::MAX_PROGRESS_INTERVAL) + limits::PROGRESS_GRACE
 }
 
 /// Returns the error for a stream that ended without a status from the registry.

@@ -2,7 +2,7 @@
 //! its workers.
 //!
 //! ```text
-//!   open ──session──> ┌ watch:      assignments ──> the workers' tasks; progress each second │
+//!   open ──session──> ┌ watch:      assignments ──> the workers' tasks; progress messages    │
 //!     ^               └ heartbeats: run progress, retired workers, the watch's revision      ┘ ──SESSION_ENDED──┐
 //!     └─────────────────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
@@ -11,8 +11,8 @@
 //! them over. Each new session uses a higher incarnation number, which is synced to disk first. A request to open a
 //! session is retried with the same incarnation, because it may have taken effect even though its response was lost.
 //!
-//! The watch moves to another replica if it falls silent, or lags more than two seconds behind the revisions in
-//! heartbeat responses. A heartbeat that times out is sent to another replica immediately.
+//! The watch moves to another replica if a progress message is a second late, or if it lags that much longer behind the
+//! revisions in heartbeat responses. Progress messages are a second apart, except in fleets of thousands of hosts. A heartbeat that times out is sent to another replica immediately.
 //!
 //! # Invariants
 //!
@@ -55,9 +55,6 @@ mod tests;
 mod limits {
     use std::time::Duration;
 
-    /// How long the stream of assignments from a replica may be silent before it is dropped. Replicas send a progress
-    /// message every second.
-    pub(super) const WATCH_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
     /// How often the stream of assignments from a replica is checked for silence and lag. This is almost the only thing
     /// that wakes an idle agent.
     pub(super) const WATCH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -434,6 +431,7 @@ impl SessionManager {
                 agent_id: self.identity.id.clone(),
                 session: opened.session,
                 min_revision: before.0.max(opened.revision),
+                adaptive_progress: true,
             };
             let (replica, error) = match link.watch(message).await {
                 Ok(CallResponse { answer: stream, url, .. }) => {
@@ -441,6 +439,7 @@ impl SessionManager {
                         error = self.follow_assignments(stream, opened, lag) => error,
                         // A heartbeat or a report notices a faulty replica sooner than the stream's own timeout.
                         () = link.wait_until_unresponsive(&url) => link::broken("the replica does not respond to calls"),
+                        () = link.wait_until_returned_home(&url) => continue,
                     };
                     (url, error)
                 }
@@ -468,22 +467,24 @@ impl SessionManager {
         // Give this replica as much time to catch up as the previous one had.
         lag.lock().restart_timer(Instant::now());
         let mut last_message_at = Instant::now();
+        let mut timeout = link::silence_timeout(None);
         let mut check = tokio::time::interval(limits::WATCH_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 message = stream.message() => match message {
                     Ok(Some(message)) => {
                         last_message_at = Instant::now();
+                        timeout = link::silence_timeout(Some(&message));
                         self.dispatch_assignments(opened, lag, &message);
                     }
                     Ok(None) => return link::broken("the replica closed the stream"),
                     Err(status) => return Error::from_status(&status),
                 },
                 _ = check.tick() => {
-                    if last_message_at.elapsed() > limits::WATCH_SILENCE_TIMEOUT {
+                    if last_message_at.elapsed() > timeout {
                         return link::broken("the replica has stopped sending on the stream of assignments");
                     }
-                    if lag.lock().is_lagging(Instant::now()) {
+                    if lag.lock().is_lagging(Instant::now(), timeout) {
                         return link::broken("the replica's stream of assignments lags behind the leader");
                     }
                 }

@@ -23,6 +23,8 @@ pub(crate) enum Benchmark {
     List,
     /// Event delivery: the time from requesting a lease until each client that watches the pool receives the event
     Watch,
+    /// No requests, to measure what the agents alone cost. Each second counts as one call
+    Idle,
 }
 
 impl Benchmark {
@@ -36,6 +38,7 @@ impl Benchmark {
             Self::Get => "get",
             Self::List => "list",
             Self::Watch => "watch",
+            Self::Idle => "idle",
         }
     }
 }
@@ -66,8 +69,11 @@ pub(crate) struct BenchArgs {
     /// Number of simulated agents to spread the workers over. Defaults to one per 1000 workers
     #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, 1_000_000))]
     pub(crate) agents: Option<u32>,
-    /// Number of connections to each replica, shared by all clients. The agents open the same number for themselves
-    #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = value_parsers::integer_parser::<u32>(1, 1_000))]
+    /// Number of distinct `host` labels among the simulated agents. Defaults to one per agent, up to the limit of a pool
+    #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, 1_000_000))]
+    pub(crate) hosts: Option<u32>,
+    /// Number of connections to each replica, shared by all clients. Each simulated agent has its own
+    #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = value_parsers::integer_parser::<u32>(1, 10_000))]
     pub(crate) connections: u32,
     /// Send lease requests and the agents' cleaning reports over one gRPC stream per connection, instead of one call
     /// each

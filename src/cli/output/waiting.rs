@@ -15,7 +15,8 @@ use remuda_client::{Acquire, Client, Error, reason};
 use remuda_wire::reasons::POOL_NOT_FOUND;
 use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{
-    GetPoolRequest, GetWorkerRequest, ListWaitersRequest, ListWorkersRequest, Waiter, Worker, WorkerCounts,
+    Consistency, GetPoolRequest, GetWorkerRequest, ListWaitersRequest, ListWorkersRequest, ReadOptions, Waiter, Worker,
+    WorkerCounts,
 };
 pub(crate) use remuda_wire::waiting::explain_wait;
 use remuda_wire::waiting::{WHY_FACT, total_workers};
@@ -34,6 +35,10 @@ mod limits {
     pub(super) const EXPLANATION_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
     /// The delay before the status line first appears, and the interval between its updates.
     pub(super) const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(1);
+    /// The number of jobs ahead for which the status line's updates are one [`STATUS_LINE_INTERVAL`] further apart.
+    pub(super) const JOBS_AHEAD_PER_INTERVAL: u32 = 100;
+    /// The longest interval between updates of the status line.
+    pub(super) const MAX_STATUS_LINE_INTERVAL: Duration = Duration::from_secs(10);
     /// The number of waiting jobs or workers that are fetched to explain why a job has no worker. Only one page is
     /// read.
     pub(super) const PAGE_SIZE: i32 = 1000;
@@ -97,14 +102,20 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
     let pool = requested_pool(request);
     let begin = format!("waiting for a worker of {}", formatting::short_name(pool));
     let holder = crate::commands::worker::user_at_host();
+    let read = Some(ReadOptions { consistency: Consistency::Stale.into(), ..Default::default() });
+    let mut ahead = 0;
     loop {
-        sleep(limits::STATUS_LINE_INTERVAL).await;
+        let interval = limits::STATUS_LINE_INTERVAL * (1 + ahead / limits::JOBS_AHEAD_PER_INTERVAL);
+        sleep(interval.min(limits::MAX_STATUS_LINE_INTERVAL)).await;
         let pool = pool.to_owned();
         let job_id = request.job.to_string();
-        let asked = ListWaitersRequest { pool, job_id, page_size: limits::PAGE_SIZE, ..Default::default() };
+        let asked = ListWaitersRequest { pool, job_id, read, page_size: limits::PAGE_SIZE, ..Default::default() };
         let Ok(queue) = client.request(asked).await else { continue };
         match queue.waiters.iter().find(|waiter| waiter.job_id == request.job.as_str() && waiter.holder == holder) {
-            Some(waiter) => line.show(&format!("{begin}: {}", explain_wait_with_labels(client, waiter).await)),
+            Some(waiter) => {
+                ahead = waiter.ahead;
+                line.show(&format!("{begin}: {}", explain_wait_with_labels(client, waiter).await));
+            }
             None if queue.next_page_token.is_empty() => {}
             None => line.show(&format!("{begin}: behind more than {} jobs", queue.waiters.len())),
         }

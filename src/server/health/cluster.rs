@@ -32,6 +32,8 @@ mod limits {
     /// The number of log entries by which a member's snapshot may be out of date, as a multiple of
     /// `raft.snapshot_entries`. It allows for the time that building a snapshot takes under load.
     pub(super) const SNAPSHOT_AGE_FACTOR: u64 = 3;
+    /// The share of its connection limit at which a replica is reported as nearly full.
+    pub(super) const CROWDED_PERCENT: u64 = 80;
     /// The number of backup intervals that may pass without a scheduled backup before the health check reports it.
     pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
     /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
@@ -111,6 +113,10 @@ pub struct MemberStatus {
     pub certificate_problem: Option<String>,
     /// The number of open plaintext connections, if the member accepts both plaintext and TLS.
     pub plain_connections: Option<u32>,
+    /// The number of open connections on the member's client port.
+    pub connections: u64,
+    /// The number of connections at which the member refuses more, or 0 if it does not report one.
+    pub connection_limit: u64,
     /// The uptime of the member's process.
     pub runs_for: Option<Duration>,
     /// The status of the member's scheduled backups, if they are enabled.
@@ -296,6 +302,22 @@ fn check_disks(facts: &ClusterFacts) -> CheckOutcome {
             format_members(&low)
         ),
         "Free up space on the disk that holds `data_dir`; check it with `df -h`",
+    )
+}
+
+fn check_connections(facts: &ClusterFacts) -> CheckOutcome {
+    let crowded = facts.members_reporting(|status| {
+        status.connection_limit > 0 && status.connections * 100 >= status.connection_limit * limits::CROWDED_PERCENT
+    });
+    let Some(status) = crowded.iter().find_map(|member| member.status.as_ref()) else { return passed() };
+    warning(
+        format!(
+            "{}: the client port is nearly full, with {} of {} connections; at the limit it refuses new ones",
+            format_members(&crowded),
+            status.connections,
+            status.connection_limit
+        ),
+        "Raise the replica's limit on open files, with `LimitNOFILE` in its unit and `prlimit --nofile` for the running process",
     )
 }
 

@@ -1,4 +1,5 @@
-//! Reports details of a replica's host and process: its admin endpoint, disk usage, start time, backups and CPU time.
+//! Reports details of a replica's host and process: its admin endpoint, disk usage, start time, backups, connections
+//! and CPU time.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -6,12 +7,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use remuda_wire::raft::v1::{HostStatus, ScheduledBackups};
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::client_connections::ClientConnections;
 use crate::config::ServerConfig;
 use crate::raft::HostProbe;
 use crate::tasks::backups::Backups;
 
 /// Returns a function that reports the current host status. The function does not keep the replica alive.
-pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostProbe {
+pub(crate) fn probe(
+    settings: &ServerConfig,
+    backups: Option<&Arc<Backups>>,
+    connections: ClientConnections,
+) -> HostProbe {
     let scheme = if settings.protects_admin() { "https" } else { "http" };
     let admin_endpoint = format!("{scheme}://{}", settings.admin_endpoint());
     let data_dir = settings.data_dir.clone();
@@ -29,6 +35,8 @@ pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostPro
             disk_total_bytes,
             last_backup_unix_ms: backups.as_ref().and_then(|(_, status)| status.newest()).map_or(0, unix_ms),
             processor_us: cpu_time_us(),
+            client_connections: connections.open_count(),
+            client_connection_limit: connections.limit(),
             backups: backups.map(|(every, status)| ScheduledBackups {
                 every_ms: duration_to_millis(every),
                 age_ms: duration_to_millis(status.age()),

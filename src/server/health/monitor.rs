@@ -162,6 +162,8 @@ impl HealthMonitor {
                     .map(|expires| Duration::from_millis(expires.saturating_sub(wall_ms))),
                 certificate_problem: Some(status.certificate_problem.clone()).filter(|why| !why.is_empty()),
                 plain_connections: status.plaintext_connections,
+                connections: status.host.as_ref().map_or(0, |host| host.client_connections),
+                connection_limit: status.host.as_ref().map_or(0, |host| host.client_connection_limit),
                 runs_for: status
                     .host
                     .as_ref()

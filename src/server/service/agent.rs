@@ -104,7 +104,8 @@ impl AgentService {
         self.replica.node.wait_applied(known, deadline).await?;
         let session = SessionId(request.session);
         self.check_session(&agent, session, deadline).await?;
-        AssignmentStream::open(self.replica.clone(), agent, session, known)
+        let stream = AssignmentStream::open(self.replica.clone(), agent, session, known)?;
+        Ok(stream.with_adaptive_progress(request.adaptive_progress))
     }
 
     /// Checks that `session` is the agent's current session. If it seems not to be, this replica may be behind, so it

@@ -21,6 +21,7 @@ use crate::hub::{Inbox, Key};
 use crate::pages::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
+use crate::waiting_calls::ACCOUNT_CHECK_INTERVAL;
 
 /// Limits for the calls that read the records of returned workers.
 mod limits {
@@ -30,8 +31,6 @@ mod limits {
     pub(super) const MAX_WAIT_TIME: Duration = Duration::from_secs(600);
     /// How long before its deadline a waiting call responds.
     pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
-    /// The interval at which a waiting call checks that this replica is in contact with the leader.
-    pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
     /// The number of rows read from storage at a time.
     pub(super) const ROWS_PER_SCAN: usize = 2_000;
     /// The maximum number of cleaning runs that are read for one return of a worker, including retries and runs that
@@ -85,7 +84,7 @@ async fn wait_for_return_to_end(
             // Inboxes are woken after the rows are written, so the next read sees the change.
             _ = inbox.next() => {}
             () = replica.closing.cancelled() => return Err(Failure::stopping()),
-            () = tokio::time::sleep_until((Instant::now() + limits::LEADER_CHECK_INTERVAL).min(until).into()) => {}
+            () = replica.waiting_calls.pause_until(until.min(Instant::now() + ACCOUNT_CHECK_INTERVAL)) => {}
         }
         // The account may have been removed or expired during the wait.
         access::check(&replica.node, About::Worker(worker))?;

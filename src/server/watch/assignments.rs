@@ -1,7 +1,7 @@
 //! The `WatchAssignments` stream, which tells an agent what each of its workers should be doing whenever that changes.
 //!
 //! The stream starts with all assignments, resends one whenever an event concerns its worker, and sends a progress
-//! message at least once per second. An assignment reflects the state at the time of sending. All changes up to the
+//! message at least once per second, or once per heartbeat interval if the agent allows that. An assignment reflects the state at the time of sending. All changes up to the
 //! revision in the header have been sent. The hub routes events by worker and session, so the stream never sees those
 //! of other agents.
 //!
@@ -28,10 +28,10 @@ use crate::hub::{Inbox, Key};
 use crate::replica::Replica;
 use crate::util::message_budget::MessageBudget;
 
-/// The interval between progress messages on an idle stream. An agent abandons a stream that is two seconds behind.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which an idle stream checks that this replica is in contact with the leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The usual interval between progress messages on an idle stream. Agents of earlier releases rely on it.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest interval between progress messages, which bounds how long an agent takes to notice a stalled stream.
+const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
 const WORKERS_READ_PER_LOCK: usize = 50;
 
@@ -46,7 +46,10 @@ pub struct AssignmentStream {
     /// The revision up to which all changes have been sent, on this stream or an earlier one.
     sent: Revision,
     first: bool,
-    last_message: Instant,
+    /// Whether the agent allows progress messages to follow the heartbeat interval.
+    adaptive_progress: bool,
+    /// The time by which the agent was promised the next message.
+    next_message_due: Instant,
     finished: bool,
 }
 
@@ -71,10 +74,24 @@ impl AssignmentStream {
         let keys = workers.iter().cloned().map(Key::Worker).chain([Key::Session(session)]).collect();
         let inbox = replica.hub.inbox(keys);
         let unsent = UnsentChanges { workers: workers.into(), through: replica.hub.head() };
-        let first = true;
-        let last_message = Instant::now();
-        let finished = false;
-        Ok(Self { replica, agent, session, inbox, unsent, sent, first, last_message, finished })
+        Ok(Self {
+            replica,
+            agent,
+            session,
+            inbox,
+            unsent,
+            sent,
+            first: true,
+            adaptive_progress: false,
+            next_message_due: Instant::now(),
+            finished: false,
+        })
+    }
+
+    /// Lets the interval between progress messages grow with the heartbeat interval, if `adaptive_progress` is true.
+    #[must_use]
+    pub(crate) fn with_adaptive_progress(self, adaptive_progress: bool) -> Self {
+        Self { adaptive_progress, ..self }
     }
 
     /// Returns the next message, or `None` once the stream has ended.
@@ -85,7 +102,6 @@ impl AssignmentStream {
         // The account may have been removed or expired since the watch began.
         let result = self.wait_for_message().await;
         let message = result.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message));
-        self.last_message = Instant::now();
         self.finished = message.is_err();
         Some(message)
     }
@@ -96,8 +112,7 @@ impl AssignmentStream {
             if self.first || !self.unsent.workers.is_empty() {
                 return self.build_message();
             }
-            let wait = PROGRESS_INTERVAL.saturating_sub(self.last_message.elapsed());
-            if wait.is_zero() {
+            if Instant::now() >= self.next_message_due {
                 self.collect_changes(BTreeSet::new());
                 return self.build_message();
             }
@@ -108,7 +123,7 @@ impl AssignmentStream {
                     self.collect_changes(keys);
                     return self.build_message();
                 }
-                () = tokio::time::sleep(wait.min(LEADER_CHECK_INTERVAL)) => {}
+                () = self.replica.waiting_calls.pause_until(self.next_message_due) => {}
             }
         }
     }
@@ -155,7 +170,12 @@ impl AssignmentStream {
         }
         let whole = std::mem::take(&mut self.first) && !more;
         let header = Some(self.replica.header(self.sent, false));
-        Ok(v1::WatchAssignmentsResponse { header, assignments, whole, more })
+        let heartbeat_interval = Duration::from_millis(self.replica.liveness.interval().0);
+        let interval =
+            self.adaptive_progress.then(|| heartbeat_interval.clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL));
+        self.next_message_due = Instant::now() + interval.unwrap_or(MIN_PROGRESS_INTERVAL);
+        let progress_interval = interval.and_then(|interval| interval.try_into().ok());
+        Ok(v1::WatchAssignmentsResponse { header, assignments, whole, more, progress_interval })
     }
 
     fn assignment(&self, state: &State, id: &WorkerId, now: remuda_registry::LogTime) -> Option<v1::Assignment> {

@@ -36,16 +36,12 @@ use crate::worker_list::WorkerList;
 
 /// Limits for event streams.
 mod limits {
-    use std::time::Duration;
-
     /// The maximum number of revisions whose events are read from the in-memory buffer at a time.
     pub(super) const REVISIONS_PER_BUFFER_READ: usize = 256;
     /// The number of revisions read from storage at a time. Each may have thousands of events.
     pub(super) const REVISIONS_PER_SCAN: usize = 64;
     /// The maximum number of workers per message when a stream starts by sending their current state.
     pub(super) const INITIAL_WORKERS_PER_MESSAGE: usize = 200;
-    /// The interval at which an idle stream checks that this replica is in contact with the leader.
-    pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 }
 
 /// The filters and options of an event stream.
@@ -153,9 +149,9 @@ impl EventStream {
             if self.replica.hub.head() > self.last_read {
                 continue;
             }
-            let changed = tokio::time::timeout(wait.min(limits::LEADER_CHECK_INTERVAL), head.changed());
             tokio::select! {
-                _ = changed => {}
+                _ = head.changed() => {}
+                () = self.replica.waiting_calls.pause_until(Instant::now() + wait) => {}
                 () = self.replica.closing.cancelled() => return Err(Failure::stopping()),
             }
         }

@@ -82,6 +82,7 @@ async fn check_streaming_mode(terminal: &Terminal) -> Result<()> {
     for (phase, name) in PHASES[..4].iter().enumerate() {
         ensure!(succeeded(&report, phase, name)? == CALLS, "{name}: {report}");
     }
+    ensure!(report["hosts"] == 2, "each agent has its own label: {report}");
     ensure!(report["streamed"] == true && report["verdict"]["leases"] == 3 * CALLS + 8, "{report}");
     Ok(())
 }

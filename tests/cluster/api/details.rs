@@ -107,12 +107,13 @@ async fn check_session_responses(fake_agent: &FakeAgent) -> Result<()> {
 pub(crate) async fn assignment(cluster: &Cluster, fake_agent: &FakeAgent, min_revision: u64) -> Result<v1::Assignment> {
     let agent_id = fake_agent.session_request().agent_id.clone();
     let session = fake_agent.session;
-    let request = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
+    let request = v1::WatchAssignmentsRequest { agent_id, session, min_revision, adaptive_progress: true };
     until("the assignments", limits::WAIT, async || {
         let channel = direct_channel(cluster, 0)?;
         let mut watch = AgentServiceClient::new(channel).watch_assignments(request.clone()).await?.into_inner();
         let mut first = watch.message().await?.context("a first message")?;
         ensure!(first.whole && !first.more && first.assignments.len() == 1, "{first:?}");
+        ensure!(first.progress_interval == Duration::from_secs(1).try_into().ok(), "{first:?}");
         Ok(first.assignments.pop())
     })
     .await

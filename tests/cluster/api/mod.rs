@@ -3,6 +3,7 @@
 pub(crate) mod bench;
 pub(crate) mod cluster_health;
 pub(crate) mod commands;
+pub(crate) mod connections;
 pub(crate) mod console;
 pub(crate) mod details;
 pub(crate) mod dev;

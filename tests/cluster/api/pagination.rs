@@ -1,4 +1,4 @@
-//! Tests the guarantees of page tokens and event history, by sending requests to specific replicas.
+//! Tests the guarantees of page tokens, stale lists and event history, by sending requests to specific replicas.
 //!
 //! Malformed tokens are tested in the `bad` module.
 
@@ -10,6 +10,7 @@ use remuda_wire::v1::{self, worker::State};
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
 
+use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster, with_unchecked_cluster};
 use crate::fixture::fake_agent::{FakeAgent, pool_spec};
 
@@ -207,4 +208,37 @@ async fn check_after_restart(cluster: &mut Cluster, replica: usize, token: &str)
     .await?;
     ensure!(found == known, "{} events were sent before, {} by the restarted replica", known.len(), found.len());
     Ok(())
+}
+
+#[test]
+fn stale_reads_of_a_jobs_place_see_the_revision_that_they_ask_for() {
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        let key = cluster.acquire().await?;
+        let replica = Client::fixed([cluster.endpoint(0)])?;
+        let request = |job: &str, read| v1::ListWaitersRequest {
+            pool: "pools/default".into(),
+            job_id: job.into(),
+            read,
+            ..Default::default()
+        };
+        let mut jobs = Vec::new();
+        for (ahead, job) in (0..).zip(["first", "second"]) {
+            jobs.push(terminal.begin(&["run", "--job", job, "--wait", "2m", "--", "true"])?);
+            let min_revision = until("the job to wait", limits::WAIT, async || {
+                let response = cluster.client.request(request(job, None)).await?;
+                Ok(response.header.filter(|_| !response.waiters.is_empty()).map(|header| header.revision))
+            })
+            .await?;
+            let stale = v1::ReadOptions { consistency: v1::Consistency::Stale.into(), min_revision };
+            let waiters = replica.request(request(job, Some(stale))).await?.waiters;
+            ensure!(matches!(&waiters[..], [waiter] if waiter.job_id == job && waiter.ahead == ahead), "{waiters:?}");
+        }
+        cluster.begin_return(&key).await?;
+        for job in jobs {
+            let output = terminal.end(job).await?;
+            ensure!(output.status == 0, "{output:?}");
+        }
+        Ok(())
+    });
 }

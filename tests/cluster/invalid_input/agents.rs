@@ -32,7 +32,8 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .bad("session", [0.into()])
             .refused("SESSION_ENDED", &stale)
             .refused("SESSION_ENDED", &[("session", u64::MAX.into())])
-            .refused("LOG_BEHIND", &[("min_revision", u64::MAX.into())]),
+            .refused("LOG_BEHIND", &[("min_revision", u64::MAX.into())])
+            .any("adaptive_progress", "both values are valid"),
         heartbeat(world, watch),
         report(world),
     ]

@@ -101,3 +101,12 @@ async fn backs_off_while_all_replicas_fail() {
     let opens = registry.memory.lock().opens.len();
     assert!(opens <= 16, "{opens} calls in a second");
 }
+
+#[test]
+fn silence_timeout_follows_the_announced_interval_within_a_limit() {
+    let after = |seconds: Option<i64>| {
+        let progress_interval = seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 });
+        silence_timeout(Some(&v1::WatchAssignmentsResponse { progress_interval, ..Default::default() })).as_secs()
+    };
+    assert_eq!([None, Some(-1), Some(1), Some(5), Some(3_600)].map(after), [2, 2, 2, 6, 11]);
+}

@@ -2,10 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-/// How long the stream of assignments may take to reach a log revision that the leader is known to have applied, before
-/// it is dropped.
-const MAX_WATCH_LAG: Duration = Duration::from_secs(2);
-
 /// The state used to detect that the stream of assignments lags behind the leader, whose log revision is known from
 /// heartbeat responses.
 #[derive(Debug)]
@@ -41,7 +37,8 @@ impl WatchLag {
         }
     }
 
-    pub(super) fn is_lagging(&self, now: Instant) -> bool {
-        self.missing.is_some_and(|(_, since)| now.duration_since(since) > MAX_WATCH_LAG)
+    /// Returns `true` if the stream has not reached a revision of the leader within `timeout`.
+    pub(super) fn is_lagging(&self, now: Instant, timeout: Duration) -> bool {
+        self.missing.is_some_and(|(_, since)| now.duration_since(since) > timeout)
     }
 }

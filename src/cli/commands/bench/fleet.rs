@@ -2,7 +2,7 @@
 //!
 //! Each agent opens a session for up to a thousand workers, watches its assignments and sends heartbeats. It reports
 //! each cleaning run as done after a fixed time, with a receipt that covers every step and probe in the run's plan and
-//! carries this host's real measurements. The agents share a few connections. They are easy to recognize, because
+//! carries this host's real measurements. Like a real host, each has its own connection and `host` label. They are easy to recognize, because
 //! `simulated` appears in their agent ID, machine ID, boot ID, version, execution endpoint and worker labels.
 //!
 //! ```text
@@ -18,10 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use remuda_agent::worker::link::{self, Link, duration, stood_at};
 use remuda_client::{Attempt, Call as _, CallResponse, ClientBuilder, Error};
-use remuda_wire::reasons::SESSION_ENDED;
+use remuda_wire::reasons::{SESSION_ENDED, STALE_INCARNATION};
 use remuda_wire::v1;
 use tokio::sync::oneshot;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -36,9 +37,8 @@ pub(super) mod limits {
 
     /// The maximum number of workers that one simulated agent serves, which stays within the API's limit per agent.
     pub(crate) const WORKERS_PER_AGENT: usize = 1_000;
-    /// How long an agent's stream of assignments may stay silent before it is reopened. Replicas send a progress
-    /// message every second.
-    pub(super) const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+    /// The number of agents that open their first session at the same time.
+    pub(super) const CONCURRENT_JOINS: usize = 8;
     /// The timeout for opening an agent's first session. It allows for elections and for cleaning the workers of
     /// earlier agents.
     pub(super) const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,8 +56,6 @@ pub(super) struct SimulatedFleet {
 /// The settings of the simulated agents and workers that a benchmark runs against.
 #[derive(Debug, Clone)]
 pub(super) struct FleetConfig {
-    /// The number of replicas in the cluster.
-    pub(super) replicas: usize,
     /// The builder for the agents' clients. They use the account of the user running the benchmark, which may act for
     /// any agent.
     pub(super) client: ClientBuilder,
@@ -67,8 +65,10 @@ pub(super) struct FleetConfig {
     pub(super) workers: usize,
     /// The number of simulated agents.
     pub(super) agents: usize,
-    /// The number of connections to each replica, shared by all agents.
+    /// The number of connections that the agents open. They share some if this is below their number.
     pub(super) connections: usize,
+    /// The number of distinct `host` labels. Agents share some if this is below their number.
+    pub(super) hosts: usize,
     /// How long each simulated cleaning run takes.
     pub(super) clean_time: Duration,
     /// Whether cleaning reports are sent over streams instead of unary calls.
@@ -104,6 +104,8 @@ struct SimulatedAgent {
 /// A simulated agent's view of its workers.
 #[derive(Default)]
 struct AgentState {
+    /// The incarnation of the latest request to open a session.
+    incarnation: u64,
     /// The number of the latest cleaning run that this agent has taken on, for each worker.
     latest_runs: HashMap<String, u64>,
     /// The cleaning runs that have not been reported yet, by worker.
@@ -130,38 +132,22 @@ impl SimulatedFleet {
             refused: Mutex::default(),
             sessions: AtomicU64::new(0),
         });
-        // A link sticks to one replica. Creating one per replica spreads the watches over all replicas, and keeps each
-        // connection within the replica's stream limit.
-        let links = config.connections * config.replicas;
-        let links: Result<Vec<_>, _> = (0..links).map(|_| config.client.clone().build().map(Link::over)).collect();
+        let links: Result<Vec<_>, _> =
+            (0..config.connections).map(|_| config.client.clone().build().map(Link::over)).collect();
         let links = links?;
         let stop = CancellationToken::new();
-        for number in 0..config.agents {
+        let guard = stop.clone().drop_guard();
+        let joins = (0..config.agents).map(|number| {
             let agent = SimulatedAgent {
                 shared: Arc::clone(&shared),
                 link: Arc::clone(&links[number % links.len()]),
                 open_request: Arc::new(config.open_request(number)),
                 state: Arc::default(),
             };
-            let opened = tokio::time::timeout(limits::FIRST_SESSION_TIMEOUT, agent.open_session(1)).await;
-            let (session, interval, revision) = opened
-                .map_err(|_| {
-                    Failure::other(format!(
-                        "a simulated agent did not connect within {:?}",
-                        limits::FIRST_SESSION_TIMEOUT
-                    ))
-                })?
-                .map_err(|why| Failure::other(format!("the cluster rejected a simulated agent: {why}")))?;
-            agent.state.lock().watch_position = (revision, 0);
-            let stopped = stop.clone();
-            tokio::spawn(async move {
-                tokio::select! {
-                    () = agent.run_sessions(session, interval) => {}
-                    () = stopped.cancelled() => {}
-                }
-            });
-        }
-        Ok(Self { shared, _stop: stop.drop_guard() })
+            agent.start(stop.clone())
+        });
+        stream::iter(joins).buffer_unordered(limits::CONCURRENT_JOINS).try_collect::<()>().await?;
+        Ok(Self { shared, _stop: guard })
     }
 
     /// Returns a receiver for the time at which the cleaning report for lease `epoch` is accepted, making the worker
@@ -202,9 +188,10 @@ impl FleetConfig {
 
     fn open_request(&self, agent: usize) -> v1::OpenSessionRequest {
         let id = format!("simulated-{}-{agent}", self.run);
+        let host = format!("simulated-{}", agent % self.hosts);
         let workers = (agent..self.workers).step_by(self.agents).map(|number| v1::SessionWorker {
             name: self.worker_name(number),
-            labels: HashMap::from([("simulated".to_owned(), "true".to_owned())]),
+            labels: HashMap::from([("simulated".to_owned(), "true".to_owned()), ("host".to_owned(), host.clone())]),
             ..Default::default()
         });
         v1::OpenSessionRequest {
@@ -222,11 +209,33 @@ impl FleetConfig {
 }
 
 impl SimulatedAgent {
+    /// Opens the first session, and keeps the agent running in the background until `stop` is cancelled.
+    async fn start(self, stop: CancellationToken) -> Result<(), Failure> {
+        let timeout = limits::FIRST_SESSION_TIMEOUT;
+        let (session, interval, revision) = tokio::time::timeout(timeout, self.open_session())
+            .await
+            .map_err(|_| Failure::other(format!("a simulated agent did not connect within {timeout:?}")))?
+            .map_err(|why| Failure::other(format!("the cluster rejected a simulated agent: {why}")))?;
+        self.state.lock().watch_position = (revision, 0);
+        tokio::spawn(stop.run_until_cancelled_owned(self.run_sessions(session, interval)));
+        Ok(())
+    }
+
     /// Opens a session, retrying indefinitely. Returns the session ID, the heartbeat interval and the current revision.
-    async fn open_session(&self, incarnation: u64) -> Result<(u64, Duration, u64), String> {
-        let message = v1::OpenSessionRequest { incarnation, ..v1::OpenSessionRequest::clone(&self.open_request) };
-        let response =
-            self.link.ask(&message).await.map_err(|error| format!("{}: {}", error.reason(), error.message()))?;
+    async fn open_session(&self) -> Result<(u64, Duration, u64), String> {
+        let mut message = v1::OpenSessionRequest::clone(&self.open_request);
+        let response = loop {
+            message.incarnation = {
+                let mut state = self.state.lock();
+                state.incarnation += 1;
+                state.incarnation
+            };
+            match self.link.ask(&message).await {
+                // An overloaded cluster can end a session before its agent has received the response that opened it.
+                Err(error) if error.is(STALE_INCARNATION.name) => {}
+                result => break result.map_err(|error| format!("{}: {}", error.reason(), error.message()))?,
+            }
+        };
         if let Some(worker) = response.workers.iter().find(|worker| !worker.refused.is_empty()) {
             return Err(format!("{}: {} ({})", worker.name, worker.refused, worker.detail));
         }
@@ -237,18 +246,16 @@ impl SimulatedAgent {
 
     /// Runs the agent forever, opening a new session whenever the current one ends.
     async fn run_sessions(self, mut session: u64, mut interval: Duration) {
-        let mut incarnation = 1;
         loop {
             tokio::select! {
                 () = self.send_heartbeats(session, interval) => {}
                 () = self.watch(session) => {}
             }
-            incarnation += 1;
             // The registry replaces the ended session's runs with new ones.
             self.state.lock().open.clear();
             let mut backoff = link::BACKOFF;
             loop {
-                match self.open_session(incarnation).await {
+                match self.open_session().await {
                     Ok((opened, asked, revision)) => {
                         (session, interval) = (opened, asked);
                         self.state.lock().watch_position = (revision, 0);
@@ -308,9 +315,16 @@ impl SimulatedAgent {
         loop {
             let agent_id = self.open_request.agent_id.clone();
             let min_revision = self.state.lock().watch_position.0;
-            let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision };
+            let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision, adaptive_progress: true };
             let (replica, error) = match self.link.watch(message).await {
-                Ok(CallResponse { answer: stream, url, .. }) => (url, self.read_assignments(session, stream).await),
+                Ok(CallResponse { answer: stream, url, .. }) => {
+                    let error = tokio::select! {
+                        error = self.read_assignments(session, stream) => error,
+                        () = self.link.wait_until_unresponsive(&url) => link::broken("the replica does not respond"),
+                        () = self.link.wait_until_returned_home(&url) => continue,
+                    };
+                    (url, error)
+                }
                 Err(refusal) => (String::new(), refusal),
             };
             if error.is(SESSION_ENDED.name) {
@@ -322,9 +336,13 @@ impl SimulatedAgent {
     }
 
     async fn read_assignments(&self, session: u64, mut stream: Streaming<v1::WatchAssignmentsResponse>) -> Error {
+        let mut timeout = link::silence_timeout(None);
         loop {
-            match tokio::time::timeout(limits::WATCH_IDLE_TIMEOUT, stream.message()).await {
-                Ok(Ok(Some(message))) => self.handle_assignments(session, message),
+            match tokio::time::timeout(timeout, stream.message()).await {
+                Ok(Ok(Some(message))) => {
+                    timeout = link::silence_timeout(Some(&message));
+                    self.handle_assignments(session, message);
+                }
                 Ok(Ok(None)) => return link::broken("the replica closed the stream"),
                 Ok(Err(status)) => return Error::from_status(&status),
                 Err(_) => return link::broken("the stream timed out"),

@@ -6,6 +6,7 @@
 //!   return         rounds: acquire every worker, [return them], wait until all are back   brackets is measured
 //!   renew          [renew] one lease per client
 //!   get, list      [read]
+//!   idle           [wait for a second]
 //! ```
 
 use std::sync::Arc;
@@ -58,6 +59,14 @@ pub(super) async fn run_measurement(
                 workload.list_workers(call.caller).await
             });
             cpu.measure(workload, reads).await
+        }
+        Benchmark::Idle => {
+            let load = Load { callers: 1, arrival: Arrival::Closed, ..load };
+            let seconds = measure_reads(&tally, load, workload, "idle", |_, _| async {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                Ok(())
+            });
+            cpu.measure(workload, seconds).await
         }
     };
     let processor = cpu.cpu_time_per_call(result.made);

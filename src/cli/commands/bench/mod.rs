@@ -31,6 +31,8 @@ use std::sync::atomic::AtomicU64;
 
 use remuda_client::Client;
 use remuda_measure::{Arrival, Load};
+use remuda_wire::{class_limit, v1};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::args::{BenchArgs, Context};
 use crate::error::Failure;
@@ -45,6 +47,8 @@ use workload::{SharedWorkload, Workload};
 /// The maximum number of consistency violations listed in the benchmark's report. A single cause can produce one line
 /// per lease.
 const MAX_VIOLATION_LINES: usize = 20;
+/// The maximum number of connections of the simulated agents, which stays within one host's ephemeral ports.
+const MAX_AGENT_CONNECTIONS: usize = 20_000;
 
 pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<(), Failure> {
     let config = build_fleet_config(&args)?;
@@ -56,8 +60,14 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
     let created_revision = pool::create_pool(&clients[0], &pool_id).await?;
     // Creating the pool has revealed the leader. The agents need the replicas' URLs.
     let replicas = clients[0].endpoints().urls();
-    let (replicas, client) = (replicas.len(), context.client_builder(&replicas)?.sticky());
-    let config = FleetConfig { replicas, client, pool: format!("pools/{pool_id}"), ..config };
+    let client = context.client_builder(&replicas)?.sticky();
+    let config = FleetConfig {
+        client,
+        pool: format!("pools/{pool_id}"),
+        connections: agent_connection_count(config.agents, connections),
+        hosts: host_label_count(&clients[0], config.hosts).await?,
+        ..config
+    };
     streams::print_note(format_args!(
         "pool {pool_id}: {} simulated workers on {} simulated agents",
         config.workers, config.agents
@@ -92,7 +102,7 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
     let workers = config.workers;
     let agents = config.agents;
     let streamed = args.stream;
-    let report = BenchmarkReport { build, workers, agents, connections, streamed, legs, verdict };
+    let report = BenchmarkReport { build, workers, agents, hosts: config.hosts, connections, streamed, legs, verdict };
     if context.output == Format::Table {
         output::print_line(&report.table())?;
     } else {
@@ -127,13 +137,38 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
         return Err(Failure::usage("--duration and --count must not be zero"));
     }
     let run = format!("{:08x}", rand::random::<u32>());
-    let connections = usize::try_from(args.connections).unwrap_or(1);
-    let replicas = 0;
+    let hosts = args.hosts.map_or(agents, |hosts| usize::try_from(hosts).unwrap_or(agents).min(agents));
     let client = Client::builder([""; 0]);
     let pool = String::new();
     let clean_time = args.clean_time;
     let streamed = args.stream;
-    Ok(FleetConfig { replicas, client, pool, workers, agents, connections, clean_time, streamed, run })
+    Ok(FleetConfig { client, pool, workers, agents, connections: agents, hosts, clean_time, streamed, run })
+}
+
+/// Returns the number of connections for `agents` simulated agents: one each, unless this process may not open that many
+/// files next to those of `clients` clients.
+fn agent_connection_count(agents: usize, clients: usize) -> usize {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let limit = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_or(current, |()| maximum);
+    let files = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    // An agent that moves to another replica briefly has two connections.
+    let room = (files.saturating_sub(clients) / 3 * 2).clamp(1, MAX_AGENT_CONNECTIONS);
+    if room < agents {
+        streams::print_note(format_args!("the simulated agents share {room} connections"));
+    }
+    agents.min(room)
+}
+
+/// Returns the number of distinct `host` labels: `wanted`, unless the cluster allows fewer label sets in a pool.
+async fn host_label_count(client: &Client, wanted: usize) -> Result<usize, Failure> {
+    if wanted <= class_limit(1) {
+        return Ok(wanted);
+    }
+    let limit = class_limit(client.request(v1::GetClusterStatusRequest {}).await?.feature_level);
+    if limit < wanted {
+        streams::print_note(format_args!("the simulated agents share {limit} `host` labels, the limit of a pool"));
+    }
+    Ok(wanted.min(limit))
 }
 
 /// Measures each operation with each number of clients, then checks the cluster's consistency guarantees over the whole

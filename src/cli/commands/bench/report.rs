@@ -17,6 +17,8 @@ pub(super) struct BenchmarkReport {
     pub(super) workers: usize,
     /// The number of simulated agents.
     pub(super) agents: usize,
+    /// The number of distinct `host` labels among the simulated agents.
+    pub(super) hosts: usize,
     /// The number of client connections to each replica.
     pub(super) connections: usize,
     /// Whether lease calls and cleaning reports were sent over streams.
@@ -195,7 +197,16 @@ mod tests {
         let legs =
             vec![MeasurementReport { processor, ..MeasurementReport::from_tally("cycle", load, result, &tally) }];
         let verdict = ConsistencyReport { leases: 1, broken, ..Default::default() };
-        BenchmarkReport { build: "dev", workers: 4, agents: 1, connections: 2, streamed: false, legs, verdict }
+        BenchmarkReport {
+            build: "dev",
+            workers: 4,
+            agents: 1,
+            hosts: 1,
+            connections: 2,
+            streamed: false,
+            legs,
+            verdict,
+        }
     }
 
     #[test]

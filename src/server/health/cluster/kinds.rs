@@ -3,9 +3,9 @@
 use remuda_wire::health_checks::{self, HealthCheck};
 
 use super::{
-    CheckFn, check_addresses, check_backups, check_certificates, check_clocks, check_disks, check_divergence,
-    check_failure_tolerance, check_invites, check_leader, check_learners, check_plain_text, check_snapshots,
-    check_upgrade, check_voter_count, check_voters_in_sync, check_waiting_replicas,
+    CheckFn, check_addresses, check_backups, check_certificates, check_clocks, check_connections, check_disks,
+    check_divergence, check_failure_tolerance, check_invites, check_leader, check_learners, check_plain_text,
+    check_snapshots, check_upgrade, check_voter_count, check_voters_in_sync, check_waiting_replicas,
 };
 
 /// The definition of one cluster health check.
@@ -49,6 +49,7 @@ pub static KINDS: [Kind; health_checks::ALL.len()] = [
     define_check("PLAIN_TEXT", check_plain_text),
     define_check("REPLICA_WAITING", check_waiting_replicas),
     define_check("INVITE_EXPIRES", check_invites),
+    define_check("CONNECTIONS_HIGH", check_connections),
 ];
 
 /// Returns the names of all cluster health checks.

@@ -15,6 +15,8 @@ fn healthy_cluster() -> ClusterFacts {
         certificate_left: None,
         certificate_problem: None,
         plain_connections: None,
+        connections: 799,
+        connection_limit: 1_000,
         runs_for: Some(DAY),
         backups: Some(BackupFacts {
             every: Duration::from_secs(3_600),
@@ -87,7 +89,7 @@ fn problems(facts: &ClusterFacts) -> Vec<String> {
 #[test]
 fn each_check_detects_its_problem() {
     type Change = fn(&mut ClusterFacts);
-    let table: [(&str, Change, &[&str]); 37] = [
+    let table: [(&str, Change, &[&str]); 39] = [
         ("all is well", |_| {}, &[]),
         ("no contact", |f| f.has_leader = false, &["!NO_LEADER"]),
         ("a voter restarts", |f| set_progress(f, 3, lagging(5, 5)), &["!NO_SPARE"]),
@@ -113,6 +115,8 @@ fn each_check_detects_its_problem() {
         ("a fleet's invite ends", |f| add_invite(f, DAY * 90, DAY * 13), &["?INVITE_EXPIRES"]),
         ("a fleet's invite has ended", |f| add_invite(f, DAY * 90, Duration::ZERO), &["?INVITE_EXPIRES"]),
         ("a learner is stuck", |f| add_member(f, 1_042, false, lagging(900, 600)), &["!LEARNER_STUCK"]),
+        ("a nearly full client port", |f| status(f, 1).connections = 800, &["?CONNECTIONS_HIGH"]),
+        ("an earlier release reports no limit", |f| status(f, 1).connection_limit = 0, &[]),
         ("a low disk", |f| status(f, 1).disk_is_low = true, &["!DISK_LOW"]),
         ("a late snapshot", |f| status(f, 1).last_log = 1_000, &[]),
         ("an old snapshot", |f| status(f, 1).last_log = 1_001, &["!SNAPSHOT_OLD"]),
@@ -181,6 +185,6 @@ fn problems_come_with_a_remedy() {
     assert_eq!(check.result, CheckResult::Failed("1 of 3 voters respond, but 2 are needed".to_owned()));
     assert!(check.remedy.starts_with("Start replicas 2 (r2:7401), 3 (r3:7401): "), "{}", check.remedy);
     facts.waiting = Some(vec!["r4:7401".to_owned(), "r5:7401".to_owned()]);
-    let last = checks(&facts).pop().unwrap();
-    assert_eq!(last.remedy, "`remuda cluster add r4:7401 r5:7401`");
+    let waiting = checks(&facts).into_iter().find(|check| check.name == "REPLICA_WAITING").unwrap();
+    assert_eq!(waiting.remedy, "`remuda cluster add r4:7401 r5:7401`");
 }

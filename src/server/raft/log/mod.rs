@@ -88,7 +88,7 @@ impl Default for LogOptions {
         // This is long enough to load a million workers and elect a leader.
         let settles_in = Duration::from_secs(30);
         let gathers_for = Duration::from_millis(20);
-        LogOptions { tail_bytes: 64 << 20, write_buffer: 64 << 20, journal: 12 << 20, gathers_for, settles_in }
+        LogOptions { tail_bytes: 32 << 20, write_buffer: 16 << 20, journal: 12 << 20, gathers_for, settles_in }
     }
 }
 

@@ -7,7 +7,7 @@
 //! The caller proposes the command, either alone or in a batch.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
@@ -24,9 +24,7 @@ use crate::failure::Failure;
 use crate::hub::Key;
 use crate::replica::{Replica, WriteResult};
 use crate::tasks::renewals;
-
-/// The interval at which a waiting acquire checks that this replica is in contact with the leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+use crate::waiting_calls::ACCOUNT_CHECK_INTERVAL;
 
 /// A validated acquire call.
 pub(super) struct AcquireCall {
@@ -165,7 +163,7 @@ impl AcquireCall {
                     let why = "this replica is stopping; the acquire keeps its place in the queue";
                     return Err(Failure::new(reasons::SHUTTING_DOWN, why).outcome_unknown());
                 }
-                () = tokio::time::sleep_until((Instant::now() + LEADER_CHECK_INTERVAL).min(deadline).into()) => {}
+                () = replica.waiting_calls.pause_until(deadline.min(Instant::now() + ACCOUNT_CHECK_INTERVAL)) => {}
             }
         }
     }

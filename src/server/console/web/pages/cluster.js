@@ -47,6 +47,7 @@ const CHECKS = {
   PLAIN_TEXT: "Connections encrypted",
   REPLICA_WAITING: "No replica waits to be added",
   INVITE_EXPIRES: "No invite for hosts is about to expire",
+  CONNECTIONS_HIGH: "Every replica has room for more connections",
 };
 
 /** Renders a text, turning the parts between backticks into code elements. @param {string} text */

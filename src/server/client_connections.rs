@@ -1,0 +1,79 @@
+//! Counts the connections on the client port, and refuses those over the limit.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use crate::util::descriptors;
+
+/// The maximum number of open connections, if the open file limit allows that many. They take a few gigabytes.
+const MAX_CONNECTIONS: usize = 100_000;
+/// The minimum interval between warnings that connections are being refused.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The count and the limit of the client port's connections. Clones share their state.
+#[derive(Clone, Default)]
+pub(crate) struct ClientConnections {
+    open: Gauge,
+    limit: Gauge,
+    refused: Counter,
+    warned_at: Arc<Mutex<Option<Instant>>>,
+}
+
+/// A guard that counts one connection as open until it is dropped.
+pub(crate) struct OpenConnection(Gauge);
+
+impl ClientConnections {
+    /// Registers the metrics for the count, the limit and the refusals. `help` completes their descriptions.
+    pub(crate) fn register(&self, registry: &mut Registry, help: fn(&str) -> String) {
+        let open = help("Open connections on the client port");
+        registry.register("client_connections", open, self.open.clone());
+        let limit = help("Connections that the client port accepts at most");
+        registry.register("client_connection_limit", limit, self.limit.clone());
+        let refused = help("Connections that the client port refused because it was full");
+        registry.register("client_connections_refused", refused, self.refused.clone());
+    }
+
+    /// Returns the number of open connections.
+    pub(crate) fn open_count(&self) -> u64 {
+        self.open.get().unsigned_abs()
+    }
+
+    /// Returns the limit, or 0 until the port is open.
+    pub(crate) fn limit(&self) -> u64 {
+        self.limit.get().unsigned_abs()
+    }
+
+    /// Sets the limit to what the process's open file limit allows.
+    pub(crate) fn derive_limit(&self) {
+        self.limit.set(i64::try_from(descriptors::connection_limit(MAX_CONNECTIONS)).unwrap_or(i64::MAX));
+    }
+
+    /// Counts a new connection, or returns `None` if it must be closed. Only the accept loop may call this.
+    pub(crate) fn admit(&self) -> Option<OpenConnection> {
+        // An operator can raise the open file limit of a running process.
+        self.derive_limit();
+        if self.open.get() < self.limit.get() {
+            self.open.inc();
+            return Some(OpenConnection(self.open.clone()));
+        }
+        self.refused.inc();
+        let mut warned_at = self.warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            let limit = self.limit();
+            tracing::warn!(limit, "connection limit reached: refusing new clients; raise the limit on open files");
+        }
+        None
+    }
+}
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
