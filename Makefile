@@ -219,10 +219,11 @@ bench-returns: deps
 	cargo build --release --workspace --bins
 	"$(TARGET)/release/remuda-demo" figures $(FIGURES)
 
-## Measure up to a million workers; resumes (GROWTH='--most 100000')
+## Measure up to a million workers and 10,000 hosts (GROWTH='--most 100000' FLEET='--earlier deefe304')
 bench-growth: deps
 	cargo build --release --workspace --bins
 	"$(TARGET)/release/remuda-bench" growth $(GROWTH)
+	"$(TARGET)/release/remuda-bench" fleet $(FLEET)
 
 ## Measure the cost of a million finished jobs; as root
 bench-jobs: deps

@@ -1,4 +1,4 @@
-//! Measures how Remuda scales with the number of workers, agents, watchers and waiting clients.
+//! Measures how Remuda scales with the number of workers, agents, watchers, waiting clients and running jobs.
 //!
 //! ```text
 //!   each size: start three fresh replicas ── remuda bench ──> rate, latency, memory, disk ──> one row
@@ -53,6 +53,8 @@ enum Dimension {
     Watchers,
     /// Clients that compete for a hundred workers, so that the rest have to wait
     Clients,
+    /// Running jobs, each with its own connection, that together renew a thousand leases per second
+    Jobs,
 }
 
 impl Dimension {
@@ -61,7 +63,7 @@ impl Dimension {
             Self::Workers => &[1_000, 10_000, 100_000, 1_000_000],
             Self::Agents => &[10, 100, 1_000, 10_000],
             Self::Watchers => &[1, 100, 10_000],
-            Self::Clients => &[100, 1_000, 10_000],
+            Self::Clients | Self::Jobs => &[100, 1_000, 10_000],
         }
     }
 
@@ -71,6 +73,7 @@ impl Dimension {
             Self::Agents => "agents",
             Self::Watchers => "watchers",
             Self::Clients => "clients",
+            Self::Jobs => "jobs",
         }
     }
 
@@ -80,6 +83,7 @@ impl Dimension {
             Self::Workers | Self::Clients => "acquire",
             Self::Agents => "cycle",
             Self::Watchers => "watch",
+            Self::Jobs => "renew",
         }
     }
 
@@ -90,6 +94,7 @@ impl Dimension {
             Self::Workers => vec!["acquire", "--clients", "64,64,64,64,64,64", "--workers", size, "--keep"],
             Self::Agents => vec!["cycle", "--clients", "64", "--workers", "10000", "--agents", size],
             Self::Watchers => vec!["watch", "--rate", "2", "--clients", "16", "--watchers", size],
+            Self::Jobs => vec!["renew", "--clients", size, "--connections", size, "--workers", size, "--rate", "1000"],
             Self::Clients => {
                 vec!["cycle", "--clients", size, "--workers", "100", "--wait", "60s", "--stream", "--connections", "16"]
             }

@@ -10,7 +10,8 @@
 //! docs/development/benchmarks.md explains the settings of each system.
 //!
 //! `--earlier` adds an earlier release to the comparison. `--secure` instead compares Remuda with and without TLS and
-//! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients.
+//! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients, and
+//! `fleet` measures a pool of thousands of hosts.
 
 mod chart;
 mod disk;
@@ -19,6 +20,7 @@ mod etcd;
 mod etcd_members;
 mod failover;
 mod figure;
+mod fleet;
 mod growth;
 mod machine;
 mod postgres;
@@ -84,7 +86,7 @@ struct Args {
     #[arg(long, value_delimiter = ',')]
     clients: Vec<u32>,
     /// Also measure the earlier release at this commit, such as 23df20b; `.ci/releases` locates its executables
-    #[arg(long, value_name = "COMMIT")]
+    #[arg(long, global = true, value_name = "COMMIT")]
     earlier: Option<String>,
     /// Compare Remuda with and without TLS and required accounts, instead of comparing it with other systems
     #[arg(long, conflicts_with = "earlier")]
@@ -127,6 +129,8 @@ impl Args {
 enum BenchCommand {
     /// Measure how Remuda scales with more workers, agents, watchers and waiting clients
     Growth(growth::GrowthArgs),
+    /// Measure a pool of up to ten thousand hosts: idle, under load, and during failovers and restarts
+    Fleet(fleet::FleetArgs),
 }
 
 fn main() -> ExitCode {
@@ -152,6 +156,13 @@ fn compare(args: &Args) -> Result<()> {
     machine::ensure_on_disk(&args.data)?;
     if let Some(BenchCommand::Growth(wanted)) = &args.what {
         return growth::measure(wanted, &remuda_executable(args, &executable_dir)?, &args.data, &out, args.seconds);
+    }
+    if let Some(BenchCommand::Fleet(wanted)) = &args.what {
+        let mut releases = vec![("this build".to_owned(), remuda_executable(args, &executable_dir)?)];
+        if let Some(commit) = &args.earlier {
+            releases.push((commit.clone(), release_executable(commit)?));
+        }
+        return fleet::measure(wanted, &releases, &args.data, &out, args.seconds);
     }
     let slots = slots(args.lines(), args.rounds, |figure, clients, system| args.wants(figure, clients, system));
     ensure!(

@@ -23,6 +23,8 @@ const INHERITED_VARIABLES: [&str; 3] = ["REMUDA_CACERT", "REMUDA_TOKEN", "REMUDA
 /// A local cluster of three replicas.
 pub(crate) struct Replicas {
     program: PathBuf,
+    /// The executable that runs client commands. It is `program` unless [`use_client`](Self::use_client) replaced it.
+    client: PathBuf,
     directory: PathBuf,
     running: Vec<Option<Process>>,
     /// The replicas' client addresses, in the format of `--endpoints`.
@@ -46,6 +48,7 @@ impl Replicas {
         }
         let mut replicas = Self {
             program: program.to_owned(),
+            client: program.to_owned(),
             directory: directory.to_owned(),
             running: vec![None, None, None],
             endpoints: [1, 2, 3].map(|id| ports.client(id)).join(","),
@@ -131,9 +134,32 @@ impl Replicas {
     /// Runs `remuda` with `args` and returns its JSON output. Calls `on_stderr` with the process id and each line of
     /// stderr.
     pub(crate) fn run_cli_with_stderr(&self, args: &[&str], on_stderr: impl FnMut(u32, &str)) -> Result<Value> {
-        let mut command = command(&self.program);
-        command.args(args).args(["-o", "json", "--endpoints", &self.endpoints]).args(&self.access);
-        Ok(serde_json::from_str(&run_with_stderr_callback(&mut command, on_stderr)?)?)
+        let mut command = self.client_command();
+        Ok(serde_json::from_str(&run_with_stderr_callback(command.args(args).args(["-o", "json"]), on_stderr)?)?)
+    }
+
+    /// Returns a `remuda` command that calls this cluster. The caller adds the subcommand.
+    pub(crate) fn client_command(&self) -> Command {
+        let mut command = command(&self.client);
+        command.args(["--endpoints", &self.endpoints]).args(&self.access);
+        command
+    }
+
+    /// Runs all further client commands with another executable than that of the replicas.
+    pub(crate) fn use_client(&mut self, client: &Path) {
+        client.clone_into(&mut self.client);
+    }
+
+    /// Returns the replicas' block of ports.
+    pub(crate) fn ports(&self) -> &Ports {
+        &self.ports
+    }
+
+    /// Stops a replica gracefully, starts it again and waits until it has caught up.
+    pub(crate) fn restart(&mut self, replica: usize) -> Result<()> {
+        self.running[replica] = None;
+        self.begin(replica, &[])?;
+        self.wait_until_caught_up().map(drop)
     }
 
     /// Returns the directory that holds the replicas' files.
