@@ -1,9 +1,10 @@
 //! The agent's connection to the replicas, built on the client library.
 //!
 //! Any replica can serve any agent call. An agent sticks to one replica for as long as it responds, which spreads
-//! agents across the replicas. After a failure it returns to its first replica within two minutes. A call may be resent after it took effect; sessions, run tokens and incarnations prevent
-//! a second effect. The agent backs off after every attempt, not just after trying all replicas, because thousands of
-//! agents retry at once while the cluster has no leader.
+//! agents across the replicas. After a failure it returns to its first replica within two minutes. A call may be resent
+//! after it took effect; sessions, run tokens and incarnations prevent a second effect. The agent backs off after every
+//! attempt, not just after trying all replicas, because thousands of agents retry at once while the cluster has no
+//! leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -12,7 +12,8 @@
 //! session is retried with the same incarnation, because it may have taken effect even though its response was lost.
 //!
 //! The watch moves to another replica if a progress message is a second late, or if it lags that much longer behind the
-//! revisions in heartbeat responses. Progress messages are a second apart, except in fleets of thousands of hosts. A heartbeat that times out is sent to another replica immediately.
+//! revisions in heartbeat responses. Progress messages are a second apart, except in fleets of thousands of hosts. A
+//! heartbeat that times out is sent to another replica immediately.
 //!
 //! # Invariants
 //!

@@ -1,8 +1,8 @@
 //! Chooses workers for acquire requests and leases them.
 //!
 //! The choice uses the ordered set of free workers in each label class, and the ordered set of the best free worker of
-//! every class. It never scans all workers or waiters. A freed worker is offered only to the heads of the queues that match its class. Shared pools order their
-//! waiters differently; see `shared_pools.rs`.
+//! every class. It never scans all workers or waiters. A freed worker is offered only to the heads of the queues that
+//! match its class. Shared pools order their waiters differently; see `shared_pools.rs`.
 //!
 //! An acquire for several workers reserves matching workers while it is first in the queue. The reservations are
 //! released when the acquire ends, or when the pool cannot satisfy it because too few workers are free, leased or being

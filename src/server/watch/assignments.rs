@@ -1,9 +1,9 @@
 //! The `WatchAssignments` stream, which tells an agent what each of its workers should be doing whenever that changes.
 //!
 //! The stream starts with all assignments, resends one whenever an event concerns its worker, and sends a progress
-//! message at least once per second, or once per heartbeat interval if the agent allows that. An assignment reflects the state at the time of sending. All changes up to the
-//! revision in the header have been sent. The hub routes events by worker and session, so the stream never sees those
-//! of other agents.
+//! message at least once per second, or once per heartbeat interval if the agent allows that. An assignment reflects
+//! the state at the time of sending. All changes up to the revision in the header have been sent. The hub routes events
+//! by worker and session, so the stream never sees those of other agents.
 //!
 //! The assignment of a worker that is being cleaned contains the whole plan, so one revision's changes may not fit into
 //! a message. They are then split into parts. Each part is built after the previous one has been sent, and only the

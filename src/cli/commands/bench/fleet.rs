@@ -2,8 +2,9 @@
 //!
 //! Each agent opens a session for up to a thousand workers, watches its assignments and sends heartbeats. It reports
 //! each cleaning run as done after a fixed time, with a receipt that covers every step and probe in the run's plan and
-//! carries this host's real measurements. Like a real host, each has its own connection and `host` label. They are easy to recognize, because
-//! `simulated` appears in their agent ID, machine ID, boot ID, version, execution endpoint and worker labels.
+//! carries this host's real measurements. Like a real host, each has its own connection and `host` label. They are easy
+//! to recognize, because `simulated` appears in their agent ID, machine ID, boot ID, version, execution endpoint and
+//! worker labels.
 //!
 //! ```text
 //!   open ──session──> watch ──Cleaning{run}──> clean time ──> report ──accepted──> the client that waits for it
