@@ -17,7 +17,7 @@ const RECORD_FILE: &str = "cluster.json";
 /// The file in which release 0.2.0 listed the founding replicas, one per line.
 const FOUNDERS_FILE: &str = "replicas";
 
-/// What earlier runs of `remuda cluster init` know about a cluster.
+/// The description of a cluster that `remuda cluster init` saves for its later runs.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ClusterRecord {

@@ -56,7 +56,7 @@ struct ListedReplicas {
     is_expired: bool,
 }
 
-/// What is known about this machine and its cluster before any file is written.
+/// The state of this machine and its cluster, which `remuda join` inspects before it writes any file.
 #[derive(Default)]
 pub(super) struct Findings {
     /// Whether this machine holds a replica's data.
