@@ -59,7 +59,7 @@ pub(super) struct LeaderMonitor {
 #[derive(Debug)]
 struct LeaderObservations {
     open_streams: usize,
-    /// Whether the leader has responded since its last stream closed.
+    /// Whether the leader has responded since its last stream closed, and since the last probe that failed.
     has_responded: bool,
     first_heard_at: Instant,
     last_heard_at: Instant,
@@ -186,6 +186,7 @@ impl LeaderMonitor {
     /// Records that a probe has failed, or has reached a process that no longer leads.
     pub(super) fn probe_failed(&mut self, term: u64) {
         if let Some(leader) = self.leader_of(term) {
+            leader.has_responded = false;
             leader.failed_probes = leader.failed_probes.saturating_add(1);
         }
     }
@@ -249,7 +250,8 @@ impl LeaderMonitor {
 
     /// Returns `true` if a call to the leader of `term` would probably get no response.
     pub(super) fn suspects(&self, term: u64, now: Instant) -> bool {
-        let Some(leader) = self.leader.as_ref().filter(|_| term == self.term) else { return false };
+        // The monitor may learn of a new term before the caller learns of the new leader.
+        let Some(leader) = self.leader.as_ref().filter(|_| term == self.term) else { return term < self.term };
         (leader.open_streams == 0 && !leader.has_responded)
             || matches!(self.fault(now), Some(Fault::Crashed | Fault::Silent | Fault::Unreachable))
     }

@@ -87,10 +87,21 @@ fn the_leader_is_suspected_only_while_all_its_streams_are_closed() {
     for expected in [None, None, Some(Fault::Crashed)] {
         monitor.probe_failed(TERM);
         assert_eq!(monitor.fault(now), expected);
+        assert!(monitor.suspects(TERM, now));
     }
     monitor.stream_opened(TERM, now);
     monitor.probe_failed(TERM);
     assert_eq!(monitor.fault(now), None, "a probe from before the reconnection is obsolete");
+}
+
+#[test]
+fn the_leader_of_an_earlier_term_stays_suspected() {
+    let mut follower = Follower::new();
+    assert_eq!(follower.wait(500), Some(Fault::Silent));
+    follower.monitor.term_began(TERM + 1, follower.now);
+    assert!(follower.monitor.suspects(TERM, follower.now));
+    follower.follow(TERM + 1);
+    assert!(follower.monitor.suspects(TERM, follower.now) && !follower.monitor.suspects(TERM + 1, follower.now));
 }
 
 #[test]
