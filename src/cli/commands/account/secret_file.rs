@@ -71,7 +71,6 @@ async fn confirm_existing_file(
     let name = &request.name.clone();
     let token = read_token(path, template).filter(|token| token.account().as_str() == name);
     let token = token.ok_or_else(|| Failure::usage(format!("{file} already exists: choose another file")))?;
-    let now = SystemTime::now();
     let invalid = |advice: &str| {
         let kind = if template.is_some() { "an invite" } else { "a token" };
         Failure::usage(format!("{file} contains {kind} that is no longer valid: {advice}"))
@@ -79,6 +78,8 @@ async fn confirm_existing_file(
     let Some(account) = find_account(client, name).await? else {
         return Err(invalid("delete it, or choose another file"));
     };
+    // An account that has just expired reports the time of the response as its expiry, so the clock is read afterward.
+    let now = SystemTime::now();
     let start_over = format!("run `remuda account remove {name}` and delete the file first");
     if account.uses == Some(0) || system_time(account.expires_at).is_some_and(|expiry| expiry <= now) {
         return Err(invalid(&start_over));
