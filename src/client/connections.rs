@@ -33,6 +33,8 @@ mod limits {
 
     /// The interval at which a connection is checked for calls. It is closed if it had none since the previous check.
     pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(4);
+    /// The interval between pings for an agent's calls. It exceeds that of progress messages, so a healthy connection needs none.
+    pub(super) const RARE_PING_INTERVAL: Duration = Duration::from_secs(8);
     /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
     pub(super) const MAX_CONNECTIONS: usize = 8;
     /// The number of concurrent calls on a connection at which the client opens another connection. It is slightly
@@ -88,6 +90,8 @@ pub(crate) struct ReplicaConnections {
     waits: Vec<Connection>,
     watches: Vec<Connection>,
     others: Vec<Connection>,
+    /// Whether the connections in `others` use [`limits::RARE_PING_INTERVAL`].
+    pings_rarely: bool,
 }
 
 impl ReplicaConnections {
@@ -100,7 +104,13 @@ impl ReplicaConnections {
             waits: no_connections(),
             watches: no_connections(),
             others: no_connections(),
+            pings_rarely: false,
         }
+    }
+
+    /// Lengthens the interval between pings on future connections for [`Purpose::Other`], on which an agent keeps a stream open.
+    pub(crate) fn ping_rarely(&mut self) {
+        self.pings_rarely = true;
     }
 
     /// Returns how many TCP connections to this replica have closed or failed.
@@ -132,6 +142,9 @@ impl ReplicaConnections {
             if purpose == Purpose::Watch {
                 let endpoint = route.endpoint.initial_stream_window_size(limits::WATCH_STREAM_WINDOW);
                 route.endpoint = endpoint.initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW);
+            }
+            if purpose == Purpose::Other && self.pings_rarely {
+                route.endpoint = route.endpoint.http2_keep_alive_interval(limits::RARE_PING_INTERVAL);
             }
             open.push(Connection::open(&route));
         }

@@ -91,6 +91,8 @@ struct EndpointSet {
     last_lease_call: Option<InFlightGuard>,
     /// A guard that does the same for the other calls of a sticky client, such as an agent's heartbeats.
     last_sticky_call: Option<InFlightGuard>,
+    /// The extra time that a slow replica gets before the others are probed.
+    extra_probe_grace: Duration,
 }
 
 #[derive(Debug)]
@@ -224,6 +226,7 @@ impl Endpoints {
             home,
             last_lease_call: None,
             last_sticky_call: None,
+            extra_probe_grace: Duration::ZERO,
         };
         Ok(Self { set: Mutex::new(set), credentials: None })
     }
@@ -272,6 +275,10 @@ impl Endpoints {
         set.members.shuffle(&mut rand::rng());
         set.home.clone_from(&set.members[set.next].url);
         set.leader = None;
+        // A call on a dead connection moves to another replica. With a single endpoint, only a ping gets it a new connection.
+        if set.members.len() > 1 {
+            set.members.iter_mut().for_each(|member| member.connections.ping_rarely());
+        }
         self
     }
 

@@ -93,7 +93,7 @@ async fn is_faulty(endpoints: &Endpoints, url: &str, purpose: Purpose, timing: P
     // Probe the others one after another, so that the client usually connects only to the replica that it moves to.
     let probes = others.iter().zip(1..).map(|(other, position)| {
         Box::pin(async move {
-            tokio::time::sleep(timing.grace * position).await;
+            tokio::time::sleep(timing.grace * position + endpoints.extra_probe_grace()).await;
             let latency = wait_until_healthy(endpoints, other, purpose).await;
             tokio::time::sleep(latency * LATENCY_FACTOR).await;
         })

@@ -5,10 +5,14 @@
 //! after it took effect; sessions, run tokens and incarnations prevent a second effect. The agent backs off after every
 //! attempt, not just after trying all replicas, because thousands of agents retry at once while the cluster has no
 //! leader.
+//!
+//! The leader lengthens the heartbeat interval as the fleet grows, and the link lengthens its timeouts and delays with it.
+//! Otherwise the agents of a large fleet would react to a slow replica by reconnecting, which slows it down further.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use remuda_client::pipe::limits::ANSWER_BYTES;
 use remuda_client::{
     Attempt, Backoff, Call, CallOptions, CallResponse, Client, Error, HasHeader, Outcome, reason, with_access_token,
@@ -26,6 +30,14 @@ mod tests;
 mod limits {
     use std::time::Duration;
 
+    /// The heartbeat interval of a small fleet, for which the other limits are chosen.
+    pub(super) const USUAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+    /// The longest heartbeat interval that still lengthens the timeouts.
+    pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+    /// The bound of the first delay after a failure.
+    pub(super) const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+    /// The bound of later delays. It is about the duration of an election, so that agents find a new leader promptly.
+    pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
     /// How long to wait for a response before trying another replica. It is short enough that the agent can try again
     /// before the cluster considers it unreachable.
     pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -42,9 +54,8 @@ mod limits {
     pub(super) const PROGRESS_GRACE: Duration = Duration::from_secs(1);
 }
 
-/// The backoff after a failed session, watch or call. It is capped at about the duration of an election, so that agents
-/// find a new leader promptly.
-pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// The backoff after a failure in a small fleet. [`Link::backoff`] adapts it to the fleet's size.
+pub const BACKOFF: Backoff = Backoff::new(limits::MIN_RETRY_DELAY, limits::MAX_RETRY_DELAY);
 /// The backoff after a refusal that only an operator can resolve.
 pub const REFUSED: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
@@ -55,6 +66,8 @@ pub struct Link {
     reports: reports::ReportStreams,
     /// The URL of the replica that most recently failed to respond to a call.
     unresponsive: watch::Sender<String>,
+    /// The time by which timeouts are extended because the fleet is large.
+    allowance: Mutex<Duration>,
 }
 
 impl Link {
@@ -70,7 +83,40 @@ impl Link {
     /// Creates a connection to the cluster that uses this client. The client should keep using one replica until it
     /// fails (see [`Client::sticky`]).
     pub fn over(client: Client) -> Arc<Self> {
-        Arc::new(Self { client, reports: reports::ReportStreams::default(), unresponsive: watch::Sender::default() })
+        Arc::new(Self {
+            client,
+            reports: reports::ReportStreams::default(),
+            unresponsive: watch::Sender::default(),
+            allowance: Mutex::default(),
+        })
+    }
+
+    /// Adapts the timeouts and delays to the heartbeat interval that the leader has asked for.
+    ///
+    /// A session survives three intervals without a heartbeat, which leaves time for an attempt that times out, a delay and a
+    /// second attempt.
+    pub fn set_heartbeat_interval(&self, interval: Duration) {
+        let allowance =
+            interval.min(limits::MAX_HEARTBEAT_INTERVAL).saturating_sub(limits::USUAL_HEARTBEAT_INTERVAL) / 2;
+        *self.allowance.lock() = allowance;
+        self.client.endpoints().extend_probe_grace(allowance);
+    }
+
+    /// Returns the backoff after a failed call or watch. In a large fleet, it spreads the reconnections over seconds.
+    pub fn backoff(&self) -> Backoff {
+        let allowance = *self.allowance.lock();
+        Backoff::new(limits::MIN_RETRY_DELAY + allowance / 2, limits::MAX_RETRY_DELAY + allowance)
+    }
+
+    /// Returns how long a stream of assignments may be silent after `message`, or before its first message.
+    pub fn silence_timeout(&self, message: Option<&v1::WatchAssignmentsResponse>) -> Duration {
+        let announced = message.and_then(|message| duration(message.progress_interval.as_ref()));
+        let interval = announced.unwrap_or(limits::DEFAULT_PROGRESS_INTERVAL).min(limits::MAX_PROGRESS_INTERVAL);
+        interval + limits::PROGRESS_GRACE + *self.allowance.lock() / 2
+    }
+
+    fn single_attempt(&self) -> CallOptions {
+        CallOptions::once(limits::ATTEMPT_TIMEOUT + *self.allowance.lock())
     }
 
     /// Retries a call until it succeeds or the registry refuses it, with no time limit.
@@ -84,8 +130,8 @@ impl Link {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let retry_policy = CallOptions::once(limits::ATTEMPT_TIMEOUT);
-        let mut backoff = BACKOFF;
+        let retry_policy = self.single_attempt();
+        let mut backoff = self.backoff();
         let mut last_logged = Instant::now();
         let mut replica = String::new();
         loop {
@@ -126,7 +172,7 @@ impl Link {
     ///
     /// Returns the registry's refusal, or an error if the replica did not respond.
     pub async fn ask_once<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
-        Ok(self.client.request_with(CallOptions::once(limits::ATTEMPT_TIMEOUT), request).await?.answer)
+        Ok(self.client.request_with(self.single_attempt(), request).await?.answer)
     }
 
     /// Opens the stream on which the registry assigns leases and cleaning runs to this agent's workers. The stream has
@@ -180,12 +226,6 @@ pub fn is_refusal(error: &Error) -> bool {
         Code::Aborted | Code::Cancelled | Code::DataLoss | Code::Internal | Code::ResourceExhausted | Code::Unknown
     );
     error.is_from_cluster() && !error.is_transient() && !is_replica_problem
-}
-
-/// Returns how long a stream of assignments may be silent after `message`, or before its first message.
-pub fn silence_timeout(message: Option<&v1::WatchAssignmentsResponse>) -> Duration {
-    let announced = message.and_then(|message| duration(message.progress_interval.as_ref()));
-    announced.unwrap_or(limits::DEFAULT_PROGRESS_INTERVAL).min(limits::MAX_PROGRESS_INTERVAL) + limits::PROGRESS_GRACE
 }
 
 /// Returns the error for a stream that ended without a status from the registry.

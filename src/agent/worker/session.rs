@@ -382,6 +382,7 @@ impl SessionManager {
         let mut interval = opened.interval;
         context.distance.begin();
         loop {
+            context.link.set_heartbeat_interval(interval);
             let mut sent = Instant::now();
             let mut retired = Vec::new();
             let call = context.link.call(|attempt| {
@@ -425,7 +426,7 @@ impl SessionManager {
     /// Watches the session's assignments until the session ends, switching replicas as needed.
     async fn watch(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> SessionEnd {
         let link = &self.workers.context().link;
-        let mut backoff = link::BACKOFF;
+        let mut backoff = link.backoff();
         loop {
             let before = lag.lock().passed;
             let message = v1::WatchAssignmentsRequest {
@@ -452,7 +453,7 @@ impl SessionManager {
             tracing::info!(replica, %error, "stream of assignments ended: trying another replica");
             link.failed(&replica);
             if lag.lock().passed > before {
-                backoff.reset();
+                backoff = link.backoff();
             }
             tokio::time::sleep(backoff.pause()).await;
         }
@@ -468,14 +469,15 @@ impl SessionManager {
         // Give this replica as much time to catch up as the previous one had.
         lag.lock().restart_timer(Instant::now());
         let mut last_message_at = Instant::now();
-        let mut timeout = link::silence_timeout(None);
+        let link = &self.workers.context().link;
+        let mut timeout = link.silence_timeout(None);
         let mut check = tokio::time::interval(limits::WATCH_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 message = stream.message() => match message {
                     Ok(Some(message)) => {
                         last_message_at = Instant::now();
-                        timeout = link::silence_timeout(Some(&message));
+                        timeout = link.silence_timeout(Some(&message));
                         self.dispatch_assignments(opened, lag, &message);
                     }
                     Ok(None) => return link::broken("the replica closed the stream"),

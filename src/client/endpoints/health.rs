@@ -12,6 +12,18 @@ impl Endpoints {
         self.with_member(url, |member| Arc::clone(&member.probe))
     }
 
+    /// Gives a slow replica `extra` more time before the others are probed. Each such probe opens a connection, which matters
+    /// when thousands of clients find the same replica slow.
+    #[doc(hidden)]
+    pub fn extend_probe_grace(&self, extra: Duration) {
+        self.set.lock().extra_probe_grace = extra;
+    }
+
+    /// Returns the time that was set with [`Self::extend_probe_grace`].
+    pub(crate) fn extra_probe_grace(&self) -> Duration {
+        self.set.lock().extra_probe_grace
+    }
+
     /// Returns `true` if the replica at `url` has shown within the last `period` that it is in contact with a leader.
     pub(crate) fn has_served_within(&self, url: &str, period: Duration) -> bool {
         self.with_member(url, |member| member.served_at).flatten().is_some_and(|at| at.elapsed() < period)

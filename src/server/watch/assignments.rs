@@ -1,7 +1,7 @@
 //! The `WatchAssignments` stream, which tells an agent what each of its workers should be doing whenever that changes.
 //!
 //! The stream starts with all assignments, resends one whenever an event concerns its worker, and sends a progress
-//! message at least once per second, or once per heartbeat interval if the agent allows that. An assignment reflects
+//! message at least once per second, or less often in a large fleet if the agent allows that. An assignment reflects
 //! the state at the time of sending. All changes up to the revision in the header have been sent. The hub routes events
 //! by worker and session, so the stream never sees those of other agents.
 //!
@@ -31,7 +31,7 @@ use crate::util::message_budget::MessageBudget;
 /// The usual interval between progress messages on an idle stream. Agents of earlier releases rely on it.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest interval between progress messages, which bounds how long an agent takes to notice a stalled stream.
-const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of workers read per lock of the state. Entries cannot be applied while the lock is held.
 const WORKERS_READ_PER_LOCK: usize = 50;
 

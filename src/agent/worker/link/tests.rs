@@ -104,9 +104,30 @@ async fn backs_off_while_all_replicas_fail() {
 
 #[test]
 fn silence_timeout_follows_the_announced_interval_within_a_limit() {
+    let link = Link::new(&["a:1".into()]).unwrap();
     let after = |seconds: Option<i64>| {
         let progress_interval = seconds.map(|seconds| prost_types::Duration { seconds, nanos: 0 });
-        silence_timeout(Some(&v1::WatchAssignmentsResponse { progress_interval, ..Default::default() })).as_secs()
+        link.silence_timeout(Some(&v1::WatchAssignmentsResponse { progress_interval, ..Default::default() })).as_secs()
     };
     assert_eq!([None, Some(-1), Some(1), Some(5), Some(3_600)].map(after), [2, 2, 2, 6, 11]);
+}
+
+#[tokio::test]
+async fn timeouts_grow_with_the_heartbeat_interval_but_leave_time_for_a_second_attempt() {
+    let link = Link::new(&["a:1".into()]).unwrap();
+    let mut previous_timeout = Duration::ZERO;
+    for interval in [1, 2, 5, 10].map(Duration::from_secs) {
+        link.set_heartbeat_interval(interval);
+        let mut timeout = Duration::ZERO;
+        let call = link.call(|attempt| {
+            timeout = attempt.timeout;
+            std::future::ready(Ok(Response::new(v1::HeartbeatResponse::default())))
+        });
+        call.await.unwrap();
+        assert!(timeout > previous_timeout + Duration::from_millis(250), "{timeout:?} after {previous_timeout:?}");
+        let longest_delay = (0..200).map(|_| link.backoff().pause()).max().unwrap();
+        assert!(longest_delay >= (interval - Duration::from_secs(1)) / 8, "{longest_delay:?}");
+        assert!(interval + timeout + longest_delay < interval * 3, "the session would end before the second attempt");
+        previous_timeout = timeout;
+    }
 }

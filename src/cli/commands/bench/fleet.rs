@@ -278,6 +278,7 @@ impl SimulatedAgent {
     /// Sends heartbeats until the session ends.
     async fn send_heartbeats(&self, session: u64, mut interval: Duration) {
         loop {
+            self.link.set_heartbeat_interval(interval);
             let send_heartbeats =
                 |attempt: Attempt| self.heartbeat_request(session).send(attempt.channel, attempt.timeout);
             match self.link.call(send_heartbeats).await {
@@ -312,10 +313,11 @@ impl SimulatedAgent {
 
     /// Receives the work that the cluster assigns to this agent until its session ends, switching replicas on failure.
     async fn watch(&self, session: u64) {
-        let mut backoff = link::BACKOFF;
+        let mut backoff = self.link.backoff();
         loop {
             let agent_id = self.open_request.agent_id.clone();
-            let min_revision = self.state.lock().watch_position.0;
+            let before = self.state.lock().watch_position;
+            let min_revision = before.0;
             let message = v1::WatchAssignmentsRequest { agent_id, session, min_revision, adaptive_progress: true };
             let (replica, error) = match self.link.watch(message).await {
                 Ok(CallResponse { answer: stream, url, .. }) => {
@@ -332,16 +334,19 @@ impl SimulatedAgent {
                 return;
             }
             self.link.failed(&replica);
+            if self.state.lock().watch_position > before {
+                backoff = self.link.backoff();
+            }
             tokio::time::sleep(backoff.pause()).await;
         }
     }
 
     async fn read_assignments(&self, session: u64, mut stream: Streaming<v1::WatchAssignmentsResponse>) -> Error {
-        let mut timeout = link::silence_timeout(None);
+        let mut timeout = self.link.silence_timeout(None);
         loop {
             match tokio::time::timeout(timeout, stream.message()).await {
                 Ok(Ok(Some(message))) => {
-                    timeout = link::silence_timeout(Some(&message));
+                    timeout = self.link.silence_timeout(Some(&message));
                     self.handle_assignments(session, message);
                 }
                 Ok(Ok(None)) => return link::broken("the replica closed the stream"),

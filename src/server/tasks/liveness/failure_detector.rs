@@ -24,7 +24,7 @@ pub mod limits {
     /// The time after which a queued acquire is dropped if no replica reports its call as open.
     pub const WAITER: Millis = Millis::secs(10);
     /// The target rate of heartbeats at the leader, across all agents.
-    pub const BEATS_PER_SECOND: u64 = 2_000;
+    pub const BEATS_PER_SECOND: u64 = 1_000;
     /// The number of agent sessions that may always stop sending heartbeats within one interval, however small the
     /// cluster, before that is treated as a widespread outage (a mass silence).
     pub const MASS_MIN: usize = 3;
@@ -405,9 +405,9 @@ mod tests {
     #[test]
     fn heartbeat_interval_grows_with_the_session_count() {
         assert_eq!(detector(10).interval(), Millis::secs(1));
-        assert_eq!(detector(6_000).interval(), Millis::secs(3));
+        assert_eq!(detector(3_000).interval(), Millis::secs(3));
         assert_eq!(detector(100_000).interval(), Millis::secs(10));
-        assert_eq!(detector(6_000).silent_after(), Millis::secs(9));
+        assert_eq!(detector(3_000).silent_after(), Millis::secs(9));
     }
 
     #[test]
