@@ -11,6 +11,7 @@ mod context;
 mod daemons;
 mod empty_env;
 mod help;
+mod hosts;
 mod jobs;
 mod join;
 mod leases;
@@ -34,6 +35,7 @@ pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};
 pub(crate) use complete::print_completion_script;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs, ToolsMode};
+pub(crate) use hosts::{ArchArg, HostsCommand, HostsServeArgs};
 pub(crate) use jobs::{JobNameArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use join::JoinArgs;
 pub(crate) use leases::{
@@ -253,6 +255,9 @@ pub(crate) enum Command {
     /// Inspect workers, take them out of service and put them back
     #[command(subcommand)]
     Worker(WorkerCommand),
+    /// Add and remove a pool's hosts as demand changes, and replace those that are worn out
+    #[command(subcommand)]
+    Hosts(HostsCommand),
     /// Print the state changes of workers and pools, one event per line
     Events(EventsArgs),
     /// Show the cleaning and health checks that workers went through after they were returned
@@ -387,6 +392,10 @@ mod tests {
             "remuda worker release w",
             "remuda events --since 1 --follow -o jsonl",
             "remuda events --last 20 --pool p",
+            "remuda hosts serve --pool ci --provider p --workers 4 --label gpu=a100",
+            "remuda hosts list",
+            "remuda hosts drain h --pool ci",
+            "remuda hosts adopt --pool ci",
             "remuda needs",
             "remuda console",
             "remuda returns list",

@@ -37,7 +37,11 @@ const COMMAND_LOG_FILTER: &str = "error";
 /// `REMUDA_LOG_FORMAT=json` writes one JSON document per line.
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let has_runners = matches!(command, Command::Runners(runners) if matches!(**runners, RunnersCommand::Serve(_)));
-    let daemon = has_runners || matches!(command, Command::Server(_) | Command::Agent(_));
+    let daemon = has_runners
+        || matches!(
+            command,
+            Command::Server(_) | Command::Agent(_) | Command::Hosts(crate::args::HostsCommand::Serve(_))
+        );
     let filter =
         log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;
     let is_long_running = daemon || matches!(command, Command::Dev(_));

@@ -105,6 +105,7 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         Command::Stop(args) => run_until_signal(commands::jobs::stop_jobs(&context, args)).await,
         Command::Fetch(args) => commands::run::fetch_results(&context, args).await,
         Command::Runners(command) => commands::runners::run_runners_command(&context, *command).await,
+        Command::Hosts(command) => commands::hosts::run_hosts_command(&context, command).await,
         Command::Pool(command) => run_until_signal(commands::pool::run_pool_command(&context, command)).await,
         Command::Worker(command) => run_until_signal(commands::worker::run_worker_command(&context, command)).await,
         Command::Events(args) => run_until_signal(commands::events::run_events_command(&context, args)).await,

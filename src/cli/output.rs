@@ -6,6 +6,7 @@
 
 pub(crate) mod fleet_tables;
 pub(crate) mod formatting;
+pub(crate) mod host_tables;
 pub(crate) mod pool_stats;
 pub(crate) mod receipt_table;
 pub(crate) mod resources;
@@ -80,6 +81,8 @@ named! {
     GetClusterStatusResponse, TransferLeaderResponse, FinishUpgradeResponse, AddReplicaResponse, RemoveReplicaResponse,
     WhoAmIResponse, RemoveAccountResponse,
     ListAccountsResponse = "accounts",
+    ListHostsResponse = "hosts",
+    DrainHostResponse, AdoptHostsResponse,
 }
 
 impl NamedMessage for remuda_wire::agent::v1::JobUsage {

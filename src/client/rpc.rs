@@ -186,6 +186,14 @@ calls! {
         AddReplicaRequest => add_replica, AddReplicaResponse;
         RemoveReplicaRequest => remove_replica, RemoveReplicaResponse;
     }
+    v1::host_service_client::HostServiceClient<Channel> {
+        ListHostsRequest => list_hosts, ListHostsResponse;
+        AddHostRequest => add_host, AddHostResponse;
+        DrainHostRequest => drain_host, DrainHostResponse;
+        RemoveHostRequest => remove_host, RemoveHostResponse;
+        ReportProviderRequest => report_provider, ReportProviderResponse;
+        AdoptHostsRequest => adopt_hosts, AdoptHostsResponse;
+    }
     v1::access_service_client::AccessServiceClient<Channel> {
         WhoAmIRequest => who_am_i, WhoAmIResponse;
         CreateAccountRequest => create_account, CreateAccountResponse;

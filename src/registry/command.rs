@@ -17,6 +17,7 @@ use crate::id::{
 };
 use crate::limits;
 use crate::model::account::{Role, Scope};
+use crate::model::host::HostAction;
 use crate::model::job::{LiveJob, Visitor};
 use crate::model::lease::{JobOutcome, Renewal};
 use crate::model::plan::EncodedReceipt;
@@ -322,6 +323,22 @@ pub enum Command {
         /// The pool in which to preempt jobs.
         pool: PoolId,
     },
+    /// Changes a pool's managed hosts. Requires [`HOSTS_LEVEL`](crate::limits::HOSTS_LEVEL).
+    ManageHosts {
+        /// The pool of the hosts.
+        pool: PoolId,
+        /// The change to make.
+        action: Box<HostAction>,
+        /// The name of the caller.
+        actor: Arc<str>,
+    },
+    /// Gives up on a managed host that has not joined in time, or continues to drain one.
+    AdvanceHost {
+        /// The host's pool.
+        pool: PoolId,
+        /// The host's name.
+        host: Arc<str>,
+    },
 }
 
 impl Command {
@@ -337,6 +354,10 @@ impl Command {
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.feature_level(),
+            Self::ManageHosts { .. } | Self::AdvanceHost { .. } => limits::HOSTS_LEVEL,
+            Self::CreateAccount(account) | Self::CreateTeamAccount { account, .. } if account.role == Role::Hosts => {
+                limits::HOSTS_LEVEL
+            }
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
             Self::RecheckWorker { .. } => limits::ROOTS_LEVEL,
             Self::StopJob { .. } | Self::VisitJob { .. } | Self::DescribeJob { .. } => limits::JOBS_LEVEL,

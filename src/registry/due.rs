@@ -14,7 +14,7 @@
 //!
 //! * Repeatedly applying the result eventually yields an empty list, because each command removes its own cause.
 //! * The order is fixed, so every replica and test sees the same list: pending grants, deleted pools, admissions,
-//!   deadlines by time, preemptions, retries for suspended probes and outages, and trims. If the list is truncated,
+//!   deadlines by time, managed hosts, preemptions, retries for suspended probes and outages, and trims. If the list is truncated,
 //!   trims are dropped first.
 
 use crate::command::{Command, TrimTable};
@@ -60,6 +60,8 @@ pub fn due(state: &State) -> Vec<Command> {
                 None => break,
             }
         }
+        let hosts = state.index.hosts.deadlines.iter().take_while(|(at, _)| *at <= until).take(limits::DUE_MAX);
+        commands.extend(hosts.map(|(_, (pool, host))| Command::AdvanceHost { pool: pool.clone(), host: host.clone() }));
     }
     let preempting = state.index.shares.keys().filter(|pool| state.next_preemption(pool).is_some());
     commands.extend(preempting.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
@@ -73,7 +75,7 @@ pub fn due(state: &State) -> Vec<Command> {
 /// Returns `true` if any deadline is pending, however distant. As long as one is, the leader must write `Tick` commands
 /// to advance log time.
 pub fn has_deadline(state: &State) -> bool {
-    !state.index.timers.is_empty() || !state.deadlines.is_empty()
+    !state.index.timers.is_empty() || !state.deadlines.is_empty() || !state.index.hosts.deadlines.is_empty()
 }
 
 /// Returns the command for a worker whose deadline has passed.

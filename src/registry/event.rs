@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{
     AgentId, ClusterId, JobId, PoolId, ReplicaId, RequestId, Revision, SessionId, Token, WaiterId, WorkerId,
 };
+use crate::model::host::HostChange;
 use crate::model::lease::Declaration;
 use crate::model::plan::Evidence;
 use crate::model::worker::{Cause, MaintenanceReason, RetiredReason, RunStage, StateKind, Step, TargetState, Verdict};
@@ -228,6 +229,19 @@ pub enum EventKind {
         pool: PoolId,
         /// The reason that caused the outage.
         cause: MaintenanceReason,
+    },
+    /// A managed host changed, or something happened to all those of a pool.
+    Host {
+        /// The host's pool.
+        pool: PoolId,
+        /// The host's name, or an empty string if the event is about no single host.
+        host: Arc<str>,
+        /// The kind of change.
+        change: HostChange,
+        /// The name of the caller that requested the change, if any.
+        actor: Arc<str>,
+        /// The reason for the change, or the error.
+        because: Arc<str>,
     },
 }
 

@@ -38,7 +38,7 @@ pub mod violation;
 
 // These are the released paths of the modules.
 pub use model::{
-    account, agent, failure_policy, group, health, job, lease, lineage, plan, pool, request, statistics, worker,
+    account, agent, failure_policy, group, health, host, job, lease, lineage, plan, pool, request, statistics, worker,
 };
 pub use scheduling::{affinity as warm, capacity, queue, selector, sharing, waiter};
 pub use store::{digest, row, state, view};
@@ -54,6 +54,7 @@ pub use id::{
 };
 pub use outcome::Outcome;
 pub use refusal::{Refusal, RefusalCode};
+pub use scheduling::hosts::HostUsage;
 pub use store::changes::Changes;
 pub use store::digest::Digest;
 pub use store::job_index::EndedJobFilter;

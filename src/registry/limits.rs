@@ -162,6 +162,12 @@ pub(crate) const REVOKED_TOKENS_LEVEL: u32 = 5;
 pub(crate) const HANDOVER_LEVEL: u32 = 5;
 /// The feature level that raises the limit on a pool's classes to [`CLASSES_PER_LARGE_POOL_MAX`].
 const LARGE_POOLS_LEVEL: u32 = 5;
+/// The feature level from which pools can have managed hosts.
+pub const HOSTS_LEVEL: u32 = 5;
+/// The highest `hosts.max`. A controller reads all hosts of its pool in one message.
+pub(crate) const HOSTS_PER_POOL_MAX: u32 = 10_000;
+/// The highest `hosts.min_idle`.
+pub(crate) const IDLE_WORKERS_MAX: u32 = 1_000_000;
 /// The shortest time that the holder of a lease-only worker gets to stop after its lease was taken away. Holders renew after a
 /// third of their granted time, so at least two thirds of this remain once they know, and `remuda acquire` needs six seconds.
 pub(crate) const HOLDER_STOP_TIME_MIN: Millis = Millis::secs(10);

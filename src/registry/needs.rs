@@ -79,6 +79,10 @@ pub enum NeedKind {
     WorkersRefused,
     /// A replica could not relay a client's connection to an agent. Each replica tracks this on its own.
     AgentUnreachable,
+    /// Managed hosts cannot be started or deleted.
+    HostsFailing,
+    /// The cluster was restored from a backup, and leaves the pool's managed hosts alone.
+    HostsAwaitAdoption,
 }
 
 /// Additional details about a problem.
@@ -93,6 +97,8 @@ pub enum Detail {
     Reason(MaintenanceReason),
     /// The operator who took the worker out of service, and their reason.
     Ordered(AuditInfo),
+    /// A description of the problem, such as a provider's error.
+    Text(Arc<str>),
 }
 
 /// A problem that needs an operator's attention.
@@ -119,8 +125,8 @@ impl Need {
     /// capacity.
     pub fn harm(&self) -> u64 {
         let kind = match self.kind {
-            // An outage ranks highest, because it is the reason why jobs wait.
-            NeedKind::PoolOutage => 8,
+            // These rank highest, because they are the reason why jobs wait.
+            NeedKind::PoolOutage | NeedKind::HostsFailing | NeedKind::HostsAwaitAdoption => 8,
             NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
             NeedKind::AgentSilent | NeedKind::WorkersRefused | NeedKind::AgentUnreachable => 5,
@@ -137,6 +143,7 @@ impl State {
     /// Returns the problems in a pool that need an operator's attention.
     pub fn needs_of(&self, pool: &PoolId) -> Vec<Need> {
         let mut found = self.waiting_job_problems(pool);
+        found.extend(self.host_problems(pool));
         let need = |kind, subject: &Arc<str>, count, since| Need {
             kind,
             pool: pool.clone(),
@@ -168,7 +175,7 @@ impl State {
     }
 
     /// Returns the problems of waiting jobs: too few workers, or requests that cannot be met. The first waiter of each
-    /// queue represents the whole queue.
+    /// queue represents the whole queue. Jobs for which a host is starting need no attention.
     fn waiting_job_problems(&self, pool: &PoolId) -> Vec<Need> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let mut found = Vec::new();
@@ -176,6 +183,9 @@ impl State {
         let mut first = None::<LogTime>;
         for ((key, several), queue) in &index.wait_queues {
             let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
+            if key.0.is_none() && self.starting_hosts(pool, &key.1) > 0 {
+                continue;
+            }
             let count = queue.waiters.len() as u64;
             let wanted = u64::from(*several);
             if count_in_service(&self.matching_worker_counts(pool, index, key, queue)) >= wanted {

@@ -183,6 +183,13 @@ pub enum Outcome {
         /// The number of queued requests for which jobs were preempted.
         waiters: u32,
     },
+    /// A pool's managed hosts were changed, or were already as requested.
+    HostsChanged {
+        /// The host that was added or advanced, or an empty string for other changes.
+        host: Arc<str>,
+        /// The fleet's etag after the change.
+        etag: u64,
+    },
 }
 
 /// The details of a granted lease, as returned to its holder.
@@ -350,6 +357,7 @@ impl fmt::Display for Outcome {
             Self::GrantsMade { granted, more } => write!(f, "grants made {granted} more={more}"),
             Self::Trimmed { rows } => write!(f, "trimmed {rows}"),
             Self::AskedToMakeWay { waiters } => write!(f, "asked to make way for {waiters}"),
+            Self::HostsChanged { host, etag } => write!(f, "hosts changed {host} etag={etag}"),
             Self::DigestNoted => f.write_str("digest noted"),
             Self::Ticked => f.write_str("ticked"),
             Self::FeatureLevelRaised { level } => write!(f, "feature level {level}"),

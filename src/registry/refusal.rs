@@ -394,6 +394,44 @@ pub enum Refusal {
         /// The number of acquires that are waiting in the pool.
         waiting: u64,
     },
+    /// The pool has no managed host of this name.
+    #[error("pool {pool} has no managed host {host}")]
+    HostNotFound {
+        /// The requested pool.
+        pool: PoolId,
+        /// The requested host.
+        host: Arc<str>,
+    },
+    /// The managed host cannot be removed, because it is not Deleting.
+    #[error("host {host} of pool {pool} has not been drained")]
+    HostInUse {
+        /// The host's pool.
+        pool: PoolId,
+        /// The requested host.
+        host: Arc<str>,
+    },
+    /// The pool has as many managed hosts as `hosts.max` allows.
+    #[error("pool {pool} has reached its hosts.max of {limit}")]
+    TooManyHosts {
+        /// The requested pool.
+        pool: PoolId,
+        /// The pool's `hosts.max`.
+        limit: u32,
+    },
+    /// The cluster was restored from a backup, and has not adopted the pool's managed hosts.
+    #[error("this cluster was restored from a backup, and has not adopted the hosts of pool {pool}")]
+    HostsNotAdopted {
+        /// The requested pool.
+        pool: PoolId,
+    },
+    /// The pool cannot be deleted, because its machines would be left running.
+    #[error("pool {pool} still has managed hosts: {hosts}")]
+    PoolHasHosts {
+        /// The requested pool.
+        pool: PoolId,
+        /// The number of its managed hosts.
+        hosts: u32,
+    },
 }
 
 impl Refusal {

@@ -21,6 +21,7 @@ use remuda_wire::v1::access_service_server::AccessServiceServer;
 use remuda_wire::v1::agent_service_server::AgentServiceServer;
 use remuda_wire::v1::cluster_service_server::ClusterServiceServer;
 use remuda_wire::v1::event_service_server::EventServiceServer;
+use remuda_wire::v1::host_service_server::HostServiceServer;
 use remuda_wire::v1::job_service_server::JobServiceServer;
 use remuda_wire::v1::lease_service_server::LeaseServiceServer;
 use remuda_wire::v1::pool_service_server::PoolServiceServer;
@@ -38,6 +39,7 @@ use crate::service::access::AccessService;
 use crate::service::agent::AgentService;
 use crate::service::cluster::ClusterService;
 use crate::service::event::EventService;
+use crate::service::host::HostService;
 use crate::service::job::JobService;
 use crate::service::lease::LeaseService;
 use crate::service::middleware::{CallMiddleware, Party};
@@ -75,7 +77,7 @@ mod limits {
 pub const SOCKET: &str = "admin.sock";
 
 /// The service names reported through the gRPC health protocol. The empty name stands for the whole server.
-const HEALTH_SERVICE_NAMES: [&str; 11] = [
+const HEALTH_SERVICE_NAMES: [&str; 12] = [
     "",
     "remuda-readiness",
     "remuda.v1.PoolService",
@@ -85,6 +87,7 @@ const HEALTH_SERVICE_NAMES: [&str; 11] = [
     "remuda.v1.AgentService",
     "remuda.v1.ClusterService",
     "remuda.v1.AccessService",
+    "remuda.v1.HostService",
     "remuda.v1.JobService",
     "remuda.v1.RelayService",
 ];
@@ -129,6 +132,7 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
         .add_service(AgentServiceServer::new(AgentService::new(replica.clone())))
         .add_service(ClusterServiceServer::new(ClusterService::new(replica.clone())))
         .add_service(AccessServiceServer::new(AccessService::new(replica.clone())))
+        .add_service(HostServiceServer::new(HostService::new(replica.clone())))
         .add_service(JobServiceServer::new(JobService::new(replica.clone())))
         .add_service(RelayServiceServer::new(RelayService::new(replica.clone())));
     if replica.settings.reflection {

@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "remuda/v1/agent.proto",
         "remuda/v1/cluster.proto",
         "remuda/v1/access.proto",
+        "remuda/v1/host.proto",
         "remuda/v1/job.proto",
         "remuda/v1/log.proto",
         "remuda/v1/relay.proto",

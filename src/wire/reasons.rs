@@ -421,6 +421,24 @@ reasons! {
     TOKEN_REVOKED(TokenRevoked) FailedPrecondition Absent 0
         "The account cannot be created with this access token, because the token was revoked or has expired."
         "Create the account with a new token. If an expired account has the same name, remove it first."
+    HOST_NOT_FOUND(HostNotFound) NotFound Absent 0
+        "The pool has no managed host of this name."
+        "`remuda hosts list` shows the names. For a host that joined on its own, use `remuda worker drain`."
+    HOST_IN_USE(HostInUse) FailedPrecondition Absent 0
+        "The records of a managed host can be removed only when it is being deleted."
+        "Run `remuda hosts drain`. The controller then deletes the machine and removes its records."
+    TOO_MANY_HOSTS(TooManyHosts) FailedPrecondition Absent 0
+        "The pool has as many managed hosts as its `hosts.max` allows, counting those that are starting or leaving."
+        "Raise `hosts.max` with `remuda pool update`."
+    HOSTS_NOT_ADOPTED(HostsNotAdopted) FailedPrecondition Absent 0
+        "This cluster was restored from a backup, so it does not change the pool's managed hosts."
+        "If the original cluster is gone for good, run `remuda hosts adopt`."
+    POOL_HAS_HOSTS(PoolHasHosts) FailedPrecondition Absent 0
+        "The pool cannot be deleted, because the machines of its managed hosts would keep running."
+        "Set `hosts.max` to 0, and wait until `remuda hosts serve` has deleted them."
+    ACCOUNTS_NEEDED FailedPrecondition Absent 0
+        "Managed hosts need a cluster that requires accounts, because a host is recognized by the invite with which it joins."
+        "Set up the cluster with `remuda cluster init`, or start `remuda dev` with --secure."
 }
 
 #[cfg(test)]

@@ -15,7 +15,14 @@ pub fn explain_wait(waiter: &Waiter) -> String {
     // A job that could use the free workers but did not get them is behind one that is collecting several.
     let is_reserved = waiter.ahead > 0 && fits.available >= count && waiter.held_back_by.is_none();
     let states = format_state_counts(&fits, if is_reserved { "reserved for a job that needs several" } else { "free" });
-    match all {
+    let starting = match waiter.hosts_starting {
+        _ if waiter.held_back_by.is_some() => String::new(),
+        0 => String::new(),
+        1 => "a host is starting for it".to_owned(),
+        hosts => format!("{hosts} hosts are starting for it"),
+    };
+    let why = match all {
+        _ if !starting.is_empty() && (all < count || waiter.stuck) => return starting,
         0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
         0 if !waiter.worker.is_empty() => "there is no worker of that name".to_owned(),
         0 => "the pool has no workers".to_owned(),
@@ -34,7 +41,8 @@ pub fn explain_wait(waiter: &Waiter) -> String {
             let reason = if waiter.reason.is_empty() { String::new() } else { format!("; {}", waiter.reason) };
             format!("place {}{}. {states}{reason}", waiter.ahead + 1, expected.unwrap_or_default())
         }
-    }
+    };
+    if starting.is_empty() { why } else { format!("{why}; {starting}") }
 }
 
 /// Formats an expected wait, rounded to reflect its uncertainty. Returns `None` for less than five seconds.
@@ -84,6 +92,8 @@ mod tests {
                 "place 3. 2 reserved for a job that needs several, 1 in use",
             ),
             (waiter(fits(0, 0)), "the pool has no workers"),
+            (Waiter { hosts_starting: 1, ..waiter(fits(0, 0)) }, "a host is starting for it"),
+            (Waiter { hosts_starting: 2, ..waiter(fits(4, 0)) }, "place 3. 4 in use; 2 hosts are starting for it"),
             (Waiter { selector: "gpu=h100".into(), ..waiter(fits(0, 0)) }, "none has gpu=h100"),
             (Waiter { worker: "pools/p/workers/w".into(), ..waiter(None) }, "there is no worker of that name"),
             (Waiter { stuck: true, ..waiter(fits(0, 2)) }, "no matching worker is in service: 2 in Maintenance"),

@@ -34,6 +34,7 @@ mod lease_only;
 mod leases;
 mod log_readers;
 mod logins;
+mod managed_hosts;
 mod many_clients;
 mod multi_acquire;
 mod nohup;

@@ -185,6 +185,7 @@ impl Record {
             | EventKind::StepSuspect { .. }
             | EventKind::PoolOutageBegan { .. }
             | EventKind::PoolOutageEnded { .. }
+            | EventKind::Host { .. }
             | EventKind::Bootstrapped { .. }
             | EventKind::FeatureLevelRaised { .. }
             | EventKind::DigestAgreed { .. }

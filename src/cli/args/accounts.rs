@@ -93,4 +93,6 @@ pub(crate) enum RoleArg {
     Admin,
     /// Only allows new agents to join the cluster
     Join,
+    /// Only allows `remuda hosts serve` to add and remove the hosts of the account's pools
+    Hosts,
 }

@@ -36,6 +36,9 @@ pub(crate) struct JoinArgs {
     /// Pool for this host's workers. Required unless the invite is for exactly one pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
+    /// Label of this host's workers, in addition to host, os and arch. Can be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub(crate) label: Vec<String>,
     /// Address to listen on. A host defaults to port 7500 on all its addresses. A replica defaults to the address in its
     /// bundle, and needs this option if that address belongs to a NAT gateway
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]

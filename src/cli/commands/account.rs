@@ -20,7 +20,7 @@ use crate::error::Failure;
 use crate::output::formatting::key_value_list;
 use crate::output::streams::print_note;
 use crate::output::{self, Format, terminal};
-use invite::InviteTemplate;
+pub(crate) use invite::InviteTemplate;
 use secret_file::create_with_secret_file;
 pub(crate) use secret_file::ensure_account_with_token_file;
 
@@ -62,6 +62,9 @@ async fn run_create_command(context: &Context, args: AccountCreateArgs) -> Resul
     let kind = if args.invite { "invite" } else { "token" };
     if args.team.is_some() {
         require_feature_level(client, "--team", CACHES_FEATURE_LEVEL).await?;
+    }
+    if args.role == RoleArg::Hosts {
+        require_feature_level(client, "--role hosts", remuda_wire::HOSTS_LEVEL).await?;
     }
     let default_lifetime = (args.invite && args.role == RoleArg::Join).then_some(JOIN_INVITE_LIFETIME);
     let lifetime = args.expires.or(default_lifetime).map(prost_types::Duration::try_from).transpose();
@@ -112,6 +115,7 @@ fn role_to_proto(role: RoleArg) -> Role {
         RoleArg::Operator => Role::Operator,
         RoleArg::Admin => Role::Admin,
         RoleArg::Join => Role::Join,
+        RoleArg::Hosts => Role::Hosts,
     }
 }
 

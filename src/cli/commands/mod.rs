@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod console;
 pub(crate) mod events;
 pub(crate) mod explain;
+pub(crate) mod hosts;
 pub(crate) mod jobs;
 pub(crate) mod leases;
 pub(crate) mod login;

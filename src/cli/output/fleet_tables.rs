@@ -16,6 +16,7 @@ impl Tabular for v1::ListWaitersResponse {
         let row = |w: &v1::Waiter| {
             let fits = w.fits.as_ref().map_or(0, |fits| fits.busy + fits.cleaning + fits.available);
             let why = match &w.held_back_by {
+                None if w.hosts_starting > 0 => format!("{} before it, hosts starting: {}", w.ahead, w.hosts_starting),
                 _ if w.stuck => "waits in vain".to_owned(),
                 Some(_) => w.reason.clone(),
                 None => format!("{} before it", w.ahead),

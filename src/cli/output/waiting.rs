@@ -138,7 +138,7 @@ pub(crate) fn queue_sort_key(waiter: &Waiter) -> (String, bool, u32) {
 /// Explains why a job is waiting. If no worker matches its selector, also lists the labels that the workers do have.
 pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -> String {
     let why = explain_wait(waiter);
-    if waiter.selector.is_empty() || total_workers(&waiter.fits.unwrap_or_default()) > 0 {
+    if waiter.selector.is_empty() || waiter.hosts_starting > 0 || total_workers(&waiter.fits.unwrap_or_default()) > 0 {
         return why;
     }
     let workers = first_page_of_workers(client, &waiter.pool, "", "labels").await.map(|(workers, _)| workers);

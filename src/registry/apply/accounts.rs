@@ -29,6 +29,9 @@ impl Entry<'_> {
         team: Option<&Arc<str>>,
     ) -> Result<Outcome, Refusal> {
         self.require_feature_level(if team.is_some() { limits::CACHES_LEVEL } else { limits::ACCOUNTS_LEVEL })?;
+        if new_account.role == Role::Hosts {
+            self.require_feature_level(limits::HOSTS_LEVEL)?;
+        }
         validate_account(new_account, team)?;
         let id = &new_account.account;
         let now = self.now();
@@ -44,7 +47,11 @@ impl Entry<'_> {
         }
         self.check_agent_key(new_account)?;
         self.check_join_account(new_account)?;
+        let invited_host = self.invited_host(new_account)?;
         self.make_room_for_account(new_account.role)?;
+        if let Some(host) = invited_host {
+            self.state.change_host(&host, |host| host.agent = id.agent());
+        }
         let mut expires_at = new_account.lifetime.map(|lifetime| now + lifetime);
         if let Some(agent) = id.agent() {
             expires_at = Some(now + limits::AGENT_ACCOUNT_KEPT);
@@ -160,7 +167,7 @@ impl Entry<'_> {
 
     /// Deletes expired accounts if the table is full. This changes the state, so the caller must not refuse the command
     /// afterward.
-    fn make_room_for_account(&mut self, role: Role) -> Result<(), Refusal> {
+    pub(super) fn make_room_for_account(&mut self, role: Role) -> Result<(), Refusal> {
         let limit = limits::ACCOUNTS_MAX + if role == Role::Agent { 0 } else { limits::ACCOUNTS_RESERVED };
         if self.state.accounts.len() < limit {
             return Ok(());

@@ -183,6 +183,7 @@ impl<'a> Entry<'a> {
         if IN_SERVICE_STATES.contains(&from) && !IN_SERVICE_STATES.contains(&kind) && step != Step::Pass {
             self.release_unsatisfiable(id);
         }
+        self.wake_draining_host(&agent);
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();
         self.emit_event(EventKind::Worker(Box::new(WorkerMoved {
             worker: id.clone(),

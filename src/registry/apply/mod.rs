@@ -27,6 +27,7 @@ mod evaluate_receipt;
 mod failures;
 mod grants;
 mod handover;
+mod hosts;
 mod jobs;
 mod leases;
 mod new_cluster;
@@ -163,6 +164,8 @@ impl Entry<'_> {
             Command::ExpireWaiter { waiter } => self.expire_waiter(*waiter),
             Command::GrantOwed { pool } => self.make_pending_grants(pool),
             Command::AskToMakeWay { pool } => self.preempt_jobs(pool),
+            Command::ManageHosts { pool, action, actor } => self.manage_hosts(pool, action, actor),
+            Command::AdvanceHost { pool, host } => self.advance_host(pool, host),
             Command::EmptyPool { pool } => self.empty_pool(pool),
             Command::Trim { table } => self.trim(*table),
             Command::ReportDigest { mark, replica, digest } => self.report_digest(*mark, *replica, *digest),

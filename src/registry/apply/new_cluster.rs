@@ -10,6 +10,7 @@
 //! | deadlines | shifted to keep their remaining time |
 //! | leases | kept until the worker's agent reports whether they are still current (`registration.rs`) |
 //! | other workers | Lost, and therefore cleaned before they are offered |
+//! | managed hosts | left alone until an administrator adopts them (`hosts.rs`) |
 //! | sessions, waiters, recorded outcomes, events, digest marks | deleted |
 //!
 //! # Invariants
@@ -74,6 +75,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     // Ignore the refusal if the old cluster already had this feature level.
     drop(entry.raise_feature_level(limits::FEATURE_LEVEL));
     entry.postpone_deadlines(shift);
+    entry.suspend_fleets();
     entry.end_all_sessions();
     entry.renew_etags();
     entry.grant_in_changed_pools();

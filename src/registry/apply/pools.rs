@@ -145,6 +145,9 @@ impl Entry<'_> {
         if non_retired > 0 {
             return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: non_retired });
         }
+        if let hosts @ 1.. = self.state.host_count(id) {
+            return Err(Refusal::PoolHasHosts { pool: id.clone(), hosts });
+        }
         self.state.mark_pool_deleted(id, actor.clone());
         self.remove_pool_contents(id);
         Ok(Outcome::PoolDeleted { pool: id.clone() })

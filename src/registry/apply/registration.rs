@@ -48,7 +48,12 @@ impl Entry<'_> {
     ) -> Result<RegistrationKind, Refusal> {
         let id = &presence.worker;
         self.pool(&id.pool)?;
-        let Some(worker) = self.state.workers.get(id) else {
+        let known = self.state.workers.get(id);
+        let is_in_service = |worker: &Worker| worker.agent == open.agent && worker.state.kind() != StateKind::Retired;
+        if self.is_host_leaving(&open.agent) && !known.is_some_and(is_in_service) {
+            return Err(Refusal::WorkerRetired { worker: id.clone() });
+        }
+        let Some(worker) = known else {
             if !self.has_room_for_label_set(id, &presence.labels, None) {
                 let limit = limits::class_limit(self.state.feature_level()) as u64;
                 return Err(Refusal::TooManyClasses { pool: id.pool.clone(), limit });

@@ -299,6 +299,8 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::StopJob { .. }
         | Command::VisitJob { .. }
         | Command::AskToMakeWay { .. }
+        | Command::ManageHosts { .. }
+        | Command::AdvanceHost { .. }
         | Command::DescribeJob { .. } => false,
     }
 }
@@ -345,6 +347,7 @@ fn outcome_to_record(outcome: &Outcome) -> Option<Record> {
         | Outcome::AccountRemoved { .. }
         | Outcome::JobVisited { .. }
         | Outcome::AskedToMakeWay { .. }
+        | Outcome::HostsChanged { .. }
         | Outcome::JobDescribed { .. } => return None,
     })
 }

@@ -71,6 +71,7 @@ impl Entry<'_> {
         }
         let workers = registrations.into_values().collect();
         self.end_unreported_leases(&awaited);
+        self.host_connected(&request.agent);
         Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
     }
 
@@ -103,6 +104,7 @@ impl Entry<'_> {
         self.state.agents.edit(&agent).expect("a session has an agent").session = None;
         self.state.index.sessions.remove(&session);
         self.state.remove_agent_if_unused(&agent);
+        self.host_disconnected(&agent);
         Ok(Outcome::SessionEnded { session })
     }
 

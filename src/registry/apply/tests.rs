@@ -8,6 +8,7 @@ mod bounds;
 mod edge_cases;
 mod failures;
 mod handover;
+mod hosts;
 mod jobs;
 mod large_pools;
 mod multi_acquire;

@@ -12,6 +12,7 @@ impl EventKind {
         match self {
             Self::Worker(moved) => moved.name(),
             Self::WorkerNoted { note, .. } => note.name(),
+            Self::Host { change, .. } => change.name(),
             other => other.into(),
         }
     }
@@ -120,6 +121,7 @@ impl fmt::Display for EventKind {
                 write!(f, " {pool} cause={cause} workers={workers} of={of}")
             }
             Self::PoolOutageEnded { pool, cause } => write!(f, " {pool} cause={cause}"),
+            Self::Host { pool, host, .. } => write!(f, " {pool} {host}"),
             Self::SessionOpened { agent, session, replaced } => {
                 write!(f, " {agent} session={session}")?;
                 write_optional(f, "replaced", replaced.as_ref())

@@ -30,6 +30,8 @@ pub enum Role {
     Agent,
     /// May only create accounts for joining agents.
     Join,
+    /// May only add and remove the managed hosts of its pools. Requires [`HOSTS_LEVEL`](crate::limits::HOSTS_LEVEL).
+    Hosts,
 }
 
 /// An account that can authenticate to the cluster.
@@ -121,6 +123,7 @@ impl fmt::Display for Role {
             Self::Admin => "admin",
             Self::Agent => "agent",
             Self::Join => "join",
+            Self::Hosts => "hosts",
         })
     }
 }

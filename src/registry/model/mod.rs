@@ -5,6 +5,7 @@ pub mod agent;
 pub mod failure_policy;
 pub mod group;
 pub mod health;
+pub mod host;
 pub mod job;
 pub mod lease;
 pub mod lineage;

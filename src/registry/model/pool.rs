@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits;
 use crate::model::failure_policy::{BreakerRules, Breakers, Culprit, FailureOptions, FaultRules, MaintenanceRules};
+use crate::model::host::HostRules;
 use crate::model::plan::{CleaningPlan, StepKind, Thresholds};
 use crate::time::{LogTime, Millis, Moment};
 use crate::violation::{Violation, Violations};
@@ -84,6 +85,8 @@ pub struct PoolSpec {
     pub breaker: BreakerRules,
     /// Whether failing health probes can be suspended, and whether jobs can take workers out of service.
     pub failure_options: FailureOptions,
+    /// The settings for adding and removing hosts.
+    pub hosts: HostRules,
 }
 
 /// The lease durations of a pool.
@@ -190,6 +193,7 @@ impl Default for PoolSpec {
             faults: FaultRules::default(),
             breaker: BreakerRules::default(),
             failure_options: FailureOptions::default(),
+            hosts: HostRules::default(),
         }
     }
 }
@@ -197,6 +201,9 @@ impl Default for PoolSpec {
 impl PoolSpec {
     /// Returns the feature level that the cluster needs before this spec may enter the log.
     pub fn feature_level(&self) -> u32 {
+        if self.hosts != HostRules::default() {
+            return limits::HOSTS_LEVEL;
+        }
         if self.failure_options != FailureOptions::default() {
             return limits::AVAILABILITY_LEVEL;
         }
@@ -235,6 +242,7 @@ impl PoolSpec {
         violations.check_within("retention.hold_max_age", self.retention.hold_max_age, min, bounds::AGE_MAX);
         self.faults.validate(&mut violations);
         self.breaker.validate(&mut violations);
+        self.hosts.validate(&mut violations);
         violations.0
     }
 

@@ -77,6 +77,11 @@ codes! {
     JoinSpent,
     TooManyAccounts,
     TokenRevoked,
+    HostNotFound,
+    HostInUse,
+    TooManyHosts,
+    HostsNotAdopted,
+    PoolHasHosts,
 }
 
 impl std::fmt::Display for RefusalCode {

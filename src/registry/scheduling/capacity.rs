@@ -15,8 +15,10 @@ use crate::scheduling::sharing::usage::Usage;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
-/// The target wait time. A pool is large enough if all waiting jobs would start within this time.
+/// The default of `hosts.max_wait`. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
+/// The number of queued requests that [`State::shortages`] reads at most.
+const SHORTAGE_SAMPLE_SIZE: usize = 10_000;
 /// The number of free workers to sample from each end of a label class's free list when looking for a host's last job.
 const IDLE_HOST_SAMPLE_SIZE: usize = 64;
 
@@ -71,6 +73,20 @@ impl State {
         teams
     }
 
+    /// Returns the result of [`Outlook::short`] for the front of each of a pool's queues. Unlike a queue that is read from
+    /// storage, it is consistent with the rest of this state.
+    pub fn shortages(&self, pool: &PoolId) -> Vec<(Arc<Selector>, u64)> {
+        let Some(index) = self.index.pools.get(pool).filter(|index| index.waiting > 0) else { return Vec::new() };
+        let is_short_queue = index.waiting <= SHORTAGE_SAMPLE_SIZE as u64;
+        let per_queue = SHORTAGE_SAMPLE_SIZE / if is_short_queue { 1 } else { index.wait_queues.len() };
+        let fronts = index.wait_queues.iter().flat_map(|((_, count), queue)| {
+            queue.waiters.iter().take(per_queue).filter_map(|(_, id)| Some((self.waiters.get(id)?.clone(), *count)))
+        });
+        let mut queue: Vec<Wanting> = fronts.collect();
+        queue.sort_by_key(|(waiter, _)| (waiter.rank, waiter.id));
+        self.outlook(pool).short(&queue)
+    }
+
     /// Returns the hosts whose in-service workers are all free and match no queued request, with the longest idle
     /// first.
     pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
@@ -111,22 +127,29 @@ impl Outlook {
         }
     }
 
-    /// Estimates, for each selector, how many more workers would let all waiting jobs start within [`WAIT_ACCEPTED`].
+    /// Estimates, for each selector, how many more workers would let all waiting jobs start within `hosts.max_wait`.
     /// The most specific selector comes first. Jobs that are preemptible, held back by a limit or waiting for a named
     /// worker are not counted.
     pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
         let mut demand: BTreeMap<_, WorkerDemand> = BTreeMap::new();
+        // For each selector, the workers that overdue jobs want, and the most that any one job wants.
+        let mut urgent: BTreeMap<_, (u64, u64)> = BTreeMap::new();
         for ((party, key), line) in self.group_waiters_by_party(queue).0 {
             if let Some((_, all)) = line.last().filter(|_| !party.makes_way && key.0.is_none())
                 && self.fitting.contains_key(key)
             {
                 demand.entry(key).and_modify(|known| *known = known.plus(*all)).or_insert(*all);
+                let (overdue, largest) = urgent.entry(key).or_default();
+                for (waiter, count) in line.iter().map(|(position, _)| &queue[*position]) {
+                    *overdue += if waiter.queued_at + self.max_wait <= self.now { u64::from(*count) } else { 0 };
+                    *largest = u64::from(*count).max(*largest);
+                }
             }
         }
         let mut demand: Vec<_> = demand.into_iter().map(|(key, wanted)| (&self.fitting[key], key, wanted)).collect();
         demand.sort_by_key(|(fitting, key, _)| (fitting.classes.len(), std::cmp::Reverse(key.1.requirements.len())));
         let mut short: Vec<u64> = Vec::new();
-        for (fitting, _, own) in &demand {
+        for (fitting, key, own) in &demand {
             // Jobs with narrower selectors take some of these workers, and the workers added for them serve this
             // selector too.
             let mut wanted = *own;
@@ -138,10 +161,15 @@ impl Outlook {
             }
             // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
-            let at_once = self.preemptible_workers(fitting) + fitting.workers[StateKind::Available as usize] + added;
+            let free = fitting.workers[StateKind::Available as usize] + fitting.workers[StateKind::Cleaning as usize];
+            let at_once = self.preemptible_workers(fitting) + free + added;
             let waiting = wanted.workers.saturating_sub(at_once);
             let workers = count_in_service(&fitting.workers) + added;
-            short.push((waiting * usual).saturating_sub(workers * WAIT_ACCEPTED.0).div_ceil(usual + WAIT_ACCEPTED.0));
+            let max_wait = self.max_wait.0;
+            let estimate = (waiting * usual).saturating_sub(workers * max_wait).div_ceil(usual + max_wait);
+            // The estimate is too low if the running jobs take unusually long, or if one job needs more workers than there are.
+            let (overdue, largest) = urgent[key];
+            short.push(estimate.max(overdue.saturating_sub(at_once)).max(largest.saturating_sub(workers)));
         }
         let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);
         short.map(|((_, key, _), short)| (key.1.clone(), short)).collect()

@@ -102,7 +102,9 @@ pub struct Outlook {
     usual: BTreeMap<Team, Millis>,
     /// The recent average lease duration over all teams, used for teams without data.
     pool_average_lease: Option<Millis>,
-    now: LogTime,
+    pub(crate) now: LogTime,
+    /// How long a job may be expected to wait before the pool counts as short of workers.
+    pub(crate) max_wait: Millis,
     /// The maximum time from preempting a job until it is gone.
     preemption_notice: Millis,
 }
@@ -157,6 +159,7 @@ impl State {
             usual: measured.iter().map(|(team, (usual, _))| (Team::clone(team), *usual)).collect(),
             pool_average_lease: (leases >= MIN_LEASES_FOR_ESTIMATE).then(|| Millis(time / leases)),
             now: self.log_time(),
+            max_wait: row.spec.hosts.max_wait,
             preemption_notice: row.spec.lease.ttl,
         }
     }

@@ -47,6 +47,7 @@ impl State {
         self.check_agents()?;
         self.check_accounts()?;
         self.check_pools()?;
+        self.check_hosts()?;
         self.check_sharing()?;
         self.check_selector_cache()?;
         self.check_returns()?;

@@ -20,6 +20,7 @@ use crate::scheduling::queue::count_in_service;
 use crate::scheduling::selector::Labels;
 use crate::scheduling::sharing::index::FairShareIndex;
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
+use crate::store::hosts::HostIndex;
 use crate::time::LogTime;
 
 /// A deadline that does not belong to a worker.
@@ -54,6 +55,7 @@ pub(crate) struct Index {
     pub(crate) job_key_ends: BTreeSet<(LogTime, JobKeyId)>,
     /// The suspended probes of all pools.
     pub(crate) suspended: BTreeSet<(PoolId, Arc<str>)>,
+    pub(crate) hosts: HostIndex,
 }
 
 /// The indexes of one pool.

@@ -128,6 +128,10 @@ impl StateLoader {
             load_table_row(&mut state.pool_checks, parts.text().map(PoolId), row)
         } else if is(Tag::JobResults) {
             load_table_row(&mut state.job_results, parts.text().map(PoolId), row)
+        } else if is(Tag::Host) {
+            load_table_row(&mut state.hosts, parts.text().map(PoolId).zip(parts.text()), row)
+        } else if is(Tag::Fleet) {
+            load_table_row(&mut state.fleets, parts.text().map(PoolId), row)
         } else {
             return None;
         })
@@ -243,6 +247,7 @@ impl State {
             }
             index.add_job_key(id, row);
         }
+        self.hosts.iter().for_each(|(id, host)| index.hosts.add(id, host));
         index.client_ends = self.clients.iter().map(|(id, row)| (row.lives_until, id.clone())).collect();
         index.account_ends =
             self.accounts.iter().filter_map(|(id, account)| Some((account.expires_at?, id.clone()))).collect();

@@ -7,6 +7,7 @@ pub(crate) mod codec;
 pub(crate) mod deadlines;
 pub mod digest;
 pub(crate) mod history;
+pub(crate) mod hosts;
 pub(crate) mod index;
 pub(crate) mod job_index;
 pub(crate) mod load;

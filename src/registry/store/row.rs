@@ -94,6 +94,10 @@ pub enum Table {
     FormerHolder = 27,
     /// The annotations that a leased lease-only worker gets when its lease ends.
     NextAnnotations = 28,
+    /// Managed hosts, by pool and name.
+    Host = 29,
+    /// The record that a pool's managed hosts share.
+    Fleet = 30,
     /// The events of each log entry, by revision. This table is kept only on disk.
     Event = 32,
     /// The history of worker returns, by worker and return ID. This table is kept only on disk.

@@ -22,6 +22,7 @@ use crate::model::account::Account;
 use crate::model::agent::Agent;
 use crate::model::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
 use crate::model::group::{ClusterState, Mark};
+use crate::model::host::{Fleet, Host, HostId};
 use crate::model::job::Visit;
 use crate::model::lease::FormerHolder;
 use crate::model::lineage::Lineage;
@@ -50,7 +51,8 @@ macro_rules! each_table {
     ($state:ident, $method:ident $arguments:tt) => {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
-            visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders next_annotations)
+            visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders next_annotations
+            hosts fleets)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -101,6 +103,8 @@ pub struct State {
     pub(crate) failed_checks: Table<WorkerId, FailedCheck>,
     pub(crate) pool_checks: Table<PoolId, PoolChecks>,
     pub(crate) job_results: Table<PoolId, JobResults>,
+    pub(crate) hosts: Table<HostId, Host>,
+    pub(crate) fleets: Table<PoolId, Fleet>,
     /// The pools with fair sharing in which the current command may have made a queued request eligible. Empty between
     /// commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
@@ -173,6 +177,8 @@ impl Default for State {
             failed_checks: Table::new(Tag::FailedCheck),
             pool_checks: Table::new(Tag::PoolChecks),
             job_results: Table::new(Tag::JobResults),
+            hosts: Table::new(Tag::Host),
+            fleets: Table::new(Tag::Fleet),
             pools_to_serve: BTreeSet::new(),
             cold: HistoryRows::default(),
             index: Index::default(),
@@ -557,6 +563,7 @@ impl State {
         self.statistics.remove(id);
         self.pool_checks.remove(id);
         self.job_results.remove(id);
+        self.fleets.remove(id);
         self.index.shares.remove(id);
         self.forget_usage(id);
         self.selector_cache.remove(id);

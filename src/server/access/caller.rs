@@ -340,6 +340,7 @@ impl Caller {
             | Command::UpdatePool { pool, actor, .. }
             | Command::DeletePool { pool, actor, .. }
             | Command::UnfenceJobKey { pool, actor, .. }
+            | Command::ManageHosts { pool, actor, .. }
             | Command::ResumeProbe { pool, actor, .. } => {
                 self.record_resource(About::Pool(pool));
                 *actor = self.signed(actor);

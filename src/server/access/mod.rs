@@ -233,7 +233,7 @@ impl Access {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         let notable = |caller: &Caller| {
             caller.rule == Rule::Team
-                || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join)
+                || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join | Role::Hosts)
         };
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {
             let actor = caller.map_or_else(|| "nobody".to_owned(), Caller::name);

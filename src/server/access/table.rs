@@ -25,12 +25,14 @@ pub(super) enum Rule {
     Agent,
     /// An account with the join role, whose token new agents use to enroll in the cluster.
     Join,
+    /// An account with the hosts role, or with this role or a higher one.
+    HostsOr(Role),
 }
 
 impl Rule {
     /// Returns `true` if `role` satisfies this rule, ignoring the conditions that depend on the request.
     pub(super) fn allows(self, role: Role) -> bool {
-        // User roles are ordered by privilege, and the agent roles sort after `Admin`.
+        // User roles are ordered by privilege, and the roles of programs sort after `Admin`.
         let includes = |needed| role <= Role::Admin && role >= needed;
         match self {
             Self::Anybody | Self::Holder => true,
@@ -41,6 +43,7 @@ impl Rule {
             // An admin could create any agent's account anyway.
             Self::Agent => role == Role::Agent || role == Role::Admin,
             Self::Join => role == Role::Join,
+            Self::HostsOr(needed) => role == Role::Hosts || includes(needed),
         }
     }
 
@@ -53,6 +56,8 @@ impl Rule {
             Self::OperatorOrAgent => Role::Operator,
             Self::Agent => Role::Agent,
             Self::Join => Role::Join,
+            Self::HostsOr(Role::Admin) => Role::Hosts,
+            Self::HostsOr(needed) => needed,
         }
     }
 }
@@ -123,6 +128,10 @@ pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
         | "AgentService/StreamReports"
         | "AgentService/WatchAssignments"
         | "JobService/CheckVisit" => Rule::Agent,
+        "HostService/ListHosts" => Rule::HostsOr(Viewer),
+        "HostService/DrainHost" => Rule::HostsOr(Operator),
+        "HostService/AddHost" | "HostService/RemoveHost" | "HostService/ReportProvider" => Rule::HostsOr(Admin),
+        "HostService/AdoptHosts" => Rule::Role(Admin),
         "AccessService/EnrolAgent" => Rule::Join,
         _ => return None,
     })

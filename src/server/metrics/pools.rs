@@ -19,6 +19,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use remuda_registry::event::{ReturnEnded, ReturnResult, WaiterEnd, WorkerMoved};
+use remuda_registry::host::HostState;
 use remuda_registry::plan::ReceiptView;
 use remuda_registry::worker::{Cause, StateKind, Step, Verdict};
 use remuda_registry::{Event, EventKind, Millis, PoolId, State};
@@ -104,6 +105,9 @@ pub(super) struct PoolMetrics {
     maintenance: Family<PoolReasonLabels, Counter>,
     suspended: Family<PoolLabel, Gauge>,
     outage: Family<PoolLabel, Gauge>,
+    shortage: Family<PoolLabel, Gauge>,
+    hosts: Family<PoolStateLabels, Gauge>,
+    hosts_failing: Family<PoolLabel, Gauge>,
     team_workers: Family<PoolTeamLabels, Gauge>,
     team_seconds: Family<PoolTeamLabels, Counter>,
     made_way: Family<PoolLabel, Counter>,
@@ -143,6 +147,9 @@ impl Default for PoolMetrics {
             maintenance: Family::default(),
             suspended: Family::default(),
             outage: Family::default(),
+            shortage: Family::default(),
+            hosts: Family::default(),
+            hosts_failing: Family::default(),
             team_workers: Family::default(),
             team_seconds: Family::default(),
             made_way: Family::default(),
@@ -207,6 +214,14 @@ impl PoolMetrics {
         let outage =
             cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
         registry.register("pool_outage", outage, self.outage.clone());
+        let shortage = cluster_wide_help(
+            "Additional workers that would let the pool's first 10,000 waiting jobs start within `hosts.max_wait`",
+        );
+        registry.register("workers_missing", shortage, self.shortage.clone());
+        let hosts = cluster_wide_help("Managed hosts in each state, in pools that have any or set `hosts.max`");
+        registry.register("hosts", hosts, self.hosts.clone());
+        let failing = cluster_wide_help("1 while `remuda needs` lists a problem with the pool's managed hosts");
+        registry.register("hosts_failing", failing, self.hosts_failing.clone());
         let team_workers_help = cluster_wide_help(
             "Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time",
         );
@@ -252,6 +267,9 @@ impl PoolMetrics {
         self.maintenance.get_or_create_owned(&PoolReasonLabels::default());
         self.suspended.get_or_create_owned(&PoolLabel::default());
         self.outage.get_or_create_owned(&PoolLabel::default());
+        self.shortage.get_or_create_owned(&PoolLabel::default());
+        self.hosts.get_or_create_owned(&PoolStateLabels::default());
+        self.hosts_failing.get_or_create_owned(&PoolLabel::default());
         self.team_workers.get_or_create_owned(&PoolTeamLabels::default());
         self.team_seconds.get_or_create_owned(&PoolTeamLabels::default());
         self.made_way.get_or_create_owned(&PoolLabel::default());
@@ -366,6 +384,9 @@ impl PoolMetrics {
         self.leases_reused.clear();
         self.suspended.clear();
         self.outage.clear();
+        self.shortage.clear();
+        self.hosts.clear();
+        self.hosts_failing.clear();
         self.team_workers.clear();
         self.team_seconds.clear();
         self.made_way.clear();
@@ -391,8 +412,23 @@ impl PoolMetrics {
                     family.get_or_create_owned(&pool_name).inner().store(count, Ordering::Relaxed);
                 }
                 self.refresh_team_gauges(state, pool, &pool_name);
+                self.refresh_host_gauges(state, pool, &pool_name);
             }
         });
+    }
+
+    fn refresh_host_gauges(&self, state: &State, pool: &remuda_registry::pool::Pool, name: &PoolLabel) {
+        let missing = state.shortages(&pool.id).iter().map(|(_, workers)| workers).sum();
+        self.shortage.get_or_create_owned(name).set(saturating_i64(missing));
+        if pool.spec.hosts.max == 0 && state.hosts_of(&pool.id).next().is_none() {
+            return;
+        }
+        for host_state in HostState::ALL {
+            let count = state.hosts_of(&pool.id).filter(|(_, host)| host.state == host_state).count();
+            let labels = PoolStateLabels { pool: name.pool.clone(), state: word(host_state.into()) };
+            self.hosts.get_or_create_owned(&labels).set(saturating_i64(count as u64));
+        }
+        self.hosts_failing.get_or_create_owned(name).set((!state.host_problems(&pool.id).is_empty()).into());
     }
 
     fn refresh_team_gauges(&self, state: &State, pool: &remuda_registry::pool::Pool, name: &PoolLabel) {

@@ -10,6 +10,7 @@ mod call;
 pub mod cluster;
 pub mod event;
 mod history;
+pub(crate) mod host;
 pub mod job;
 pub mod job_keys;
 pub(crate) mod leader_calls;

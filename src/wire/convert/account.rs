@@ -24,7 +24,7 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
         "must not be an agent's account name; an agent creates its account when it joins",
     );
     let role = role_from_proto(request.role());
-    found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN or JOIN");
+    found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN, JOIN or HOSTS");
     found.require(!request.pools.is_empty(), "pools", "must not be empty; use `*` for all pools");
     let most = ACCOUNT_POOLS_MAX;
     found.require(request.pools.len() <= most, "pools", format!("must have at most {most} entries"));
@@ -82,11 +82,11 @@ pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violation
 }
 
 /// The validation message for an invalid token hash.
-const INVALID_HASH_MESSAGE: &str = "must have 32 bytes, not all of them zero";
+pub(super) const INVALID_HASH_MESSAGE: &str = "must have 32 bytes, not all of them zero";
 
 /// Parses a 32-byte token hash. Returns `None` if the length is wrong or if all bytes are zero, which is how a removed
 /// account is marked.
-fn parse_token_hash(bytes: &[u8]) -> Option<[u8; 32]> {
+pub(super) fn parse_token_hash(bytes: &[u8]) -> Option<[u8; 32]> {
     let hash: [u8; 32] = bytes.try_into().ok()?;
     (hash != [0; 32]).then_some(hash)
 }
@@ -100,6 +100,7 @@ fn role_from_proto(role: v1::Role) -> Option<Role> {
         v1::Role::Operator => Some(Role::Operator),
         v1::Role::Admin => Some(Role::Admin),
         v1::Role::Join => Some(Role::Join),
+        v1::Role::Hosts => Some(Role::Hosts),
         v1::Role::Agent | v1::Role::Unspecified => None,
     }
 }
@@ -112,6 +113,7 @@ fn role_to_proto(role: Role) -> v1::Role {
         Role::Admin => v1::Role::Admin,
         Role::Agent => v1::Role::Agent,
         Role::Join => v1::Role::Join,
+        Role::Hosts => v1::Role::Hosts,
     }
 }
 

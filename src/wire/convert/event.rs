@@ -19,6 +19,7 @@ pub fn pool_of(fact: &EventKind) -> Option<&PoolId> {
         | EventKind::ProbeResumed { pool, .. }
         | EventKind::StepSuspect { pool, .. } => Some(pool),
         EventKind::PoolOutageBegan { pool, .. } | EventKind::PoolOutageEnded { pool, .. } => Some(pool),
+        EventKind::Host { pool, .. } => Some(pool),
         EventKind::WaiterQueued { pool, .. } | EventKind::WaiterEnded { pool, .. } => Some(pool),
         EventKind::Worker(_) | EventKind::WorkerNoted { .. } | EventKind::ReturnEnded(_) => {
             fact.worker().map(|worker| &worker.pool)
@@ -91,6 +92,12 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
             made.detail = if subject.is_empty() { failing } else { format!("{subject}: {failing}") };
         }
         EventKind::PoolOutageEnded { cause, .. } => (made.cause, made.detail) = reason_out(cause),
+        EventKind::Host { host, actor, because, .. } => {
+            made.host = host.to_string();
+            made.actor = actor.to_string();
+            let parts: Vec<&str> = [&**host, because].into_iter().filter(|part| !part.is_empty()).collect();
+            made.detail = parts.join(": ");
+        }
         EventKind::SessionOpened { agent, session, replaced } => {
             let replaced = replaced.map(|old| format!(", replaces {old}")).unwrap_or_default();
             made.detail = format!("agent {agent}, session {session}{replaced}");

@@ -10,6 +10,7 @@ use remuda_registry::{Command, Outcome, PoolId, Refusal, RequestMark, Revision, 
 
 use super::account::new_account_to_proto;
 use super::event::verdict_out;
+use super::host::host_action_to_proto;
 use super::lease::{met_out, outcome_out};
 use super::request::id_out;
 use super::{duration, map_of, plan, pool, word};
@@ -133,6 +134,12 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         }
         Command::GrantOwed { pool } | Command::EmptyPool { pool } | Command::AskToMakeWay { pool } => {
             log_command_for_pool(pool, None)
+        }
+        Command::ManageHosts { pool, action, actor } => {
+            v1::LogCommand { pool: name::pool_name(pool), actor: actor.to_string(), ..host_action_to_proto(action) }
+        }
+        Command::AdvanceHost { pool, host } => {
+            v1::LogCommand { host: host.to_string(), ..log_command_for_pool(pool, None) }
         }
         Command::Trim { table } => v1::LogCommand { verb: word(&format!("{table:?}")), ..none() },
         Command::ReportDigest { mark, replica, digest } => {
@@ -392,6 +399,7 @@ fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
             v1::LogResult { parts: grants.iter().map(grant_to_proto).collect(), ..empty_log_result("GRANTED_ALL") }
         }
         Outcome::AccountMade { .. } => empty_log_result("ACCOUNT_MADE"),
+        Outcome::HostsChanged { etag, .. } => v1::LogResult { token: *etag, ..empty_log_result("HOSTS_CHANGED") },
         Outcome::AccountRemoved { .. } => empty_log_result("ACCOUNT_REMOVED"),
         Outcome::JobVisited { worker, epoch } => log_result_for_worker("JOB_VISITED", worker, *epoch),
         Outcome::JobDescribed { worker, epoch } => log_result_for_worker("JOB_DESCRIBED", worker, *epoch),

@@ -16,6 +16,8 @@ pub mod failure_policy;
 pub mod folders;
 mod health;
 pub mod history;
+#[doc(hidden)]
+pub mod host;
 pub mod job;
 pub mod lease;
 pub mod log;

@@ -27,6 +27,7 @@ pub fn need_out(state: &State, need: &Need) -> v1::Need {
             let (reason, subject) = reason_out(reason);
             if subject.is_empty() { reason } else { format!("{reason} {subject}") }
         }
+        Detail::Text(text) => text.to_string(),
         Detail::Ordered(audit) => state_reasons::with(&audit.actor, &audit.reason),
     };
     v1::Need {

@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use remuda_registry::failure_policy::{BreakerRules, MaintenanceRules};
+use remuda_registry::host::HostRules;
 use remuda_registry::pool::{Policy, Pool, PoolSpec};
 use remuda_registry::selector::Selector;
 use remuda_registry::{Command, Millis, PoolId};
 use serde::Serialize;
 
 use super::{
-    Violations, default_plan, duration, failure_policy, folders, health, limits, plan, root, sharing, step_parameters,
+    Violations, default_plan, duration, failure_policy, folders, health, host, limits, plan, root, sharing,
+    step_parameters,
 };
 use crate::{mask, name, v1};
 
@@ -186,6 +188,7 @@ fn pool_spec_from_proto(violations: &mut Violations, field: &str, spec: &v1::Poo
         set_duration(&mut part, "retention.retired", kept.retired.as_ref(), &mut made.retention.retired);
         set_duration(&mut part, "retention.hold_max_age", kept.hold_max_age.as_ref(), &mut made.retention.hold_max_age);
     }
+    made.hosts = host::host_rules_from_proto(&mut part, &spec.hosts.unwrap_or_default());
     made.faults = failure_policy::fault_rules_from_proto(&mut part, spec.faults.as_ref());
     made.failure_options = failure_policy::failure_options_from_proto(spec);
     if let Some(breaker) = &spec.breaker {
@@ -219,7 +222,12 @@ fn proto_field_path(field: &str) -> &str {
     }
 }
 
-fn set_duration(violations: &mut Violations, field: &str, given: Option<&prost_types::Duration>, target: &mut Millis) {
+pub(super) fn set_duration(
+    violations: &mut Violations,
+    field: &str,
+    given: Option<&prost_types::Duration>,
+    target: &mut Millis,
+) {
     if let Some(millis) = violations.duration(field, given) {
         *target = millis;
     }
@@ -326,6 +334,8 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
         share_by: spec.placement.sharing.share_by.as_deref().unwrap_or_default().to_owned(),
         make_way: spec.placement.sharing.make_way.as_ref().map(Selector::typed).unwrap_or_default(),
         limits: spec.placement.sharing.limits.iter().map(sharing::limit_to_proto).collect(),
+        // Leaving out the defaults keeps a pool's settings acceptable to earlier releases.
+        hosts: (spec.hosts != HostRules::default()).then(|| host::host_rules_to_proto(&spec.hosts)),
         maintenance: Some(v1::MaintenanceSettings {
             retry_after: Some(duration(spec.maintenance.retry_after)),
             retry_after_max: Some(duration(spec.maintenance.retry_after_max)),

@@ -19,6 +19,7 @@ pub fn waiter_out(
 ) -> v1::Waiter {
     let team = standing.team.as_ref().map(|team| &team.own);
     let named = waiter.key.0.as_ref().map(|name| WorkerId { pool: waiter.pool.clone(), name: name.clone() });
+    let hosts_starting = if named.is_none() { state.starting_hosts(&waiter.pool, &waiter.key.1) } else { 0 };
     v1::Waiter {
         pool: name::pool_name(&waiter.pool),
         waiter: waiter.id.0,
@@ -46,5 +47,6 @@ pub fn waiter_out(
             .map(|it| v1::Limit { jobs: it.jobs().typed(), ..limit_to_proto(&it.limit) }),
         makes_way: standing.makes_way,
         reason: explain_wait(standing),
+        hosts_starting: saturating_u32(hosts_starting as u64),
     }
 }

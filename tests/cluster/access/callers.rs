@@ -19,7 +19,7 @@ use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_clust
 use crate::invalid_input::{call, calls, embedded_error, encode};
 
 /// The number of caller columns in `calls.txt`.
-const CALLERS: usize = 9;
+const CALLERS: usize = 10;
 /// The ID of the agent that the requests in the table refer to.
 const AGENT: &str = "who-agent-1";
 const PACKAGE: &str = "remuda.v1.";
@@ -75,6 +75,7 @@ async fn callers(client: &Client) -> Result<Vec<Option<AccessToken>>> {
         callers.push(Some(token));
     }
     callers.push(Some(join));
+    callers.push(Some(account(client, "hosts", v1::Role::Hosts, &everywhere).await?));
     Ok(callers)
 }
 

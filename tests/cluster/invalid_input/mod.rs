@@ -21,6 +21,7 @@ mod call;
 mod cluster;
 mod events;
 mod executions;
+mod hosts;
 mod jobs;
 mod leases;
 mod message;
@@ -97,6 +98,7 @@ async fn cases_for_service(part: usize, world: &Fixture) -> Result<Option<Vec<Me
         8 => streams::methods(world),
         9 => access::methods(world).await?,
         10 => jobs::methods(world).await?,
+        11 => hosts::methods(),
         _ => return Ok(None),
     }))
 }

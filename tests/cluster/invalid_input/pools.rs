@@ -154,6 +154,7 @@ impl Method {
             .retention(at)
             .faults(at)
             .breaker(at)
+            .hosts(at)
             .root(at)
             .sharing(at)
     }
@@ -245,6 +246,18 @@ impl Method {
             .any(&path("suspend_probes"), "a flag")
             .invalid_duration(&path("window"))
             .bad(&path("window"), ["9.999s".into(), "86401s".into()])
+    }
+
+    fn hosts(mut self, at: &str) -> Self {
+        let path = |field: &str| format!("{at}.hosts.{field}");
+        for field in ["idle_timeout", "boot_timeout", "max_wait"] {
+            self = self.invalid_duration(&path(field));
+        }
+        self.bad(&path("max"), [10_001.into()])
+            .bad(&path("min_idle"), [1_000_001.into()])
+            .bad(&path("idle_timeout"), ["0.9s".into(), "2592001s".into()])
+            .bad(&path("boot_timeout"), ["0s".into(), "86401s".into()])
+            .bad(&path("max_wait"), ["86401s".into()])
     }
 
     fn retention(mut self, at: &str) -> Self {

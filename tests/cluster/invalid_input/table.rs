@@ -28,7 +28,9 @@ mod limits {
 
 /// The documented gRPC code for each error reason. This list deliberately duplicates the server's, as an independent
 /// check.
-const DOCUMENTED_CODES: [(&str, Code); 48] = [
+const DOCUMENTED_CODES: [(&str, Code); 50] = [
+    ("HOST_NOT_FOUND", Code::NotFound),
+    ("ACCOUNTS_NEEDED", Code::FailedPrecondition),
     ("NOT_RELAYED", Code::FailedPrecondition),
     ("JOB_NOT_FOUND", Code::NotFound),
     ("OUTPUT_NOT_KEPT", Code::NotFound),

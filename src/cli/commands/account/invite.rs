@@ -24,7 +24,7 @@ const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// The parts of an invite that are the same for every account.
-pub(super) struct InviteTemplate {
+pub(crate) struct InviteTemplate {
     endpoints: Vec<String>,
     ca: String,
 }
@@ -52,11 +52,15 @@ impl InviteTemplate {
             let replicas = replicas.into_iter().map(|replica| replica.client_endpoint).collect();
             endpoints = choose_endpoints(&own, replicas);
         }
+        Ok((client, Self::new(endpoints, &ca)?))
+    }
+
+    /// Creates a template. Fails if its invites would be unusable.
+    pub(crate) fn new(mut endpoints: Vec<String>, ca: &str) -> Result<Self, Failure> {
         endpoints.retain(|endpoint| !endpoint.is_empty());
-        let ca = only_certificates(&ca);
-        // Reject an unusable invite before its account is created.
+        let ca = only_certificates(ca);
         Client::builder(&endpoints).ca(&ca).build()?;
-        Ok((client, Self { endpoints, ca }))
+        Ok(Self { endpoints, ca })
     }
 
     /// Returns `true` if an existing invite is for this template's cluster. Its endpoints may be outdated.
@@ -65,7 +69,7 @@ impl InviteTemplate {
     }
 
     /// Returns the invite for the account that `token` belongs to.
-    pub(super) fn encode(&self, token: &AccessToken) -> String {
+    pub(crate) fn encode(&self, token: &AccessToken) -> String {
         Credentials::Invite(Login::new(self.endpoints.clone(), self.ca.clone(), token.clone())).encode()
     }
 }

@@ -1,5 +1,6 @@
 //! Plans the files that make this machine a worker host, from an invite.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -57,12 +58,17 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     }
 
     let mut notes = Vec::new();
-    let has_options =
-        args.workers.is_some() || args.pool.is_some() || args.listen.is_some() || args.advertise.is_some();
+    let labels = remuda_daemon::labels::parse_labels("--label", &args.label).map_err(Failure::usage)?;
+    let labels: BTreeMap<String, String> = labels.into_iter().collect();
+    let has_options = !labels.is_empty()
+        || args.workers.is_some()
+        || args.pool.is_some()
+        || args.listen.is_some()
+        || args.advertise.is_some();
     let generate = |previous: Option<&AgentConfig>| {
         let known_pool = settings.current().and_then(|config| config.workers.first()).map(|worker| &worker.pool);
         let pool = choose_pool(args.pool.as_deref(), known_pool.map(String::as_str), account.as_ref())?;
-        Ok(generate_settings(layout, invite, args, &pool, previous))
+        Ok(generate_settings(layout, invite, args, &pool, &labels, previous))
     };
     let (config, settings_file) = settings.plan(has_options, generate, &mut notes)?;
     if settings_file.is_some() {
@@ -193,6 +199,7 @@ fn generate_settings(
     invite: &Login,
     args: &JoinArgs,
     pool: &str,
+    labels: &BTreeMap<String, String>,
     previous: Option<&AgentConfig>,
 ) -> String {
     let listen = args.listen.map(|listen| listen.or_port(DEFAULT_PORT)).or(previous.map(|previous| previous.listen));
@@ -205,6 +212,10 @@ fn generate_settings(
     });
     let previous_count = previous.and_then(|previous| previous.workers.first()?.count);
     let count = args.workers.or(previous_count).unwrap_or(1);
+    let previous_labels = previous.and_then(|previous| Some(&previous.workers.first()?.labels));
+    let labels = previous_labels.filter(|_| labels.is_empty()).unwrap_or(labels);
+    let labels =
+        if labels.is_empty() { String::new() } else { format!("labels = {}\n", toml::Value::from(labels.clone())) };
     let endpoints = toml::Value::from(invite.endpoints().to_vec());
     let ca = toml_path(&layout.ca_path());
     let join_file = toml_path(&token_path(layout));
@@ -220,7 +231,7 @@ listen = "{listen}"
 [[workers]]
 pool = {pool}
 count = {count}
-"#
+{labels}"#
     )
 }
 

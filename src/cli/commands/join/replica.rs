@@ -29,10 +29,10 @@ const SETTINGS_TEMPLATE: &str = include_str!("../../../../packaging/etc/server.t
 const SERVICE_USER: &str = "remuda";
 
 pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> Result<Plan, Failure> {
-    if args.workers.is_some() || args.pool.is_some() || args.advertise.is_some() {
+    if args.workers.is_some() || args.pool.is_some() || args.advertise.is_some() || !args.label.is_empty() {
         return Err(Failure::usage(
-            "--workers, --pool and --advertise need a host invite, but this is a replica's bundle. To run jobs here too, join a \
-             second time with an invite",
+            "--workers, --pool, --label and --advertise need a host invite, but this is a replica's bundle. To run jobs here too, \
+             join a second time with an invite",
         ));
     }
     check_certificate(bundle)?;

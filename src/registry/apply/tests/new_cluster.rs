@@ -20,7 +20,7 @@ fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
 
 impl Group {
     /// Restores the state into a new cluster, [`BACKUP_AGE`] after its last entry.
-    fn restore(&mut self) {
+    pub(super) fn restore(&mut self) {
         let new = new_cluster(&self.state, self.now + BACKUP_AGE.0);
         renew(&mut self.state, &new).expect("the clock goes forward");
         assert_eq!(self.state.check(), Ok(()));

@@ -15,6 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Placement, Policy, PoolSpec};
 use crate::model::failure_policy::FailureOptions;
+use crate::model::host::HostRules;
 use crate::scheduling::selector::Selector;
 use crate::scheduling::sharing::{Limit, Sharing};
 
@@ -36,10 +37,11 @@ pub(super) enum Setting {
     Limit(Limit),
     NeverSuspendProbes,
     AdvisoryDeclarations,
+    Hosts(HostRules),
 }
 
 impl StoredPlacement {
-    fn pack(placement: Placement, options: FailureOptions) -> Self {
+    fn pack(placement: Placement, options: FailureOptions, hosts: HostRules) -> Self {
         let Placement { policy, cache_bytes, sharing: Sharing { share_by, make_way, limits } } = placement;
         let mut settings = Vec::new();
         settings.extend(cache_bytes.map(Setting::CacheBytes));
@@ -48,6 +50,7 @@ impl StoredPlacement {
         settings.extend(limits.into_iter().map(Setting::Limit));
         settings.extend(options.never_suspend_probes.then_some(Setting::NeverSuspendProbes));
         settings.extend(options.advisory_declarations.then_some(Setting::AdvisoryDeclarations));
+        settings.extend((hosts != HostRules::default()).then_some(Setting::Hosts(hosts)));
         match (policy, settings.is_empty()) {
             (Policy::LeastRecentlyUsed, true) => Self::LeastRecentlyUsed,
             (Policy::MostRecentlyUsed, true) => Self::MostRecentlyUsed,
@@ -57,7 +60,7 @@ impl StoredPlacement {
     }
 
     /// Reverses [`Self::pack`]. Fails for a value that `pack` would have encoded differently.
-    fn unpack(&self) -> Result<(Placement, FailureOptions), &'static str> {
+    fn unpack(&self) -> Result<(Placement, FailureOptions, HostRules), &'static str> {
         let (policy, settings) = match self {
             Self::LeastRecentlyUsed => (Policy::LeastRecentlyUsed, &[][..]),
             Self::MostRecentlyUsed => (Policy::MostRecentlyUsed, &[][..]),
@@ -66,6 +69,7 @@ impl StoredPlacement {
         };
         let mut placement = Placement { policy, ..Placement::default() };
         let mut options = FailureOptions::default();
+        let mut hosts = HostRules::default();
         for setting in settings {
             match setting {
                 Setting::CacheBytes(bytes) => placement.cache_bytes = Some(*bytes),
@@ -74,18 +78,19 @@ impl StoredPlacement {
                 Setting::Limit(limit) => placement.sharing.limits.push(limit.clone()),
                 Setting::NeverSuspendProbes => options.never_suspend_probes = true,
                 Setting::AdvisoryDeclarations => options.advisory_declarations = true,
+                Setting::Hosts(rules) => hosts = *rules,
             }
         }
-        if Self::pack(placement.clone(), options) != *self {
+        if Self::pack(placement.clone(), options, hosts) != *self {
             return Err("the pool's settings are not in their canonical encoding");
         }
-        Ok((placement, options))
+        Ok((placement, options, hosts))
     }
 }
 
 impl From<Placement> for StoredPlacement {
     fn from(placement: Placement) -> Self {
-        Self::pack(placement, FailureOptions::default())
+        Self::pack(placement, FailureOptions::default(), HostRules::default())
     }
 }
 
@@ -93,7 +98,7 @@ impl TryFrom<StoredPlacement> for Placement {
     type Error = &'static str;
 
     fn try_from(stored: StoredPlacement) -> Result<Self, Self::Error> {
-        stored.unpack().map(|(placement, _)| placement)
+        stored.unpack().map(|(placement, ..)| placement)
     }
 }
 
@@ -101,7 +106,7 @@ impl Serialize for PoolSpec {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let fields = (
             &self.description,
-            StoredPlacement::pack(self.placement.clone(), self.failure_options),
+            StoredPlacement::pack(self.placement.clone(), self.failure_options, self.hosts),
             self.priority_max,
             &self.lease,
             &self.cleaning,
@@ -137,7 +142,7 @@ impl<'de> Deserialize<'de> for PoolSpec {
             faults,
             breaker,
         ) = Deserialize::deserialize(deserializer)?;
-        let (placement, failure_options) = StoredPlacement::unpack(&stored).map_err(D::Error::custom)?;
+        let (placement, failure_options, hosts) = StoredPlacement::unpack(&stored).map_err(D::Error::custom)?;
         Ok(Self {
             description,
             placement,
@@ -154,6 +159,7 @@ impl<'de> Deserialize<'de> for PoolSpec {
             faults,
             breaker,
             failure_options,
+            hosts,
         })
     }
 }

@@ -328,6 +328,8 @@ fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
         | Command::ExpireWaiter { .. }
         | Command::GrantOwed { .. }
         | Command::AskToMakeWay { .. }
+        | Command::ManageHosts { .. }
+        | Command::AdvanceHost { .. }
         | Command::EmptyPool { .. }
         | Command::Trim { .. }
         | Command::ReportDigest { .. }

@@ -1,6 +1,7 @@
 //! A random command generator that mostly produces valid commands, and occasionally stale or invalid ones.
 
 mod commands;
+mod hosts;
 mod new_cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,6 +147,9 @@ impl Chaos {
         self.entry(requests);
         if self.bench.state.feature_level() >= limits::SHARING_LEVEL && self.bench.revision % 64 == 7 {
             self.force_preemption();
+        }
+        if self.bench.state.feature_level() >= limits::HOSTS_LEVEL && self.bench.revision % 24 == 3 {
+            self.step_hosts();
         }
     }
 

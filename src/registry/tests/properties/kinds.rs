@@ -64,6 +64,9 @@ kinds! {
     VisitJob >= 50,
     DescribeJob >= 50,
     AskToMakeWay >= 10,
+    // These require feature level 5.
+    ManageHosts >= 100,
+    AdvanceHost >= 10,
 }
 
 kinds! {

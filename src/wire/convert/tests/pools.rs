@@ -200,6 +200,13 @@ fn round_trip_preserves_every_setting() {
             window: seconds(83),
             suspend_probes: Some(false),
         }),
+        hosts: Some(v1::HostSettings {
+            max: 91,
+            min_idle: 92,
+            idle_timeout: seconds(93),
+            boot_timeout: seconds(94),
+            max_wait: seconds(95),
+        }),
     };
     let mut shown = pool::spec_out(&create(given.clone()).unwrap());
     // The steps are derived from the other cleaning settings, and thresholds are tested separately.

@@ -286,6 +286,10 @@ impl Chaos {
             spec.failure_options.never_suspend_probes = self.seq.is_multiple_of(4);
             spec.failure_options.advisory_declarations = self.seq.is_multiple_of(5);
         }
+        if self.bench.state.feature_level() >= limits::HOSTS_LEVEL {
+            spec.hosts.max = 2;
+            spec.hosts.boot_timeout = Millis::secs(40);
+        }
         if self.seq.is_multiple_of(9) {
             let parameters = [("from".to_owned(), format!("/{}", self.seq % 2))].into();
             let name = "root".into();

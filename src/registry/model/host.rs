@@ -1,0 +1,240 @@
+//! Managed hosts: the machines that `remuda hosts serve` creates and deletes for a pool.
+//!
+//! ```text
+//!   add ──> Starting ──a worker registers──> Running ──drain──> Draining ──all workers Retired──> Deleting ──> remove
+//!              └──────────────────────── drain, or the boot deadline ────────────────────────────────┘
+//! ```
+//!
+//! The registry records each host's life, and a controller outside the cluster calls the provider.
+//!
+//! # Invariants
+//!
+//! * A name is never used twice, not even after a restore.
+//! * A host never returns to an earlier state.
+//! * A Starting host has no workers. All workers of a Deleting host are Retired, and it can register no others.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{AgentId, ClusterId, PoolId, SecretHash};
+use crate::limits;
+use crate::scheduling::capacity::WAIT_ACCEPTED;
+use crate::scheduling::selector::Labels;
+use crate::time::{LogTime, Millis};
+use crate::violation::Violations;
+
+/// The number of bytes of the pool's name that appear in a host's name, which must also be a valid account name.
+const POOL_BYTES_IN_NAME: usize = 36;
+
+/// A host's pool and name.
+pub type HostId = (PoolId, Arc<str>);
+
+/// The settings that determine how many hosts a pool has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRules {
+    /// The maximum number of managed hosts, in any state.
+    pub max: u32,
+    /// The number of free workers to keep in reserve.
+    pub min_idle: u32,
+    /// How long a host may be idle before it is drained.
+    pub idle_timeout: Millis,
+    /// How long a host may take to join, and how long it may be silent afterward.
+    pub boot_timeout: Millis,
+    /// How long a job may be expected to wait before the pool counts as short of workers.
+    pub max_wait: Millis,
+}
+
+impl Default for HostRules {
+    fn default() -> Self {
+        Self {
+            max: 0,
+            min_idle: 0,
+            idle_timeout: Millis::mins(10),
+            boot_timeout: Millis::mins(10),
+            max_wait: WAIT_ACCEPTED,
+        }
+    }
+}
+
+impl HostRules {
+    pub(crate) fn validate(&self, violations: &mut Violations) {
+        let day = Millis::hours(24);
+        violations.check_at_most("hosts.max", self.max, limits::HOSTS_PER_POOL_MAX);
+        violations.check_at_most("hosts.min_idle", self.min_idle, limits::IDLE_WORKERS_MAX);
+        violations.check_within("hosts.idle_timeout", self.idle_timeout, Millis::secs(1), Millis::hours(24 * 30));
+        violations.check_within("hosts.boot_timeout", self.boot_timeout, Millis::secs(1), day);
+        violations.check_within("hosts.max_wait", self.max_wait, Millis(0), day);
+    }
+}
+
+/// The state of a managed host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
+pub enum HostState {
+    /// The machine is being created, and has not registered a worker yet.
+    Starting,
+    /// The host's agent has registered its workers.
+    Running,
+    /// The host takes no more jobs, and waits for those that are running.
+    Draining,
+    /// The host can never run a job again, so its machine may be deleted.
+    Deleting,
+}
+
+impl HostState {
+    /// All states, in the order of a host's life.
+    pub const ALL: [Self; 4] = [Self::Starting, Self::Running, Self::Draining, Self::Deleting];
+}
+
+/// The stored record of a managed host. Its invite is the join account with the same name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    /// The host's state.
+    pub state: HostState,
+    /// The time at which the host entered its state.
+    pub since: LogTime,
+    /// The time at which the host was added.
+    pub added_at: LogTime,
+    /// The time at which `due` next advances a Starting or Draining host. No host has one until its fleet is adopted.
+    pub deadline: Option<LogTime>,
+    /// The hash of the invite's secret, by which a repeated request is recognized.
+    pub invite: SecretHash,
+    /// The number of workers that the host was created with.
+    pub workers: u32,
+    /// The labels that the workers will have. They are dropped when the host is no longer Starting.
+    pub labels: Labels,
+    /// The agent that has used the invite.
+    pub agent: Option<AgentId>,
+    /// The time at which the agent's session ended, if it has not opened another.
+    pub silent_since: Option<LogTime>,
+    /// Why the host is leaving the pool, or why the provider could not create it. Empty otherwise.
+    pub reason: Arc<str>,
+}
+
+impl Host {
+    /// Returns `true` if the host is Starting and the provider has not reported an error for it.
+    pub fn is_expected(&self) -> bool {
+        self.state == HostState::Starting && self.reason.is_empty()
+    }
+}
+
+/// The stored record that all managed hosts of a pool share.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fleet {
+    /// The ID with which the provider tags the machines. It survives a restore, which changes the cluster's ID.
+    pub id: [u8; 16],
+    /// A number that changes whenever a host is added or drained.
+    pub etag: u64,
+    /// Whether the cluster was restored from a backup, and no administrator has said yet that it owns these machines.
+    pub awaits_adoption: bool,
+    /// The number of attempts in a row to start hosts that have failed. Hosts that were added together count once.
+    pub failures: u32,
+    /// The latest failure to start a host, unless one has started since.
+    pub start_failure: Option<FleetFailure>,
+    /// The provider's error in listing or deleting machines, unless it has worked since.
+    pub provider_failure: Option<FleetFailure>,
+}
+
+/// A failure that concerns a pool's managed hosts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FleetFailure {
+    /// The time of the failure.
+    pub at: LogTime,
+    /// A description of the failure.
+    pub error: Arc<str>,
+}
+
+impl Fleet {
+    /// Creates the record of a pool that has never had a managed host.
+    pub(crate) fn new(cluster: &ClusterId, pool: &PoolId) -> Self {
+        let hash = blake3::hash(format!("{cluster}/{pool}").as_bytes());
+        Self {
+            id: *hash.as_bytes().first_chunk().expect("a hash has 32 bytes"),
+            etag: 0,
+            awaits_adoption: false,
+            failures: 0,
+            start_failure: None,
+            provider_failure: None,
+        }
+    }
+
+    /// Returns the start of all host names in this fleet. It contains part of the fleet's ID, so that a controller recognizes
+    /// its machines even if a provider lists those of other clusters.
+    pub fn name_prefix(&self, pool: &PoolId) -> String {
+        let pool = &pool.as_str()[..pool.as_str().floor_char_boundary(POOL_BYTES_IN_NAME)];
+        let tag = u32::from_be_bytes(*self.id.first_chunk().expect("an ID has 16 bytes"));
+        format!("{pool}-{tag:08x}-")
+    }
+}
+
+/// A change to a pool's managed hosts that a controller or an operator requests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HostAction {
+    /// Adds a Starting host with a new name, and creates its one-use invite. Repeating it returns the same host.
+    Add {
+        /// The fleet's etag as the caller read it.
+        etag: u64,
+        /// The hash of the secret that the caller generated for the invite.
+        invite: SecretHash,
+        /// The number of workers that the host will have.
+        workers: u32,
+        /// The labels that its workers will have.
+        labels: Labels,
+    },
+    /// Retires the host's workers once their jobs have finished. This cannot be undone.
+    Drain {
+        /// The host's name.
+        host: Arc<str>,
+        /// The fleet's etag as the caller read it, or `None` to drain the host in any case.
+        etag: Option<u64>,
+        /// Why the host is leaving.
+        reason: Arc<str>,
+    },
+    /// Deletes the records of a Deleting host, whose machine is gone.
+    Remove {
+        /// The host's name.
+        host: Arc<str>,
+    },
+    /// Records that the provider could not create a Starting host. The machine may exist all the same, and may still join.
+    FailCreation {
+        /// The host's name.
+        host: Arc<str>,
+        /// The provider's error.
+        error: Arc<str>,
+    },
+    /// Records whether the provider can list and delete machines.
+    ReportProvider {
+        /// The provider's error, or `None` if it works.
+        error: Option<Arc<str>>,
+    },
+    /// Lets a restored cluster manage the machines of the cluster that it was restored from.
+    Adopt,
+}
+
+/// The kind of change that an event about managed hosts reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HostChange {
+    /// A host entered this state.
+    Entered(HostState),
+    /// A host's records were deleted.
+    Removed,
+    /// A host did not start, or the provider failed.
+    Failed,
+    /// An administrator adopted the fleet.
+    Adopted,
+}
+
+impl HostChange {
+    /// Returns the event's name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Entered(HostState::Starting) => "HostAdded",
+            Self::Entered(HostState::Running) => "HostJoined",
+            Self::Entered(HostState::Draining) => "HostDraining",
+            Self::Entered(HostState::Deleting) => "HostDeleting",
+            Self::Removed => "HostRemoved",
+            Self::Failed => "HostsFailed",
+            Self::Adopted => "HostsAdopted",
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Implements the gRPC `HostService`, which records the life of managed hosts. Controllers outside the cluster call the
+//! providers, so no replica holds their credentials.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use remuda_registry::refusal::Refusal;
+use remuda_registry::{Outcome, Request as Proposal};
+use remuda_wire::convert::Violations;
+use remuda_wire::convert::host::{HostRequest, list_hosts};
+use remuda_wire::{name, reasons, v1};
+
+use super::call::call;
+use super::validate_read_options;
+use crate::access::About;
+use crate::failure::Failure;
+use crate::replica::Replica;
+
+/// The gRPC service for managed hosts.
+pub(crate) struct HostService {
+    replica: Arc<Replica>,
+}
+
+/// The result of a change to a pool's hosts.
+struct Changed {
+    header: Option<v1::ResponseHeader>,
+    host: String,
+    etag: String,
+}
+
+impl HostService {
+    /// Creates the service for `replica`.
+    pub(crate) fn new(replica: Arc<Replica>) -> Self {
+        Self { replica }
+    }
+
+    async fn list(&self, request: v1::ListHostsRequest, deadline: Instant) -> Result<v1::ListHostsResponse, Failure> {
+        let mut violations = Violations::default();
+        let pool = violations.take("pool", name::pool(&request.pool));
+        validate_read_options(&mut violations, request.read.as_ref());
+        let pool = violations.finish(pool)?;
+        let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
+        let node = &self.replica.node;
+        let (response, revision) =
+            node.read(|state| (list_hosts(state, &pool, node.log_time(state)), state.revision()));
+        let response = response.ok_or(Refusal::PoolNotFound { pool })?;
+        Ok(v1::ListHostsResponse { header: Some(self.replica.read_header(point, revision)?), ..response })
+    }
+
+    async fn add(&self, request: v1::AddHostRequest, deadline: Instant) -> Result<v1::AddHostResponse, Failure> {
+        request.command()?;
+        // Agents would not use their invites, so their hosts would seem not to have started and be deleted during a job.
+        if !self.replica.access.is_required() {
+            return Err(Failure::new(reasons::ACCOUNTS_NEEDED, "managed hosts need a cluster that requires accounts"));
+        }
+        let Changed { header, host, etag } = self.change(&request, deadline).await?;
+        Ok(v1::AddHostResponse { header, host, etag })
+    }
+
+    async fn change(&self, request: &(impl HostRequest + Sync), deadline: Instant) -> Result<Changed, Failure> {
+        let command = request.command()?;
+        self.replica.check_level(&command)?;
+        let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
+        let Outcome::HostsChanged { host, etag } = &done.outcome else {
+            return Err(Failure::unexpected(&done.outcome));
+        };
+        Ok(Changed {
+            header: Some(self.replica.header(done.revision, false)),
+            host: host.to_string(),
+            etag: etag.to_string(),
+        })
+    }
+}
+
+impl v1::host_service_server::HostService for HostService {
+    call!(HostService, list_hosts, v1::ListHostsRequest, v1::ListHostsResponse, |service, request, deadline| {
+        service.list(request, deadline)
+    });
+    call!(HostService, add_host, v1::AddHostRequest, v1::AddHostResponse, |service, request, deadline| {
+        service.add(request, deadline)
+    });
+    call!(HostService, drain_host, v1::DrainHostRequest, v1::DrainHostResponse, |service, request, deadline| async {
+        let Changed { header, etag, .. } = service.change(&request, deadline).await?;
+        Ok(v1::DrainHostResponse { header, etag })
+    });
+    call!(
+        HostService,
+        remove_host,
+        v1::RemoveHostRequest,
+        v1::RemoveHostResponse,
+        |service, request, deadline| async {
+            Ok(v1::RemoveHostResponse { header: service.change(&request, deadline).await?.header })
+        }
+    );
+    call!(
+        HostService,
+        report_provider,
+        v1::ReportProviderRequest,
+        v1::ReportProviderResponse,
+        |service, request, deadline| async {
+            Ok(v1::ReportProviderResponse { header: service.change(&request, deadline).await?.header })
+        }
+    );
+    call!(
+        HostService,
+        adopt_hosts,
+        v1::AdoptHostsRequest,
+        v1::AdoptHostsResponse,
+        |service, request, deadline| async {
+            Ok(v1::AdoptHostsResponse { header: service.change(&request, deadline).await?.header })
+        }
+    );
+}

@@ -1,0 +1,206 @@
+//! Converts managed hosts, their settings and the requests that change them to and from protobuf.
+
+use std::sync::Arc;
+
+use remuda_registry::host::{Fleet, Host, HostAction, HostRules, HostState};
+use remuda_registry::{Command, LogTime, PoolId, SecretHash, State};
+
+use super::account::{INVALID_HASH_MESSAGE, parse_token_hash};
+use super::pool::{counts_out, set_duration};
+use super::sharing::{saturating_u32, shortage_out};
+use super::{Violations, duration, limits};
+use crate::{name, v1};
+
+/// A request that changes a pool's managed hosts.
+pub trait HostRequest {
+    /// Returns the request's pool, and the actor if the request has one.
+    fn pool_and_actor(&self) -> (&str, &str);
+
+    /// Converts the remaining fields, and records the invalid ones in `violations`.
+    fn action(&self, violations: &mut Violations) -> HostAction;
+
+    /// Validates the request and converts it to a registry command.
+    ///
+    /// # Errors
+    /// Returns a violation for every invalid field.
+    fn command(&self) -> Result<Command, Violations> {
+        let mut violations = Violations::default();
+        let (pool, actor) = self.pool_and_actor();
+        let pool = violations.take("pool", name::pool(pool));
+        let actor = violations.text("actor", actor, limits::ACTOR_MAX);
+        let action = Box::new(self.action(&mut violations));
+        violations.finish(pool.map(|pool| Command::ManageHosts { pool, action, actor }))
+    }
+}
+
+impl HostRequest for v1::AddHostRequest {
+    fn pool_and_actor(&self) -> (&str, &str) {
+        (&self.pool, "")
+    }
+
+    fn action(&self, violations: &mut Violations) -> HostAction {
+        violations.require(!self.etag.is_empty(), "etag", "must be set");
+        let invite = parse_token_hash(&self.secret_sha256);
+        violations.require(invite.is_some(), "secret_sha256", INVALID_HASH_MESSAGE);
+        let most = limits::SESSION_WORKERS_MAX;
+        violations.require(
+            (1..=most).contains(&(self.workers as usize)),
+            "workers",
+            format!("must be from 1 to {most}"),
+        );
+        HostAction::Add {
+            etag: violations.etag("etag", &self.etag).unwrap_or_default(),
+            invite: SecretHash(invite.unwrap_or_default()),
+            workers: self.workers,
+            labels: violations.labels("labels", &self.labels),
+        }
+    }
+}
+
+impl HostRequest for v1::DrainHostRequest {
+    fn pool_and_actor(&self) -> (&str, &str) {
+        (&self.pool, &self.actor)
+    }
+
+    fn action(&self, violations: &mut Violations) -> HostAction {
+        HostAction::Drain {
+            host: host_name(violations, &self.host),
+            etag: violations.etag("etag", &self.etag),
+            reason: violations.text("reason", &self.reason, limits::REASON_MAX),
+        }
+    }
+}
+
+impl HostRequest for v1::RemoveHostRequest {
+    fn pool_and_actor(&self) -> (&str, &str) {
+        (&self.pool, "")
+    }
+
+    fn action(&self, violations: &mut Violations) -> HostAction {
+        HostAction::Remove { host: host_name(violations, &self.host) }
+    }
+}
+
+impl HostRequest for v1::ReportProviderRequest {
+    fn pool_and_actor(&self) -> (&str, &str) {
+        (&self.pool, "")
+    }
+
+    fn action(&self, violations: &mut Violations) -> HostAction {
+        if self.host.is_empty() {
+            let error = violations.text("error", &self.error, limits::REASON_MAX);
+            return HostAction::ReportProvider { error: Some(error).filter(|error| !error.is_empty()) };
+        }
+        let error = violations.needed_text("error", &self.error, limits::REASON_MAX);
+        HostAction::FailCreation { host: host_name(violations, &self.host), error }
+    }
+}
+
+impl HostRequest for v1::AdoptHostsRequest {
+    fn pool_and_actor(&self) -> (&str, &str) {
+        (&self.pool, &self.actor)
+    }
+
+    fn action(&self, _: &mut Violations) -> HostAction {
+        HostAction::Adopt
+    }
+}
+
+fn host_name(violations: &mut Violations, text: &str) -> Arc<str> {
+    violations.require(name::is_id(text), "host", "must be the name of a managed host");
+    text.into()
+}
+
+pub(super) fn host_rules_from_proto(violations: &mut Violations, settings: &v1::HostSettings) -> HostRules {
+    let mut rules = HostRules { max: settings.max, min_idle: settings.min_idle, ..HostRules::default() };
+    set_duration(violations, "hosts.idle_timeout", settings.idle_timeout.as_ref(), &mut rules.idle_timeout);
+    set_duration(violations, "hosts.boot_timeout", settings.boot_timeout.as_ref(), &mut rules.boot_timeout);
+    set_duration(violations, "hosts.max_wait", settings.max_wait.as_ref(), &mut rules.max_wait);
+    rules
+}
+
+pub(super) fn host_rules_to_proto(rules: &HostRules) -> v1::HostSettings {
+    v1::HostSettings {
+        max: rules.max,
+        min_idle: rules.min_idle,
+        idle_timeout: Some(duration(rules.idle_timeout)),
+        boot_timeout: Some(duration(rules.boot_timeout)),
+        max_wait: Some(duration(rules.max_wait)),
+    }
+}
+
+/// Builds the response to `ListHosts`, without its header. Returns `None` if the pool does not exist.
+pub fn list_hosts(state: &State, pool: &PoolId, now: LogTime) -> Option<v1::ListHostsResponse> {
+    let settings = host_rules_to_proto(&state.pool(pool)?.spec.hosts);
+    Some(v1::ListHostsResponse {
+        header: None,
+        hosts: state.hosts_of(pool).map(|(name, host)| host_to_proto(state, name, host, now)).collect(),
+        fleet: Some(fleet_to_proto(&state.fleet(pool), pool, now)),
+        settings: Some(settings),
+        workers: Some(counts_out(state.pool_counts(pool)?.by_state.map(saturating_u32))),
+        shortages: state.shortages(pool).into_iter().map(shortage_out).collect(),
+        outage: state.pool_outage(pool).is_some(),
+    })
+}
+
+fn host_to_proto(state: &State, name: &str, host: &Host, now: LogTime) -> v1::Host {
+    let usage = state.host_usage(host);
+    let age = |at: LogTime| duration(now.since(at));
+    let host_state = match host.state {
+        HostState::Starting => v1::host::State::Starting,
+        HostState::Running => v1::host::State::Running,
+        HostState::Draining => v1::host::State::Draining,
+        HostState::Deleting => v1::host::State::Deleting,
+    };
+    v1::Host {
+        name: name.to_owned(),
+        state: host_state.into(),
+        state_age: Some(age(host.since)),
+        planned_workers: host.workers,
+        workers: Some(counts_out(usage.workers)),
+        agent: host.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
+        reason: host.reason.to_string(),
+        idle_for: usage.idle_since.map(age),
+        silent_for: host.silent_since.map(age),
+        held: usage.is_held,
+        worn_out: usage.is_worn_out,
+    }
+}
+
+fn fleet_to_proto(fleet: &Fleet, pool: &PoolId, now: LogTime) -> v1::Fleet {
+    let hex = format!("{:032x}", u128::from_be_bytes(fleet.id));
+    let start = fleet.start_failure.as_ref();
+    v1::Fleet {
+        id: [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-"),
+        name_prefix: fleet.name_prefix(pool),
+        etag: fleet.etag.to_string(),
+        awaits_adoption: fleet.awaits_adoption,
+        start_failures: fleet.failures,
+        start_error: start.map(|failure| failure.error.to_string()).unwrap_or_default(),
+        start_error_age: start.map(|failure| duration(now.since(failure.at))),
+        provider_error: fleet.provider_failure.as_ref().map(|failure| failure.error.to_string()).unwrap_or_default(),
+    }
+}
+
+/// Converts an action to the fields that describe it in the log.
+pub(super) fn host_action_to_proto(action: &HostAction) -> v1::LogCommand {
+    let command = |verb: &str, host: &str, reason: &str| v1::LogCommand {
+        verb: verb.to_owned(),
+        host: host.to_owned(),
+        reason: reason.to_owned(),
+        ..Default::default()
+    };
+    match action {
+        HostAction::Add { etag, invite, .. } => {
+            v1::LogCommand { etag: etag.to_string(), secret_sha256: invite.0.to_vec(), ..command("ADD", "", "") }
+        }
+        HostAction::Drain { host, etag, reason } => v1::LogCommand {
+            etag: etag.map(|etag| etag.to_string()).unwrap_or_default(),
+            ..command("DRAIN", host, reason)
+        },
+        HostAction::Remove { host } => command("REMOVE", host, ""),
+        HostAction::FailCreation { host, error } => command("FAIL_CREATION", host, error),
+        HostAction::ReportProvider { error } => command("REPORT_PROVIDER", "", error.as_deref().unwrap_or_default()),
+        HostAction::Adopt => command("ADOPT", "", ""),
+    }
+}
