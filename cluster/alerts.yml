@@ -66,6 +66,14 @@ groups:
         annotations:
           summary: 'Most workers of {{ $labels.pool }} fail the same check. Run `remuda needs` to see which.'
 
+      - alert: RemudaHostsFailing
+        expr: max by (job, namespace, pool) (remuda_hosts_failing) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The managed hosts of {{ $labels.pool }} cannot be created or deleted. Run `remuda needs` to see why.'
+
       - alert: RemudaWorkersInMaintenance
         expr: max by (job, namespace, pool) (last_over_time(remuda_workers{state="MAINTENANCE"}[5m])) > 0
         for: 1h

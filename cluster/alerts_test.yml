@@ -200,6 +200,21 @@ tests:
               summary: Most workers of ci fail the same check. Run `remuda needs` to see which.
       - {alertname: RemudaPoolOutage, eval_time: 17m}
 
+  # A provider fails for twenty minutes.
+  - interval: 1m
+    input_series:
+      - series: 'remuda_hosts_failing{job="remuda", instance="r1", pool="ci"}'
+        values: '1+0x20 0'
+    alert_rule_test:
+      - {alertname: RemudaHostsFailing, eval_time: 14m}
+      - alertname: RemudaHostsFailing
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: remuda, pool: ci, severity: warning}
+            exp_annotations:
+              summary: The managed hosts of ci cannot be created or deleted. Run `remuda needs` to see why.
+      - {alertname: RemudaHostsFailing, eval_time: 22m}
+
   # Warnings fire only after their delays.
   - interval: 1m
     input_series:

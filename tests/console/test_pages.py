@@ -28,6 +28,11 @@ import("/console/actions.js").then(({ ask }) => {
 """
 # What a page says if it reads a field that is not there.
 HOLES = re.compile(r"\bundefined\b|\bNaN\b|\[object|Invalid Date")
+# A provider whose machines never boot, and which fails once a file exists.
+PROVIDER = """#!/bin/sh
+if [ -e "$0.fails" ]; then echo '<b>denied</b>' >&2; exit 1; fi
+if [ "$GARM_COMMAND" = ListInstances ]; then echo '[]'; else echo '{"name": "new"}'; fi
+"""
 
 
 @pytest.mark.parametrize(("width", "dark"), [(1440, False), (375, True)])
@@ -180,3 +185,23 @@ def test_reserved_and_lease_only_workers_are_described(browser, new_cluster):
         console.hides("remuda shell")
     finally:
         console.close()
+
+
+def test_managed_hosts_and_their_providers_errors_are_shown(browser, new_cluster, tmp_path):
+    cluster = new_cluster("--secure", "--replicas", "1", "--workers", "0")
+    provider = tmp_path / "provider"
+    provider.write_text(PROVIDER)
+    provider.chmod(0o755)
+    cluster.run("pool", "update", "default", "--set", "hosts.max=2")
+    cluster.start("hosts", "serve", "--pool", "default", "--provider", provider, "--interval", "100ms")
+    cluster.job("first", "true")
+    tab = browser.tab(cluster.console)
+    try:
+        tab.go("#/sign-in?token=" + (cluster.folder / "dev/admin.token").read_text().strip()).shows("Sign out")
+        tab.go("#/pools/default").shows("1 host is starting for it.")
+        tab.shows("1 of at most 2, 0 running")
+        (tmp_path / "provider.fails").touch()
+        tab.shows("cannot list machines: <b>denied</b>")
+        assert not HOLES.search(tab.text())
+    finally:
+        tab.close()

@@ -92,6 +92,7 @@ export interface PoolSpec {
   lease?: { stopGrace?: string };
   retention?: { lost?: string; holdMaxAge?: string };
   faults?: { jobKeyWorkers?: number };
+  hosts?: { max?: number };
   health?: Record<string, unknown>;
 }
 
@@ -125,6 +126,22 @@ export interface Waiter {
   heldBackBy?: object;
   makesWay?: boolean;
   reason?: string;
+  hostsStarting?: number;
+}
+
+export interface Host {
+  name: string;
+  state: string;
+  stateAge?: string;
+  workers?: WorkerCounts;
+  agent?: string;
+  reason?: string;
+}
+
+export interface ManagedHosts {
+  hosts?: Host[];
+  settings?: { max?: number };
+  fleet?: { startError?: string; providerError?: string };
 }
 
 export interface TeamStats {

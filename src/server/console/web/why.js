@@ -31,6 +31,8 @@ export function explainWait(waiter) {
   const counts = { ...parseCounts(fits), RETIRED: 0 };
   const total = Object.values(counts).reduce((sum, n) => sum + n, 0);
   const rest = formatDuration(secondsUntil(expiresAt));
+  const starting = waiter.hostsStarting && `${plural(waiter.hostsStarting, "host is", "hosts are")} starting for it.`;
+  if (starting && !heldBackBy && (total < count || stuck)) return starting;
   if (total < count) {
     const whom = worker ? `worker ${workerId(worker)}` : "worker of this pool";
     const none = selector
@@ -53,7 +55,8 @@ export function explainWait(waiter) {
   if (heldBackBy) return `${would}: ${formatCounts(counts)}.${shared}`;
   const reserved = counts.AVAILABLE >= count ? " The free workers are reserved for a job that needs several." : "";
   const place = ahead ? ` ${plural(ahead, "job")} before it.${reserved}` : shared ? "" : ` ${next}`;
-  return `${would}: ${formatCounts(counts)}.${place}${shared}${formatExpectedWait(seconds(expectedWait))}`;
+  const outlook = starting ? ` ${starting}` : formatExpectedWait(seconds(expectedWait));
+  return `${would}: ${formatCounts(counts)}.${place}${shared}${outlook}`;
 }
 
 /** Formats an expected wait, rounded in the same way as on the command line. @param {number} wait in seconds */
@@ -267,6 +270,20 @@ export function describeNeed(need) {
       text: `serves ${pool}, but clients cannot reach its agent: ${detail}.`,
       href,
       link: "See the pool",
+    }),
+    HOSTS_FAILING: () => ({
+      state: "MAINTENANCE",
+      subject: pool,
+      text: `has a problem with its managed hosts: ${detail}`,
+      href,
+      link: "See the hosts",
+    }),
+    HOSTS_AWAIT_ADOPTION: () => ({
+      state: "MAINTENANCE",
+      subject: pool,
+      text: "was restored from a backup, and leaves its managed hosts alone until an administrator adopts them.",
+      href,
+      link: "See the hosts",
     }),
     POOL_OUTAGE: () => ({
       state: "MAINTENANCE",

@@ -1,9 +1,21 @@
-// The sidebar of the pool page, which shows waiting jobs, team shares, blocked job keys and suspended probes.
+// The sidebar of the pool page, which shows waiting jobs, team shares, managed hosts, blocked job keys and suspended
+// probes.
 import { copyable } from "../actions.js";
 import { call, list, STALE } from "../api.js";
 import { extremes, headroom } from "../charts.js";
 import { h, refill } from "../dom.js";
-import { minute, number, plural, poolId, resourceUrl, since, workerId } from "../format.js";
+import {
+  formatDuration,
+  hostUrl,
+  minute,
+  number,
+  plural,
+  poolId,
+  resourceUrl,
+  seconds,
+  since,
+  workerId,
+} from "../format.js";
 import { jobUrl, sortByServiceOrder, waiterAsJob } from "../jobs.js";
 import { quote } from "../orders.js";
 import { parseCounts } from "../states.js";
@@ -20,7 +32,9 @@ import { explainWait } from "../why.js";
 const MAX_WAITERS = 50;
 /** The maximum number of teams to show. */
 const MAX_TEAMS = 12;
-const [QUEUE_POLL_MS, TEAMS_POLL_MS, SLOW_POLL_MS] = [2000, 5000, 30_000];
+/** The maximum number of starting and leaving hosts to show. */
+const MAX_HOSTS = 12;
+const [QUEUE_POLL_MS, SUMMARY_POLL_MS, SLOW_POLL_MS] = [2000, 5000, 30_000];
 
 /**
  * Returns a link to the workers that match a waiter but are out of service, or null if there are none.
@@ -114,6 +128,34 @@ function teamShares(label, all) {
   return teams.length ? [h("h2", {}, `Workers by ${label}`), teams.slice(0, MAX_TEAMS).map(row), more] : null;
 }
 
+/**
+ * Renders the number of a pool's managed hosts, the provider's errors, and the hosts that are starting or leaving.
+ * @param {string} id @param {import("../types.d.ts").ManagedHosts} response
+ */
+function managedHosts(id, { hosts = [], settings, fleet }) {
+  const changing = hosts.filter((host) => host.state !== "STATE_RUNNING");
+  const row = (/** @type {(typeof hosts)[number]} */ { name, state, stateAge, agent, reason }) =>
+    h(
+      "div",
+      { class: "held" },
+      h("p", {}, agent ? h("a", { href: hostUrl(id, agent) }, name) : name),
+      h(
+        "p",
+        { class: "dim" },
+        `${state.replace("STATE_", "").toLowerCase()} for ${formatDuration(seconds(stateAge))}`,
+        reason ? `: ${reason}` : "",
+      ),
+    );
+  const running = number(hosts.length - changing.length);
+  return [
+    h("h2", {}, "Managed hosts"),
+    h("p", { class: "dim" }, `${number(hosts.length)} of at most ${number(settings?.max)}, ${running} running`),
+    [fleet?.startError, fleet?.providerError].map((error) => error ? h("p", { class: "warm" }, error) : null),
+    changing.slice(0, MAX_HOSTS).map(row),
+    changing.length > MAX_HOSTS ? h("p", { class: "dim" }, `and ${number(changing.length - MAX_HOSTS)} more`) : null,
+  ];
+}
+
 /** @param {Minute[]} hour */
 function lastHour(hour) {
   const { fewest, most } = extremes(hour);
@@ -127,14 +169,15 @@ function lastHour(hour) {
 /** Creates the sidebar for a pool, or for all pools if `id` is `-`. @param {string} id */
 export async function queue(id) {
   const pool = id === "-" ? "" : `pools/${id}`;
-  const [hour, teams, queueSection, probes, keys] = [
+  const [hour, teams, queueSection, hosts, probes, keys] = [
+    h("section"),
     h("section"),
     h("section"),
     h("section"),
     h("section"),
     h("section"),
   ];
-  const element = h("aside", {}, hour, teams, queueSection, probes, keys);
+  const element = h("aside", {}, hour, teams, queueSection, hosts, probes, keys);
   /** @type {Waiter[]} */
   let waiters = [];
   /** @type {Minute[]} */
@@ -181,6 +224,12 @@ export async function queue(id) {
     const response = label && await call("PoolService/GetPoolStats", { name: pool, capacity: true, ...STALE });
     refill(teams, label ? teamShares(label, response.stats?.teams ?? []) : null);
   };
+  const readHosts = async () => {
+    // Hosts that are already shown are followed until they have left, even if the maximum is now 0.
+    if (!state.pools.get(pool)?.spec?.hosts?.max && !hosts.hasChildNodes()) return;
+    const response = await call("HostService/ListHosts", { pool, ...STALE });
+    refill(hosts, response.settings?.max || response.hosts?.length ? managedHosts(id, response) : null);
+  };
   const readRest = async () => {
     if (!pool) return;
     const [recent, blocked] = await Promise.all([
@@ -192,8 +241,13 @@ export async function queue(id) {
     const none = h("p", { class: "dim" }, "No job key is blocked.");
     refill(keys, h("h2", {}, "Job keys"), blocked.length ? blocked.map((key) => jobKeyItem(key, limit)) : none);
   };
-  await Promise.all([readQueue(), readTeams(), readRest()]);
+  await Promise.all([readQueue(), readTeams(), readHosts(), readRest()]);
   fill();
-  const stops = [poll(readQueue, QUEUE_POLL_MS), poll(readTeams, TEAMS_POLL_MS), poll(readRest, SLOW_POLL_MS)];
+  const stops = [
+    poll(readQueue, QUEUE_POLL_MS),
+    poll(readTeams, SUMMARY_POLL_MS),
+    poll(readHosts, SUMMARY_POLL_MS),
+    poll(readRest, SLOW_POLL_MS),
+  ];
   return { element, fill, close: () => stops.forEach((stop) => stop()) };
 }
