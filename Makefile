@@ -194,8 +194,9 @@ chaos-bugs:
 	.ci/deps system
 	.ci/releases
 	.ci/mutants bugs
-	cargo build --profile test --workspace --test cluster --bin remuda-jepsen
+	cargo build --profile test --workspace --test cluster --test cli --bin remuda-jepsen
 	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/mutants/build/debug" cargo test --workspace --test cluster -- --ignored given_to_two
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/mutants/build/debug" cargo test --workspace --test cli -- --ignored planted_host_bug
 	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/debug/remuda-jepsen" mutants $(if $(ONLY),--only $(ONLY)) \
 	  --remuda "$(TARGET)/mutants/build/debug/remuda" --store "$(TARGET)/bugs/$$(sha256sum <"$(TARGET)/mutants/build/debug/remuda" | cut -c 1-12)"
 

@@ -21,6 +21,8 @@ pub(super) struct Bug {
 #[derive(Deserialize)]
 struct List<T> {
     bug: Vec<T>,
+    #[cfg(test)]
+    host_bug: Vec<T>,
 }
 
 const BUGS_TOML: &str = include_str!("../../bugs.toml");
@@ -50,7 +52,7 @@ mod tests {
     fn every_bug_matches_the_sources_exactly_once() {
         let list: List<toml::Table> = toml::from_str(BUGS_TOML).unwrap();
         assert!(list.bug.len() > 30, "only {} bugs", list.bug.len());
-        for bug in &list.bug {
+        for bug in list.bug.iter().chain(&list.host_bug) {
             for change in bug["change"].as_array().unwrap() {
                 let [file, find] = ["file", "find"].map(|key| change[key].as_str().unwrap());
                 let found = read(file).matches(find).count();
