@@ -279,7 +279,7 @@ impl Caller {
             None => "all pools; specify one of your pools if the call accepts one".to_owned(),
         };
         let needed = rule.required_role();
-        let message = format!("account {account} is a {role}; this needs role {needed} for {pools}");
+        let message = format!("account {account} has role {role}; this needs role {needed} for {pools}");
         let failure = Failure::new(reasons::ROLE_MISSING, message).with("account", account).with("role", role);
         Err(failure.with("needed_role", needed).with("pool", pools))
     }

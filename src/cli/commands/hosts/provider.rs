@@ -129,7 +129,9 @@ impl Output {
 }
 
 async fn run(mut command: Command, input: Vec<u8>, timeout: Duration) -> Result<Output, String> {
-    let mut child = Running(command.spawn().map_err(|error| format!("cannot start the provider: {error}"))?);
+    let spawned = command.spawn();
+    let program = command.as_std().get_program().display();
+    let mut child = Running(spawned.map_err(|error| format!("cannot start {program}: {error}"))?);
     let streams = (child.0.stdin.take(), child.0.stdout.take(), child.0.stderr.take());
     let (Some(mut stdin), Some(stdout_pipe), Some(stderr_pipe)) = streams else {
         unreachable!("all streams are piped")
