@@ -33,7 +33,7 @@ pause() {
 
 # The run continues until every fault has occurred three times and enough hosts have come and gone.
 round=0
-while [ $round -lt 12 ] || [ "$(count deleted)" -lt "${REMUDA_HOSTS_DELETED:-8}" ]; do
+while [ $round -lt 12 ] || [ "$(count deleted)" -lt 12 ]; do
   victim=$((RANDOM % 2))
   case $((round++ % 4)) in
   0) kill_controller $victim && start_controller $victim ;;
@@ -41,7 +41,12 @@ while [ $round -lt 12 ] || [ "$(count deleted)" -lt "${REMUDA_HOSTS_DELETED:-8}"
   2) kill -KILL "$(leader_pid)" ;;
   3) pause "$(leader_pid)" ;;
   esac
+  # An operator may drain a host at any time.
+  busy=$(hosts 'first(.hosts[] | select(.workers.busy > 0)).name' 2>/dev/null)
+  if [ -n "$busy" ] && ((RANDOM % 2)); then remuda hosts drain "$busy" &>/dev/null; fi
   sleep "0.$((RANDOM % 10))"
+  # After a violation, the jobs may never finish. The signal reaches only this case's process group.
+  if [ -s "$CLOUD/violations" ]; then kill -TERM 0; fi
 done
 
 for point in before-list before-delete before-create after-create; do hook $point; done
