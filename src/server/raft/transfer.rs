@@ -16,7 +16,7 @@ mod limits {
     use std::time::Duration;
 
     /// How long after the leader lease has expired a leadership transfer keeps waiting without any acknowledgement from
-    /// a quorum. A successful election would have been noticed by then.
+    /// a quorum.
     pub(super) const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_millis(600);
     /// How long shutdown waits for append streams to end. Their outstanding requests complete at the speed of the disk.
     pub(super) const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -54,9 +54,15 @@ impl Node {
         let wait = self.inner.raft.wait(Some(deadline.saturating_duration_since(Instant::now())));
         let taken = wait
             .metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != me), "leadership is handed over");
+        let unanswered = async {
+            let error = self.wait_for_quorum_loss().await;
+            // A later term means that an election has begun, which takes longer on slow disks or links.
+            let is_electing = self.inner.raft.metrics().borrow_watched().current_term > leader.term;
+            if is_electing { std::future::pending().await } else { error }
+        };
         let metrics = tokio::select! {
             metrics = taken => metrics.map_err(|_| TransferError::Late)?,
-            () = self.wait_for_quorum_loss() => return Err(TransferError::NoSuccessor("no majority answers".to_owned())),
+            error = unanswered => return Err(error),
         };
         let leader = ReplicaId(metrics.current_leader.unwrap_or(to));
         match wanted {
@@ -83,9 +89,8 @@ impl Node {
         self.heard_ago(ReplicaId(replica)).is_some_and(|age| age < self.clock().lease())
     }
 
-    /// Waits until this leader has had no quorum for [`limits::QUORUM_LOSS_TIMEOUT`]. No replica can take over in that
-    /// case, as when all are stopped at once.
-    async fn wait_for_quorum_loss(&self) {
+    /// Waits until this replica has led no quorum for [`limits::QUORUM_LOSS_TIMEOUT`], and returns the error to report.
+    async fn wait_for_quorum_loss(&self) -> TransferError {
         let mut last = Instant::now();
         while last.elapsed() < limits::QUORUM_LOSS_TIMEOUT {
             tokio::time::sleep(limits::POLL_INTERVAL).await;
@@ -93,6 +98,7 @@ impl Node {
                 last = Instant::now();
             }
         }
+        TransferError::NoSuccessor("no majority answers".to_owned())
     }
 
     /// Chooses the voter to transfer to: `wanted`, which may already be the leader, or else the most up-to-date other
@@ -137,7 +143,12 @@ impl Node {
 
     /// Transfers leadership if this replica is the leader, so that clients do not have to wait for an election.
     pub async fn step_down(&self, timeout: Duration) {
-        match self.transfer_leader(None, Instant::now() + timeout).await {
+        let result = tokio::select! {
+            result = self.transfer_leader(None, Instant::now() + timeout) => result,
+            // An election may never finish, as when all replicas are stopped at once.
+            error = self.wait_for_quorum_loss() => Err(error),
+        };
+        match result {
             Ok(to) => tracing::info!(to = to.0, "handed leadership to another replica"),
             Err(TransferError::NotLeader | TransferError::Alone) => {}
             Err(error) => tracing::warn!(%error, "cannot hand leadership over: the other replicas will elect a leader"),
