@@ -4,7 +4,7 @@
 //! nothing there. The contents of `aside`, including leftovers of interrupted runs, are then deleted by `walk`.
 //! Anything else in the worker's directory that the agent did not create is removed in the same way.
 //!
-//! The next job does not wait for large trees to be deleted. Directories that no job can access (see `folders::aside`)
+//! The next job does not wait for large trees to be deleted. Directories that no job can access (see `directories::aside`)
 //! are deleted in the background by `later`. If jobs run as the agent's user, no directory is inaccessible to them, so
 //! everything is deleted here.
 //!
