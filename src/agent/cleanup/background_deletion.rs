@@ -1,7 +1,7 @@
 //! Deletes the directories and expired output of ended jobs in the background, while later jobs run. Cleaning has
 //! already moved those directories out of every job's reach.
 //!
-//! A set-aside directory is "closed" once no job can access it (see `folders::aside`). Closed directories are
+//! A set-aside directory is "closed" once no job can access it (see `directories::aside`). Closed directories are
 //! recognized on disk, so a restarted agent needs no other state to continue deleting them.
 //!
 //! # Invariants
