@@ -133,7 +133,8 @@ fn check_transitions(worker: &str, transitions: &[&Event], verdict: &mut Verdict
             });
         }
         if event.to == Some(Retired) {
-            retired = event.kind.as_str();
+            // A worker that its own agent has given up may return.
+            retired = if event.cause == "Departed" { "" } else { event.kind.as_str() };
         }
         if (event.from, event.to) == (Some(Cleaning), Some(Ready)) {
             verdict.require(run.is_none_or(|open| open == event.run), || {
@@ -212,6 +213,10 @@ mod tests {
         };
         assert_rejected(judge, &back("WorkerSpent"), "back after WorkerSpent");
         assert!(judge(&back("WorkerGivenUp")).holds());
+        let mut history = back("WorkerRetired");
+        assert_rejected(judge, &history, "back after WorkerRetired");
+        history.events.iter_mut().find(|event| event.to == Some(Retired)).unwrap().cause = "Departed".into();
+        assert!(judge(&history).holds());
     }
 
     #[test]
