@@ -1,8 +1,8 @@
 //! Cross-checks the two linearizability checkers on small random histories.
 //!
-//! The witness checker needs a log, but the search does not. So for each history, every order of calls that real time
+//! The witness checker needs a log, but Porcupine does not. So for each history, every order of calls that real time
 //! allows is turned into a log and given to the witness. The witness accepts the history if any of these logs passes.
-//! The search, which has an independent model, must reach the same verdict. Half of the histories are randomly mutated,
+//! Porcupine, which has an independent model, must reach the same verdict. Half of the histories are randomly mutated,
 //! which makes most of those invalid.
 
 use std::num::NonZero;
@@ -15,12 +15,9 @@ use crate::seed::{RandomStream, Seed};
 use crate::synthetic::{Shape, SyntheticHistory, make};
 use crate::trial::{CheckedCall, Ending, Fact, Kind, Reply, Trial};
 use crate::verdict::Validity;
+use crate::wgl::operation;
 use crate::wgl::pool::Pool;
-use crate::wgl::{SearchResult, TimedCall, search};
 use crate::witness;
-
-/// The maximum number of search steps. A history of this size needs a few hundred.
-const MAX_SEARCH_STEPS: u64 = 1_000_000;
 
 /// The result of comparing the two checkers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -53,8 +50,11 @@ fn compare_all(seeds: impl Iterator<Item = u64>) -> Agreement {
     let mut agreement = Agreement::default();
     for seed in seeds {
         let trial = small_trial(seed);
-        let workers = trial.workers.len();
-        let searched = search_order(&trial.calls, workers);
+        let searched = match trial.workers.len() {
+            1 => is_linearizable::<1>(&trial.calls),
+            2 => is_linearizable::<2>(&trial.calls),
+            workers => unreachable!("a small history has no {workers} workers"),
+        };
         let witnessed = some_log_passes(trial);
         match (searched, witnessed) {
             (true, true) => agreement.accepted += 1,
@@ -139,16 +139,9 @@ fn same_effect(a: &Answer, b: &Answer) -> bool {
     }
 }
 
-fn search_order(calls: &[CheckedCall], workers: usize) -> bool {
-    let calls: Vec<_> = calls
-        .iter()
-        .map(|call| TimedCall { invoked: call.invoked, returned: call.returned, call: call.reply })
-        .collect();
-    match search(&Pool { workers, newest: 1_000_000 }, &calls, MAX_SEARCH_STEPS) {
-        SearchResult::Exists => true,
-        SearchResult::None { .. } => false,
-        SearchResult::Unknown => unreachable!("{} calls need fewer than {MAX_SEARCH_STEPS} steps", calls.len()),
-    }
+fn is_linearizable<const WORKERS: usize>(calls: &[CheckedCall]) -> bool {
+    let history = calls.iter().map(|call| operation::<Pool<WORKERS>>(call.invoked, call.returned, call.reply));
+    porcupine_rs::check_operations(&history.collect::<Vec<_>>())
 }
 
 /// Returns `true` if the witness accepts any log that the calls could have produced.

@@ -94,29 +94,33 @@ fn written(steps: &[Step], own: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use porcupine_rs::Model;
+
     use super::*;
     use crate::synthetic::{Shape, make};
-    use crate::wgl::{SearchResult, Spec, TimedCall, search};
+    use crate::wgl::operation;
 
     /// The same mutex model that Knossos uses.
+    #[derive(Debug, Clone)]
     struct Mutex;
 
-    impl Spec for Mutex {
-        type Call = bool;
+    impl Model for Mutex {
         type State = bool;
+        type Op = bool;
+        type Metadata = ();
 
-        fn initial(&self) -> bool {
+        fn init() -> bool {
             false
         }
 
-        fn step(&self, locked: &bool, acquires: &bool) -> Option<bool> {
-            (locked != acquires).then_some(*acquires)
+        fn step(locked: &bool, acquires: &bool) -> (bool, bool) {
+            (locked != acquires, *acquires)
         }
     }
 
-    fn order(steps: &[Step]) -> SearchResult {
-        let timed = |step: &Step| TimedCall { invoked: step.invoked, returned: step.returned, call: step.acquires };
-        search(&Mutex, &steps.iter().map(timed).collect::<Vec<_>>(), 1_000_000)
+    fn is_linearizable(steps: &[Step]) -> bool {
+        let history = steps.iter().map(|step| operation::<Mutex>(step.invoked, step.returned, step.acquires));
+        porcupine_rs::check_operations(&history.collect::<Vec<_>>())
     }
 
     #[test]
@@ -126,7 +130,7 @@ mod tests {
             let mut made = make(seed, shape);
             let clock = Clock::of(&made.ops, u64::MAX);
             for (worker, steps) in steps(&made.ops, &made.events, &clock) {
-                assert_eq!(order(&steps), SearchResult::Exists, "seed {seed}, {worker}");
+                assert!(is_linearizable(&steps), "seed {seed}, {worker}");
                 assert!(written(&steps, 1_000).contains(":type :invoke, :f :acquire"));
             }
             // Grant a second client the worker that the first one holds.
@@ -136,8 +140,7 @@ mod tests {
                 *epoch += 1_000_000;
             }
             made.ops.push(second);
-            let broken =
-                steps(&made.ops, &made.events, &clock).into_values().any(|steps| order(&steps) != SearchResult::Exists);
+            let broken = steps(&made.ops, &made.events, &clock).into_values().any(|steps| !is_linearizable(&steps));
             assert!(broken, "seed {seed}");
         }
     }

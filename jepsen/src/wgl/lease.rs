@@ -1,96 +1,112 @@
-//! Models one worker as its clients see it: a token register that is either held or free.
+//! Models one worker as its clients see it: its newest token, and how far the worker has got under that token.
 //!
-//! Clients do not see expiries or cleanings, so a lease may end and tokens may advance unobserved. But tokens never
-//! repeat, an ended lease stays ended, and two leases are never live at once.
+//! Every lease and every cleaning run draws a new token. Clients do not see most of them, so the token may advance unobserved,
+//! and calls with an unknown outcome can be left out. But tokens never repeat, and under one token a worker only moves forward:
+//!
+//! ```text
+//!   a lease's token          Busy ──> Ended
+//!   a cleaning run's token   Cleaning ──> Ready or Available ──> Lost ──> Maintenance ──> Retired
+//! ```
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use porcupine_rs::{Model, Operation};
 use remuda_tests::guarantees::history::Condition;
 
-use super::{SearchResult, Spec, TimedCall, search};
+use super::{SearchResult, operation, search};
 use crate::names::Id;
-use crate::trial::{Reply, Trial};
+use crate::trial::{CheckedCall, Reply, Trial};
 use crate::verdict::Finding;
 
-/// The maximum number of search steps per worker. Calls that barely overlap need one or two each.
-const MAX_SEARCH_STEPS: u64 = 5_000_000;
+/// The timeout for one worker's search, which usually takes milliseconds. It also bounds the memory of the search's cache.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The sequential specification of one worker's leases.
-pub(crate) struct Lease;
+/// How far a worker has got under one token. The order of the variants from `Cleaning` on is the order in which they can occur.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Phase {
+    /// The token is the epoch of a lease that is not known to have ended.
+    Busy,
+    /// That lease has ended, so the worker has a newer token that no client has seen yet.
+    Ended,
+    Cleaning,
+    /// The worker is Ready or Available. Cordons move it between the two.
+    Clean,
+    Lost,
+    Maintenance,
+    Retired,
+}
+
+impl Phase {
+    fn of(state: Condition) -> Self {
+        match state {
+            Condition::Busy => Self::Busy,
+            Condition::Cleaning => Self::Cleaning,
+            Condition::Ready | Condition::Available => Self::Clean,
+            Condition::Lost => Self::Lost,
+            Condition::Maintenance => Self::Maintenance,
+            Condition::Retired => Self::Retired,
+        }
+    }
+
+    /// Returns `true` if a read may show `later` after this phase, with the same token.
+    fn leads_to(self, later: Self) -> bool {
+        self == later || (self >= Self::Cleaning && later > self)
+    }
+}
 
 /// The state of a worker as far as its clients know it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct LeaseView {
+struct KnownState {
     /// The newest token that any client has seen.
     token: u64,
-    /// Whether that token is the epoch of a lease that is not known to have ended.
-    held: bool,
+    phase: Phase,
 }
 
-impl Spec for Lease {
-    type Call = Reply;
-    type State = LeaseView;
-
-    fn initial(&self) -> LeaseView {
-        LeaseView { token: 0, held: false }
-    }
-
-    fn step(&self, known: &LeaseView, reply: &Reply) -> Option<LeaseView> {
-        let live = |epoch: u64| known.held && known.token == epoch;
-        let ended = |token: u64| LeaseView { token, held: false };
-        match *reply {
-            Reply::Granted { epoch, .. } => (epoch > known.token).then_some(LeaseView { token: epoch, held: true }),
+impl KnownState {
+    /// Returns the state after a response, or `None` if that response is impossible in this state.
+    fn after(self, reply: Reply) -> Option<Self> {
+        let is_live = |epoch| self == Self { token: epoch, phase: Phase::Busy };
+        let (is_possible, token, phase) = match reply {
+            Reply::Granted { epoch, .. } => (epoch > self.token, epoch, Phase::Busy),
             Reply::Renewed { epoch, .. } | Reply::RenewRefused { epoch, interrupted: true, .. } => {
-                live(epoch).then_some(*known)
+                (is_live(epoch), epoch, Phase::Busy)
             }
             Reply::RenewRefused { epoch, .. } | Reply::ReturnRefused { epoch, .. } => {
-                let after = if live(epoch) { ended(epoch) } else { *known };
-                (epoch <= known.token).then_some(after)
+                (epoch <= self.token, self.token, if is_live(epoch) { Phase::Ended } else { self.phase })
             }
-            Reply::Returned { epoch, run, .. } => (live(epoch) && run > epoch).then(|| ended(run)),
-            Reply::ReturnUnknown { epoch, .. } => Some(if live(epoch) { ended(epoch) } else { *known }),
+            Reply::Returned { epoch, run, .. } => (is_live(epoch) && run > epoch, run, Phase::Cleaning),
+            Reply::Passed { run, .. } => {
+                (run > self.token || self == Self { token: run, phase: Phase::Cleaning }, run, Phase::Clean)
+            }
             Reply::Seen { state, token, .. } => {
-                let busy = state == Condition::Busy;
-                let same = token == known.token && (busy == known.held || token == 0);
-                (same || token > known.token).then_some(LeaseView { token, held: busy })
+                let phase = Phase::of(state);
+                (token > self.token || (token == self.token && self.phase.leads_to(phase)), token, phase)
             }
-            Reply::Empty { .. }
-            | Reply::Denied { .. }
-            | Reply::GrantUnknown { .. }
-            | Reply::GrantEnded { .. }
-            | Reply::ReturnAbsent { .. }
-            | Reply::Passed { .. }
-            | Reply::Missing { .. }
-            | Reply::Cordoned { .. }
-            | Reply::Uncordoned { .. }
-            | Reply::Placed
-            | Reply::Unplaced => Some(*known),
-        }
+            _ => unreachable!("`worker_of` selects no {reply:?}"),
+        };
+        is_possible.then_some(Self { token, phase })
+    }
+}
+
+/// The sequential specification of one worker.
+#[derive(Debug, Clone)]
+struct WorkerModel;
+
+impl Model for WorkerModel {
+    type State = KnownState;
+    type Op = Reply;
+    type Metadata = ();
+
+    fn init() -> KnownState {
+        KnownState { token: 0, phase: Phase::Cleaning }
     }
 
-    fn settled(&self, known: &LeaseView, reply: &Reply) -> bool {
-        // Tokens never repeat, so a known token that is not held can never be held again.
-        let over = |epoch: u64| epoch <= known.token && !(known.held && known.token == epoch);
-        match *reply {
-            Reply::Granted { .. } | Reply::Returned { .. } => false,
-            Reply::RenewRefused { epoch, interrupted: false, .. }
-            | Reply::ReturnRefused { epoch, .. }
-            | Reply::ReturnUnknown { epoch, .. } => over(epoch),
-            Reply::Seen { state, token, .. } => token == known.token && (state == Condition::Busy) == known.held,
-            Reply::Renewed { .. }
-            | Reply::RenewRefused { .. }
-            | Reply::Empty { .. }
-            | Reply::Denied { .. }
-            | Reply::GrantUnknown { .. }
-            | Reply::GrantEnded { .. }
-            | Reply::ReturnAbsent { .. }
-            | Reply::Passed { .. }
-            | Reply::Missing { .. }
-            | Reply::Cordoned { .. }
-            | Reply::Uncordoned { .. }
-            | Reply::Placed
-            | Reply::Unplaced => true,
-        }
+    fn step(known: &KnownState, reply: &Reply) -> (bool, KnownState) {
+        known.after(*reply).map_or((false, *known), |after| (true, after))
     }
 }
 
@@ -103,14 +119,14 @@ fn worker_of(reply: &Reply) -> Option<Id> {
         | Reply::RenewRefused { worker, .. }
         | Reply::Returned { worker, .. }
         | Reply::ReturnRefused { worker, .. }
-        | Reply::ReturnUnknown { worker, .. }
+        | Reply::Passed { worker, .. }
         | Reply::Seen { worker, .. } => Some(worker),
         Reply::Empty { .. }
         | Reply::Denied { .. }
         | Reply::GrantUnknown { .. }
         | Reply::GrantEnded { .. }
         | Reply::ReturnAbsent { .. }
-        | Reply::Passed { .. }
+        | Reply::ReturnUnknown { .. }
         | Reply::Missing { .. }
         | Reply::Cordoned { .. }
         | Reply::Uncordoned { .. }
@@ -119,90 +135,35 @@ fn worker_of(reply: &Reply) -> Option<Id> {
     }
 }
 
-/// Checks that each worker's calls are linearizable.
+/// Checks that each worker's calls are linearizable. It does not use the trial's facts, so they may be missing.
 pub(crate) fn run_checker(trial: &Trial) -> Finding {
-    let mut by_worker: BTreeMap<Id, Vec<(u64, TimedCall<Reply>)>> = BTreeMap::new();
+    let mut by_worker: BTreeMap<Id, Vec<&CheckedCall>> = BTreeMap::new();
     for call in &trial.calls {
         if let Some(worker) = worker_of(&call.reply) {
-            // Use the time of the first attempt, because that may be the one that took effect.
-            let timed = TimedCall { invoked: call.asked, returned: call.returned, call: call.reply };
-            by_worker.entry(worker).or_default().push((call.op, timed));
+            by_worker.entry(worker).or_default().push(call);
         }
     }
     let mut judged = 0;
     let mut violations = Vec::new();
     let mut missing = Vec::new();
     for (worker, calls) in by_worker {
-        let (ops, calls): (Vec<u64>, Vec<TimedCall<Reply>>) = calls.into_iter().unzip();
         let name = trial.workers.name(worker);
-        judged += calls.len() as u64;
-        match search(&Lease, &calls, MAX_SEARCH_STEPS) {
+        let count = calls.len();
+        // A call starts with the first attempt of its request, because that may be the one that took effect.
+        let history: Vec<Operation<WorkerModel>> =
+            calls.iter().map(|call| operation(call.asked, call.returned, call.reply)).collect();
+        match search(&history, SEARCH_TIMEOUT) {
             SearchResult::Exists => {}
             SearchResult::None { stuck } => {
-                violations.push(format!(
-                    "{name}: no order of {} calls admits op {}: {:?}",
-                    ops.len(),
-                    ops[stuck],
-                    calls[stuck].call
-                ));
+                let CheckedCall { op, reply, .. } = calls[stuck];
+                violations.push(format!("{name}: no order of {count} calls admits op {op}: {reply:?}"));
             }
             SearchResult::Unknown => {
-                missing.push(format!("{name}: {} calls need more than {MAX_SEARCH_STEPS} steps", ops.len()))
+                missing.push(format!("{name}: the search through {count} calls took over {SEARCH_TIMEOUT:?}"));
+                continue;
             }
         }
+        judged += count as u64;
     }
     Finding::new("wgl", judged, violations, missing)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn found(calls: &[(u64, u64, Reply)]) -> SearchResult {
-        let calls: Vec<_> = calls
-            .iter()
-            .map(|(invoked, returned, call)| TimedCall { invoked: *invoked, returned: *returned, call: *call })
-            .collect();
-        search(&Lease, &calls, 100_000)
-    }
-
-    const fn granted(epoch: u64) -> Reply {
-        Reply::Granted { worker: 0, epoch, job: 0 }
-    }
-
-    const fn renewed(epoch: u64) -> Reply {
-        Reply::Renewed { worker: 0, epoch }
-    }
-
-    const fn returned(epoch: u64, run: u64) -> Reply {
-        Reply::Returned { worker: 0, epoch, run }
-    }
-
-    #[test]
-    fn double_lease_is_not_linearizable() {
-        assert_eq!(found(&[(0, 1, granted(5)), (2, 3, granted(9)), (4, 5, renewed(9))]), SearchResult::Exists);
-        let double = [(0, 1, granted(5)), (2, 3, granted(9)), (4, 5, renewed(5))];
-        assert_eq!(found(&double), SearchResult::None { stuck: 2 }, "the first lease was renewed beside the second");
-        let again = [(0, 1, granted(5)), (2, 3, returned(5, 6)), (4, 5, granted(5))];
-        assert_eq!(found(&again), SearchResult::None { stuck: 2 }, "a token came back");
-    }
-
-    #[test]
-    fn a_lease_that_was_seen_to_end_stays_ended() {
-        let refused = Reply::RenewRefused { worker: 0, epoch: 5, interrupted: false, newer: None };
-        assert_eq!(found(&[(0, 1, granted(5)), (2, 3, refused)]), SearchResult::Exists, "it may have run out unseen");
-        assert_eq!(found(&[(0, 1, granted(5)), (2, 3, refused), (4, 5, renewed(5))]), SearchResult::None { stuck: 2 });
-        let twice = [(0, 1, granted(5)), (2, 3, returned(5, 6)), (4, 5, returned(5, 7))];
-        assert_eq!(found(&twice), SearchResult::None { stuck: 2 });
-    }
-
-    #[test]
-    fn stale_read_is_not_linearizable() {
-        let seen = |state, token| Reply::Seen { worker: 0, state, token, stale: false };
-        let past = [(0, 1, granted(5)), (2, 3, returned(5, 6)), (4, 5, seen(Condition::Busy, 5))];
-        assert_eq!(found(&past), SearchResult::None { stuck: 2 });
-        let now = [(0, 1, granted(5)), (2, 9, returned(5, 6)), (4, 5, seen(Condition::Busy, 5))];
-        assert_eq!(found(&now), SearchResult::Exists, "the return was still on its way");
-        assert_eq!(found(&[(0, 1, granted(5)), (2, 3, seen(Condition::Cleaning, 5))]), SearchResult::None { stuck: 1 });
-    }
 }

@@ -2,18 +2,17 @@
 //!
 //! It is deliberately independent of [`crate::model`], and does not support lease expiry, sessions or cordons.
 
+use porcupine_rs::Model;
 use remuda_tests::guarantees::history::Condition;
 
-use super::Spec;
 use crate::trial::Reply;
 
+/// The highest token that a synthetic history issues before its first call.
+const NEWEST_INITIAL_TOKEN: u64 = 1_000_000;
+
 /// The sequential specification of a pool whose workers all start free.
-pub(crate) struct Pool {
-    /// The number of workers.
-    pub(crate) workers: usize,
-    /// The highest token issued before the history began.
-    pub(crate) newest: u64,
-}
+#[derive(Debug, Clone)]
+pub(crate) struct Pool<const WORKERS: usize>;
 
 /// The state of one worker in the pool model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -60,53 +59,44 @@ impl PoolState {
         after.workers[worker as usize].phase = phase;
         (token > self.newest).then_some(after)
     }
-}
 
-impl Spec for Pool {
-    type Call = Reply;
-    type State = PoolState;
-
-    fn initial(&self) -> PoolState {
-        let one = |place: usize| WorkerModel { phase: Phase::Free, token: place as u64 + 1, used: 0, ended: (0, 0) };
-        PoolState { newest: self.newest, ends: 0, workers: (0..self.workers).map(one).collect() }
-    }
-
-    fn step(&self, all: &PoolState, reply: &Reply) -> Option<PoolState> {
-        match *reply {
+    /// Returns the state after a response, or `None` if that response is impossible in this state.
+    fn after(&self, reply: Reply) -> Option<Self> {
+        match reply {
             Reply::Granted { worker, epoch, .. } => {
-                let chosen = all.next().filter(|next| *next == worker as usize);
-                chosen.and_then(|_| all.drawn(worker, epoch, Phase::Held))
+                let chosen = self.next().filter(|next| *next == worker as usize);
+                chosen.and_then(|_| self.drawn(worker, epoch, Phase::Held))
             }
-            Reply::Empty { .. } => all.next().is_none().then(|| all.clone()),
-            Reply::Renewed { worker, epoch } => all.holds(worker, epoch).then(|| all.clone()),
+            Reply::Empty { .. } => self.next().is_none().then(|| self.clone()),
+            Reply::Renewed { worker, epoch } => self.holds(worker, epoch).then(|| self.clone()),
             Reply::RenewRefused { worker, epoch, newer, .. } | Reply::ReturnRefused { worker, epoch, newer } => {
-                let known = newer.is_none_or(|newer| newer <= all.workers[worker as usize].token);
-                (known && !all.holds(worker, epoch)).then(|| all.clone())
+                let known = newer.is_none_or(|newer| newer <= self.workers[worker as usize].token);
+                (known && !self.holds(worker, epoch)).then(|| self.clone())
             }
             Reply::Returned { worker, epoch, run } => {
-                let mut after = all.drawn(worker, run, Phase::Dirty)?;
+                let mut after = self.drawn(worker, run, Phase::Dirty)?;
                 after.ends += 1;
                 let ends = after.ends;
                 let worker_after = &mut after.workers[worker as usize];
                 (worker_after.used, worker_after.ended) = (ends, (epoch, run));
-                all.holds(worker, epoch).then_some(after)
+                self.holds(worker, epoch).then_some(after)
             }
             Reply::Passed { worker, run } => {
-                let mut after = all.clone();
+                let mut after = self.clone();
                 let one = &mut after.workers[worker as usize];
                 let fits = one.phase == Phase::Dirty && one.token == run;
                 one.phase = Phase::Free;
                 fits.then_some(after)
             }
             Reply::Seen { worker, state, token, .. } => {
-                let one = &all.workers[worker as usize];
+                let one = &self.workers[worker as usize];
                 let phase = match state {
                     Condition::Available => Some(Phase::Free),
                     Condition::Busy => Some(Phase::Held),
                     Condition::Cleaning => Some(Phase::Dirty),
                     Condition::Ready | Condition::Maintenance | Condition::Lost | Condition::Retired => None,
                 };
-                (phase == Some(one.phase) && token == one.token).then(|| all.clone())
+                (phase == Some(one.phase) && token == one.token).then(|| self.clone())
             }
             Reply::Denied { .. }
             | Reply::GrantUnknown { .. }
@@ -117,12 +107,22 @@ impl Spec for Pool {
             | Reply::Cordoned { .. }
             | Reply::Uncordoned { .. }
             | Reply::Placed
-            | Reply::Unplaced => Some(all.clone()),
+            | Reply::Unplaced => Some(self.clone()),
         }
     }
+}
 
-    fn settled(&self, _: &PoolState, reply: &Reply) -> bool {
-        // All other calls leave the state unchanged.
-        !matches!(reply, Reply::Granted { .. } | Reply::Returned { .. } | Reply::Passed { .. })
+impl<const WORKERS: usize> Model for Pool<WORKERS> {
+    type State = PoolState;
+    type Op = Reply;
+    type Metadata = ();
+
+    fn init() -> PoolState {
+        let one = |place: usize| WorkerModel { phase: Phase::Free, token: place as u64 + 1, used: 0, ended: (0, 0) };
+        PoolState { newest: NEWEST_INITIAL_TOKEN, ends: 0, workers: (0..WORKERS).map(one).collect() }
+    }
+
+    fn step(state: &PoolState, reply: &Reply) -> (bool, PoolState) {
+        state.after(*reply).map_or_else(|| (false, state.clone()), |after| (true, after))
     }
 }
