@@ -200,6 +200,13 @@ chaos-bugs:
 	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/debug/remuda-jepsen" mutants $(if $(ONLY),--only $(ONLY)) \
 	  --remuda "$(TARGET)/mutants/build/debug/remuda" --store "$(TARGET)/bugs/$$(sha256sum <"$(TARGET)/mutants/build/debug/remuda" | cut -c 1-12)"
 
+## Show which branches of the registry's decisions a quick run executes (SEED=1)
+chaos-coverage: SEED ?= 1
+chaos-coverage:
+	.ci/deps system
+	.ci/deps coverage
+	.ci/chaos-coverage --seed $(SEED)
+
 ## Run the harness against mutations that survived test-mutants (COUNT=5, SEED=1)
 chaos-mutants: SEED ?= 1
 chaos-mutants: COUNT ?= 5
@@ -285,6 +292,6 @@ speed: bench-delete
 
 .PHONY: demo test test-integration test-long test-chaos check check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-deployments \
-  test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-mutants bench bench-returns bench-growth bench-jobs \
+  test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
   bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
   package-test container-test deployments mutants guided hours bugs survivors figures growth jobs projects speed

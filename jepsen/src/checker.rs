@@ -2,14 +2,16 @@
 //!
 //! ```text
 //!   history.jsonl ──> ops ─────┬──> witness     every call, at its revision
-//!   log-N.jsonl ──> merged ────┼──> wgl         every worker, ignoring revisions
+//!   log-N.jsonl ──> merged ────┼──> wgl         every worker, ignoring revisions and the log
 //!   watch-N, endings ──────────┼──> promises    one checker per guarantee, shared with the simulation
 //!                              ├──> receipts    the evidence that each worker was clean
 //!   details.jsonl ─────────────┼──> details     lease durations and reported worker state
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
+//!                              ├──> scripts     the states and grants that the lifecycle scripts expect
 //!                              ├──> handover    former holders have stopped before their resource is reset
 //!                              ├──> recovers    healthy workers are back in service at the end
 //!                              ├──> progress    writes are committed while a healthy majority exists
+//!                              ├──> consensus   votes, reads and indexes that aimed faults observed at single replicas
 //!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
 //!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the membership
@@ -21,6 +23,7 @@
 
 mod acceptance;
 mod clusters;
+mod consensus;
 mod coverage;
 mod details;
 mod handover;
@@ -32,6 +35,7 @@ mod promises;
 mod receipts;
 mod recovers;
 mod resource;
+mod scripts;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -44,7 +48,7 @@ use serde::{Deserialize, Serialize};
 use crate::generator::{Family, Fault, Workload, value_name};
 use crate::history::{self, Line};
 use crate::run::StoredOptions;
-use crate::store::Store;
+use crate::store::{Store, Test};
 use crate::trial::Trial;
 use crate::verdict::{Finding, Validity};
 use crate::{dump, edn, wgl, witness};
@@ -127,6 +131,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let mut findings = vec![coverage::run_checker(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
     let (progress, longest_gaps_ms) = progress::run_checker(&lines).unzip();
     findings.extend(progress);
+    findings.extend(consensus::run_checker(&lines));
     if let Some(samples) = store.members()? {
         let lost = endings.as_ref().map_or(0, |endings| endings.wiped.len());
         let voters = usize::try_from(test.replicas)?.saturating_sub(lost);
@@ -137,6 +142,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let mut placed = 0;
     let successions = store.successions()?;
     let recorded_details = store.details()?;
+    findings.extend(scripts::run_checker(recorded_details.as_deref().unwrap_or_default(), &test.required_scripts));
     let mut criteria = CriterionCounts::new();
     let mut revocations = RevocationCounts::new();
     if !successions.is_empty() {
@@ -145,11 +151,9 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let run = Run { logs, ops, watches, endings, work, details };
         findings.extend(clusters::run_checker(store, &successions, run)?);
     } else if !dumps.is_empty() {
-        // Responses cannot be checked without a log. In that case `coverage` has already reported the missing logs.
         let trial = Trial::new(&logs.events, &ops, recorded_details.as_deref().unwrap_or_default());
-        let planned = |fault: &Fault| test.required_faults.contains_key(&fault.name());
-        let guests = Fault::value_variants().iter().any(|fault| fault.family() == Family::Access && planned(fault));
-        let removals = guests.then(|| promises::removals(recorded_details.as_deref().unwrap_or_default()));
+        let removals =
+            plans(&test, Family::Access).then(|| promises::removals(recorded_details.as_deref().unwrap_or_default()));
         findings.extend([witness::run_checker(&trial), wgl::lease::run_checker(&trial)]);
         let input = acceptance::Input {
             events: &logs.events,
@@ -174,6 +178,10 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         findings.extend(session::run_checker(&ops));
         let isolated = test.required_faults.contains_key(Fault::IsolateLeader.name().as_str());
         findings.extend(promises::run_checker(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
+    } else if !plans(&test, Family::Restore) {
+        // Only `wgl` needs no log, and `coverage` has reported that the logs are missing. A restore that was interrupted before it
+        // was recorded may have undone acknowledged calls.
+        findings.push(wgl::lease::run_checker(&Trial::new(&[], &ops, &[])));
     }
     let results = Results {
         validity: findings.iter().map(|finding| finding.validity).max().unwrap_or(Validity::Unknown),
@@ -190,6 +198,12 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     store.write("results.json", &results)?;
     edn::write(&lines, &mut std::io::BufWriter::new(std::fs::File::create(store.file("history.edn"))?))?;
     Ok(results)
+}
+
+/// Returns `true` if the run's schedule has a fault of this family.
+fn plans(test: &Test, family: Family) -> bool {
+    let is_planned = |fault: &Fault| test.required_faults.contains_key(&fault.name());
+    Fault::value_variants().iter().any(|fault| fault.family() == family && is_planned(fault))
 }
 
 /// Returns the time at which the last fault ended, on the history's clock.

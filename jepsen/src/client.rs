@@ -46,11 +46,13 @@ use crate::details::{Detail, Details, ZONES, selector};
 use crate::dump::{condition, short_name};
 use crate::generator::{Action, Role, next_action};
 use crate::history::{Recorder, RequestInfo, name};
+use crate::lifecycle;
 use crate::seed::RandomStream;
 use crate::trial::pool_of;
 pub(crate) use earlier::run_cli_client;
 pub(crate) use hosts::{Hosts, Work};
 pub(crate) use keeper::KEEPER_JOB_PREFIX;
+pub(crate) use puppet::clean_receipt;
 pub(crate) use revoker::Revoker;
 pub(crate) use scenarios::ScenarioProgress;
 
@@ -106,6 +108,8 @@ pub(crate) struct Load {
     pub(crate) began: std::time::Instant,
     /// The progress of the health scenarios.
     pub(crate) scenarios: ScenarioProgress,
+    /// The progress of the lifecycle scripts.
+    pub(crate) scripts: lifecycle::Progress,
 }
 
 impl Load {

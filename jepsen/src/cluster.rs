@@ -18,6 +18,7 @@ mod health_host;
 mod http;
 mod looks;
 mod members;
+mod on_host;
 mod orders;
 mod process;
 mod releases;
@@ -45,7 +46,7 @@ pub(crate) use resources::{AccessReader, HolderLauncher};
 pub(crate) use security::{Security, account, has_curl, with_credentials};
 pub(crate) use shape::{
     ClusterConfig, FAKE_AGENT_MAX_USES, FAKE_AGENT_STEP, Failpoints, PRIORITY_MAX, ProbeBehavior, binary_contains,
-    has_failpoints,
+    fake_agent_pool, has_failpoints,
 };
 pub(crate) use terminal::Terminal;
 
@@ -250,7 +251,7 @@ impl Cluster {
             security.make_accounts(&self.replicas[0].data().join("admin.sock")).await?;
         }
         self.make_pool(POOL, self.shape.pool()).await?;
-        self.make_pool(FAKE_AGENT_POOL, shape::fake_agent_pool()).await?;
+        self.make_pool(FAKE_AGENT_POOL, fake_agent_pool()).await?;
         if self.shape.scenarios {
             health_host::start_service().await?;
             for scenario in Scenario::all() {

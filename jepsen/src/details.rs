@@ -14,6 +14,7 @@ use remuda_tests::guarantees::history::Condition;
 use serde::{Deserialize, Serialize};
 
 use crate::handover::Access;
+use crate::lifecycle::{Outcome, Script};
 use crate::scenario::Observation;
 
 /// The values of the `zone` label. Workers alternate between them.
@@ -60,6 +61,8 @@ pub(crate) enum Detail {
     Observed(Observation),
     /// A holder or a cleaning hook accessed a resource of the `handover` workload.
     Accessed(Access),
+    /// An attempt at a lifecycle script has ended.
+    Script { script: Script, outcome: Outcome },
 }
 
 /// The result of reading one worker or listing several.

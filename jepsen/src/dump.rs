@@ -314,10 +314,10 @@ pub(crate) fn name_waiters<'a>(known: &mut JobsByWaiter, events: impl Iterator<I
 
 /// Fills in the agent of each worker event from `agents`, because only session events name their agent.
 pub(crate) fn name_agents<'a>(events: impl Iterator<Item = &'a mut Event>, agents: &BTreeMap<String, String>) {
-    for event in events {
-        if let Some(agent) = agents.get(&event.worker).filter(|_| event.agent.is_empty()) {
-            event.agent.clone_from(agent);
-        }
+    for event in events.filter(|event| event.agent.is_empty()) {
+        // The workers of lifecycle scripts no longer exist at the end of a run.
+        let agent = agents.get(&event.worker).cloned().or_else(|| crate::lifecycle::agent_of(&event.worker));
+        event.agent = agent.unwrap_or_default();
     }
 }
 

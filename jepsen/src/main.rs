@@ -12,7 +12,7 @@
 //! | Purpose | Modules |
 //! |---|---|
 //! | Environment | `sandbox`, `kernel`, `fabric`, `cluster` |
-//! | Executing a run | `run`, `seed`, `generator`, `client`, `scenario`, `handover`, `traffic`, `watcher`, `nemesis`, `probe` |
+//! | Executing a run | `run`, `seed`, `generator`, `client`, `scenario`, `lifecycle`, `handover`, `traffic`, `watcher`, `nemesis`, `probe` |
 //! | Storing a run | `history`, `details`, `edn`, `store` |
 //! | Checking a run | `checker`, `dump`, `trial`, `names`, `model`, `witness`, `wgl`, `verdict` |
 //! | Testing the checkers | `synthetic`, `lies`, `agreement`, `bench`, `answers` |
@@ -38,6 +38,7 @@ mod hours;
 mod kernel;
 #[cfg(test)]
 mod lies;
+mod lifecycle;
 mod model;
 mod mutants;
 mod names;

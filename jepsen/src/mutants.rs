@@ -141,7 +141,9 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, build: &
     let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
     let seed_arg = seed.to_string();
     let workload = value_name(bug.workload);
+    let replicas = bug.replicas.map(|count| format!("--replicas={count}"));
     let mut args = vec!["test", "--workload", &workload];
+    args.extend(replicas.as_deref());
     args.extend(match (options.full, bug.faults.as_str()) {
         (false, "") => vec!["--quick"],
         (true, "") => vec![FULL_RUN_FLAG],

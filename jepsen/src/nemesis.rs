@@ -9,6 +9,7 @@
 //! | `links`, `clock` | Partitions, degraded links and wall clock changes |
 //! | `disk`, `damage` | Power cuts, full or slow disks, and corrupted files |
 //! | `gray` | Replicas that are faulty but not dead, and slow elections |
+//! | `consensus` | Power cuts and late messages, aimed at narrow windows in Raft |
 //! | `agent` | Failing agents and health checks |
 //! | `operator` | Drains, maintenance and leadership transfer |
 //! | `behind` | Replicas that need a snapshot |
@@ -17,6 +18,7 @@
 mod agent;
 mod behind;
 mod clock;
+mod consensus;
 mod damage;
 mod disk;
 mod gray;
@@ -46,7 +48,7 @@ use damage::{Corruption, DamageTarget};
 /// How long to wait for a new leader after a fault removes the old one. Without one, the fault does not count as
 /// effective.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a gray failure waits for all replicas to recover from the preceding fault, which may take a snapshot. Other
+/// How long a gray or aimed fault waits for all replicas to recover from the preceding one, which may take a snapshot. Other
 /// faults do not wait, so that they also hit clusters that are still recovering.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -74,7 +76,8 @@ impl Nemesis<'_> {
         // A replica may exit some time after its files were corrupted.
         self.record_exits()?;
         let f = planned.fault.name();
-        let timeout = if planned.fault.family() == Family::Gray { HEALTH_TIMEOUT } else { Duration::ZERO };
+        let needs_healthy_cluster = matches!(planned.fault.family(), Family::Gray | Family::Consensus);
+        let timeout = if needs_healthy_cluster { HEALTH_TIMEOUT } else { Duration::ZERO };
         let all_healthy = self.cluster.await_all_healthy(timeout).await;
         let earlier_replicas = self.cluster.replicas.iter().filter(|replica| replica.settings.earlier).count();
         let leader = self.cluster.await_leader(None).await?;
@@ -170,6 +173,9 @@ impl Nemesis<'_> {
             Fault::StarveLeader => self.starve(leader, duration).await,
             Fault::SlowDiskElection => self.elect_on_slow_disks(leader, duration).await,
             Fault::SlowLinkElection => self.elect_on_slow_links(leader, duration).await,
+            Fault::PowerAfterVote => self.cut_power_after_vote(leader, follower).await,
+            Fault::PowerBeforeSync => self.cut_power_before_sync(leader, duration).await,
+            Fault::LateAcks | Fault::LateAppend => self.deliver_late(fault, leader).await,
         }
     }
 

@@ -25,6 +25,7 @@ use crate::fabric::Fabric;
 use crate::generator::{Family, Fault, PlannedFault, Workload, value_name};
 use crate::handover::Revocation;
 use crate::history::Recorder;
+use crate::lifecycle::Script;
 use crate::nemesis::Nemesis;
 use crate::report;
 use crate::scenario::{Criterion, Scenario};
@@ -104,8 +105,9 @@ impl Options {
         self.schedule.iter().any(|planned| planned.fault.family() == family)
     }
 
-    /// Returns `true` if the run includes the health scenarios. They need the current failure policy, which an upgrade starts
-    /// without, and a single log, which a restore replaces. The `handover` workload leaves their CPU time to its holders.
+    /// Returns `true` if the run includes the health scenarios and the lifecycle scripts. They need the current failure policy,
+    /// which an upgrade starts without, and a single log, which a restore replaces. The `handover` workload leaves their CPU time
+    /// to its holders.
     pub(crate) fn has_scenarios(&self) -> bool {
         !self.has(Family::Upgrade) && !self.has(Family::Restore) && self.workload != Workload::Handover
     }
@@ -251,6 +253,7 @@ fn required(options: &Options, remuda: &Path) -> Result<Test> {
         required_faults: planned.into_iter().map(|(fault, n)| (fault.name(), shown(fault, n))).collect(),
         required_failovers: failovers,
         required_criteria: Criterion::all().filter(is_required).map(|criterion| (criterion, 1)).collect(),
+        required_scripts: Script::all().filter(|_| !options.full).collect(),
         options: serde_json::to_value(StoredOptions::from(options, remuda))?,
     })
 }
@@ -289,6 +292,10 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
         log_progress(&planned.fault.name());
         if let Err(error) = nemesis.run_fault(planned).await {
             nemesis.record_failure(&error)?;
+            fabric.heal();
+            if let Err(error) = collect_logs_after_failure(&cluster, traffic, &recorder, store).await {
+                eprintln!("cannot collect the logs: {error:#}");
+            }
             return Err(error);
         }
     }
@@ -328,10 +335,32 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     settled
 }
 
+/// Saves the logs of the running replicas after a fault has failed, so that the calls until then can be checked. Fails if the
+/// cluster has no leader, because the logs may then be incomplete.
+async fn collect_logs_after_failure(
+    cluster: &Cluster,
+    mut traffic: Traffic,
+    recorder: &Recorder,
+    store: &Store,
+) -> Result<()> {
+    traffic.scenarios().set_active(false);
+    let ended = traffic.end_clients().await;
+    traffic.end().await;
+    recorder.flush()?;
+    ended?;
+    let revision = cluster.revision().await?;
+    for replica in &cluster.replicas {
+        if cluster.metric(replica.id, "raft_has_leader").await == Some(1.0) {
+            cluster.dump(replica.id, revision, &store.file(&format!("log-{}.jsonl", replica.id))).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns `true` once a quick run has reached the minimums that depend on the machine's speed.
 fn has_seen_enough(recorder: &Recorder, traffic: &Traffic) -> bool {
     let seen = recorder.progress();
-    seen.calls >= minimums::CALLS && seen.changes >= minimums::CHANGES && traffic.scenarios().is_complete()
+    seen.calls >= minimums::CALLS && seen.changes >= minimums::CHANGES && traffic.is_complete()
 }
 
 /// Undoes all operator actions and waits until every worker is free.

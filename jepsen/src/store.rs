@@ -18,6 +18,7 @@ use crate::client::Work;
 use crate::cluster::Sample;
 use crate::details::Detail;
 use crate::dump::{self, Dump};
+use crate::lifecycle::Script;
 
 /// A run's configuration and required coverage. It is written first, so that it exists even if the run dies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +48,9 @@ pub(crate) struct Test {
     /// The minimum number of times that each acceptance criterion must be exercised.
     #[serde(default)]
     pub(crate) required_criteria: CriterionCounts,
+    /// The lifecycle scripts that must reach their end.
+    #[serde(default)]
+    pub(crate) required_scripts: Vec<Script>,
     /// The options needed to replay the run.
     #[serde(default)]
     pub(crate) options: serde_json::Value,

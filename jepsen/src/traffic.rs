@@ -20,7 +20,7 @@ use crate::run::Options;
 use crate::scenario::Scenario;
 use crate::seed::Seed;
 use crate::store::Store;
-use crate::watcher;
+use crate::{lifecycle, watcher};
 
 /// How long to wait for the clients to finish their last calls.
 const CLIENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,6 +94,7 @@ impl Traffic {
             pause: if options.workload == Workload::Handover { HANDOVER_PAUSE } else { PAUSE },
             began: std::time::Instant::now(),
             scenarios: ScenarioProgress::default(),
+            scripts: lifecycle::Progress::default(),
             planned: options.schedule.iter().all(|planned| planned.fault.is_planned()),
         });
         let mut clients = JoinSet::new();
@@ -113,6 +114,9 @@ impl Traffic {
         }
         if options.has_scenarios() {
             others.extend(Scenario::all().map(Role::Scenario));
+            for number in 0..lifecycle::CLIENTS {
+                clients.spawn(lifecycle::run_scripts(Arc::clone(&load), cluster.new_client(number as u64)?, number));
+            }
         }
         let roles = roles(options.workload, !options.full, options.clients, options.replicas);
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {
@@ -154,6 +158,11 @@ impl Traffic {
     /// Returns the handle that starts and stops the health scenarios and reports their progress.
     pub(crate) fn scenarios(&self) -> &ScenarioProgress {
         &self.load.scenarios
+    }
+
+    /// Returns `true` once every health scenario and every lifecycle script has been completed.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.load.scenarios.is_complete() && self.load.scripts.is_complete()
     }
 
     /// Stops the clients and waits for their last calls. The watchers keep running.

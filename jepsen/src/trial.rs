@@ -10,6 +10,7 @@ use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event, 
 
 use crate::cluster::FAKE_AGENT_POOL;
 use crate::details::{Detail, zone_of};
+use crate::lifecycle::is_scripted;
 use crate::names::{Id, NONE, Names};
 
 /// The kinds of event that the model distinguishes.
@@ -295,6 +296,8 @@ impl Trial {
 
     fn fact(&self, event: &Event) -> Fact {
         let kind = match event.kind.as_str() {
+            // The model knows neither the calls of the lifecycle scripts nor the settings of their pools.
+            _ if is_scripted(&event.worker) => Kind::Other,
             "WorkerReturning" => Kind::Returning {
                 by: match event.cause.as_str() {
                     "Returned" => Ending::Holder,

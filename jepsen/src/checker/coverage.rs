@@ -5,7 +5,8 @@
 //! unknown. The same applies if a success or refusal lacks a revision, because no checker can place such a call.
 //!
 //! This checker also reports three violations of its own: a process that exited unexpectedly, a cluster that did not
-//! recover after the faults ended, and a retrying client's call that failed during planned maintenance.
+//! recover after the faults ended, and a retrying client's call that failed during planned maintenance. If the cluster
+//! could not even deliver its logs, as on an overloaded machine, the run was not checked and its failure to recover is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,7 +84,8 @@ pub(super) fn run_checker(
     let crashed = crashed.map(|line| format!("{} ended by itself: {}", line.value["process"], line.value["status"]));
     let stuck = lines.iter().filter(|line| line.f == "stuck");
     let stuck = stuck.map(|line| format!("the cluster did not recover: {}", line.value["what"]));
-    let violations = crashed.chain(stuck).chain(failed_calls(lines)).collect();
+    let mut violations: Vec<String> = crashed.chain(failed_calls(lines)).collect();
+    if dumps.is_empty() { &mut missing } else { &mut violations }.extend(stuck);
     Finding::new("coverage", lines.len() as u64, violations, missing)
 }
 

@@ -89,6 +89,7 @@ fn revision(detail: &Detail) -> Option<u64> {
         | Detail::Guest { .. }
         | Detail::Removed { .. }
         | Detail::Observed(_)
+        | Detail::Script { .. }
         | Detail::Accessed(_) => None,
         Detail::Granted { revision, .. }
         | Detail::Renewed { revision, .. }
@@ -144,6 +145,7 @@ impl<'a> DetailsChecker<'a> {
             | Detail::Guest { .. }
             | Detail::Removed { .. }
             | Detail::Observed(_)
+            | Detail::Script { .. }
             | Detail::Accessed(_) => {}
             Detail::Granted { worker, epoch, revision, until, ttl } => {
                 self.require(*ttl == 0 || *until >= now + ttl, || {

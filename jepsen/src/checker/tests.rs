@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use remuda_tests::guarantees::history::{Answer, Call, Condition, Cut, Ending, Event, WatchItem};
+use remuda_tests::guarantees::history::{Answer, Call, Condition, Cut, Ending, Event, Op, WatchItem};
 use serde_json::{Value, json};
 
 use super::check;
@@ -55,6 +55,7 @@ fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
         required_faults: [].into(),
         required_failovers: 0,
         required_criteria: [].into(),
+        required_scripts: Vec::new(),
         options: Value::Null,
     };
     std::fs::write(directory.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
@@ -255,13 +256,24 @@ fn wiped_replica_needs_no_log() {
 }
 
 #[test]
-fn missing_logs_are_not_a_violation() {
-    let directory = tempfile::tempdir().unwrap();
-    let store = stored(directory.path(), &sequential_history(), 10);
-    for replica in 1..=2 {
-        std::fs::remove_file(directory.path().join(format!("log-{replica}.jsonl"))).unwrap();
-    }
-    assert_eq!(check(&store).unwrap().validity, Validity::Unknown);
+fn a_run_without_logs_is_unknown_unless_its_responses_contradict_each_other() {
+    let check_without_logs = |history: &SyntheticHistory| {
+        let directory = tempfile::tempdir().unwrap();
+        let store = stored(directory.path(), history, 10);
+        for replica in 1..=2 {
+            std::fs::remove_file(directory.path().join(format!("log-{replica}.jsonl"))).unwrap();
+        }
+        remark(directory.path(), "stuck", json!({ "what": "no leader in 60s" }));
+        let results = check(&store).unwrap();
+        assert!(results.findings.iter().any(|finding| finding.checker == "wgl" && finding.judged > 100));
+        results.validity
+    };
+    let mut history = sequential_history();
+    assert_eq!(check_without_logs(&history), Validity::Unknown);
+    let is_return = |op: &&Op| matches!(op.call, Call::Return { .. }) && op.success().is_some();
+    let repeated = history.ops.iter().find(is_return).unwrap().clone();
+    history.ops.push(repeated);
+    assert_eq!(check_without_logs(&history), Validity::Invalid, "a lease ended twice");
 }
 
 #[test]

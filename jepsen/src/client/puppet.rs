@@ -139,7 +139,9 @@ impl Worker {
     ) -> Result<()> {
         let call = Call::Report { worker: short_name(worker), run, session, clean, declared: false };
         let agent_id = agent.into();
-        let receipt = Some(receipt(clean));
+        let mut receipt = clean_receipt();
+        receipt.steps[0].observed = clean;
+        let receipt = Some(receipt);
         let request = v1::ReportCleaningRequest { agent_id, session, worker: worker.into(), run, receipt };
         self.load.recorder.invoke(self.process, &call, &RequestInfo { attempt, ..RequestInfo::default() })?;
         let (answer, node) = match self.client.request_with(self.call_options().with_effect(), request).await {
@@ -150,12 +152,12 @@ impl Worker {
     }
 }
 
-/// Builds a receipt with one completed step. Unless the step is `observed`, the worker does not count as clean.
-fn receipt(observed: bool) -> v1::CleaningReceipt {
+/// Builds the receipt of a clean and healthy worker in a fake agent's pool.
+pub(crate) fn clean_receipt() -> v1::CleaningReceipt {
     let step = v1::StepResult {
         name: FAKE_AGENT_STEP.into(),
         outcome: v1::step_result::Outcome::Done.into(),
-        observed,
+        observed: true,
         tries: 1,
         ..Default::default()
     };

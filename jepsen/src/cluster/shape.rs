@@ -85,10 +85,18 @@ impl Failpoints {
     pub(crate) const JOINT: &'static str = "members.joint";
     /// The failpoint that delays the installation of a received snapshot.
     pub(crate) const COPY: &'static str = "state.install.before_keep";
+    /// The failpoint that holds the log's writer before it writes a vote.
+    pub(crate) const VOTE: &'static str = "log.vote.before_write";
+    /// The failpoint that holds the log's writer between writing and syncing a batch that has a new commit index.
+    pub(crate) const COMMITTED: &'static str = "log.committed.after_write";
+    /// The failpoint that holds back the entries that a leader is about to send.
+    pub(crate) const SEND: &'static str = "net.append.hold";
+    /// The failpoint that aborts the replica before it writes an entry.
+    pub(crate) const APPEND: &'static str = "log.append.before_write";
     /// The failpoints along a log entry's path on the leader, from proposal to response.
     pub(crate) const STEPS: [&'static str; 8] = [
         "propose.before_write",
-        "log.append.before_write",
+        Self::APPEND,
         "log.append.after_write",
         "log.append.after_sync",
         "log.append.after_callbacks",
@@ -113,7 +121,9 @@ impl Failpoints {
             Self::STEPS.iter().chain([&Self::REPORT, &Self::JOINT]).map(|failpoint| format!("{failpoint}=abort"));
         let delays = [(Self::SYNC, 100), (Self::WRITE, 100), (Self::COPY, 4_000)]
             .map(|(failpoint, millis)| format!("{failpoint}=sleep({millis})"));
-        let actions: Vec<String> = aborts.chain(delays).collect();
+        let holds =
+            [format!("{}=hold", Self::VOTE), format!("{}=hold", Self::COMMITTED), format!("{}=error", Self::SEND)];
+        let actions: Vec<String> = aborts.chain(delays).chain(holds).collect();
         vec![
             ("REMUDA_FAILPOINTS", actions.join(";").into()),
             ("REMUDA_FAILPOINT_GATE", self.directory.clone().into()),
@@ -313,7 +323,7 @@ impl ClusterConfig {
 }
 
 /// Returns the settings of the fake agent's pool, which has a single cleaning step and a long deadline for starting it.
-pub(super) fn fake_agent_pool() -> v1::PoolSpec {
+pub(crate) fn fake_agent_pool() -> v1::PoolSpec {
     let stop = v1::Step { name: FAKE_AGENT_STEP.into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
     // Allow many attempts, because the fake agent constantly replaces cleaning runs and no operator would resume a
     // worker.

@@ -163,6 +163,14 @@ pub(crate) enum Fault {
     SlowDiskElection,
     /// Kill the leader while round trips between replicas take 300 ms.
     SlowLinkElection,
+    /// Cut a follower's power just after it has voted.
+    PowerAfterVote,
+    /// Cut the leader's power while its followers hold entries that it has not synced, and restart it before any election.
+    PowerBeforeSync,
+    /// Read from a replaced leader while acknowledgements from its term are still on their way to it.
+    LateAcks,
+    /// Deliver a leader's entries to one follower after a later term has overwritten them.
+    LateAppend,
 }
 
 /// A group of related faults that can be selected together.
@@ -203,6 +211,8 @@ pub(crate) enum Family {
     Access,
     /// Replicas that are faulty but not dead, and elections on slow disks or links.
     Gray,
+    /// Power cuts and late messages that are aimed at narrow windows in Raft.
+    Consensus,
 }
 
 /// The maximum duration of a gray failure, in milliseconds. Even the shortest, at three quarters of this, outlasts the
@@ -211,7 +221,7 @@ const GRAY_FAILURE_MS: u64 = 14_000;
 
 /// The family and maximum duration in milliseconds of each fault. Zero means that the fault lasts until it has taken
 /// effect.
-const FAULT_TABLE: [(Fault, Family, u64); 76] = [
+const FAULT_TABLE: [(Fault, Family, u64); 80] = [
     (Fault::KillLeader, Family::Kill, 500),
     (Fault::KillFollower, Family::Kill, 1_000),
     (Fault::KillMajority, Family::Kill, 500),
@@ -288,6 +298,10 @@ const FAULT_TABLE: [(Fault, Family, u64); 76] = [
     (Fault::StarveLeader, Family::Gray, GRAY_FAILURE_MS),
     (Fault::SlowDiskElection, Family::Gray, GRAY_FAILURE_MS),
     (Fault::SlowLinkElection, Family::Gray, GRAY_FAILURE_MS),
+    (Fault::PowerAfterVote, Family::Consensus, 0),
+    (Fault::PowerBeforeSync, Family::Consensus, 2_000),
+    (Fault::LateAcks, Family::Consensus, 0),
+    (Fault::LateAppend, Family::Consensus, 0),
 ];
 
 /// The family and maximum duration of the failpoint faults, in the same format as the table above.
@@ -356,7 +370,7 @@ impl Fault {
             Self::KillChanging | Self::Roll | Self::FinishUpgrade | Self::Restore | Self::Recover => 15_000,
             Self::RestoreAgain => 35_000,
             Self::MoveOne | Self::MoveAll | Self::SwapReplica => 5_000,
-            fault if fault.family() == Family::Damage => 3_000,
+            fault if matches!(fault.family(), Family::Damage | Family::Consensus) => 3_000,
             Self::KillBetween | Self::KillWriting | Self::ChecksLie | Self::ChecksHang | Self::ChecksFlap => 2_000,
             _ => 0,
         }
@@ -364,12 +378,21 @@ impl Fault {
 
     /// Returns `true` if the fault needs failpoints, which only a debug build has.
     pub(crate) fn needs_failpoints(self) -> bool {
-        self.family() == Family::Failpoint || matches!(self, Self::SlowSync | Self::SlowDiskElection)
+        self.family() == Family::Failpoint
+            || matches!(
+                self,
+                Self::SlowSync
+                    | Self::SlowDiskElection
+                    | Self::PowerAfterVote
+                    | Self::PowerBeforeSync
+                    | Self::LateAppend
+            )
     }
 
-    /// Returns the smallest cluster for which the fault is meaningful. A ring of three replicas is fully connected.
+    /// Returns the smallest cluster for which the fault is meaningful. A ring of three replicas is fully connected, and of
+    /// three replicas, none can miss an election that replaces the leader.
     pub(crate) fn min_replicas(self) -> u64 {
-        if self == Self::Ring { 5 } else { 3 }
+        if matches!(self, Self::Ring | Self::LateAppend) { 5 } else { 3 }
     }
 
     /// Returns `true` if the fault may permanently disable a replica.
@@ -458,8 +481,13 @@ impl Fault {
             | Family::Loss
             | Family::Access
             | Family::Gray => true,
-            // These faults impair every link, or change which replicas form the majority.
-            Family::Packets | Family::Damage | Family::Member | Family::Upgrade | Family::Restore => false,
+            // These faults impair the links of the majority, or change which replicas form it.
+            Family::Packets
+            | Family::Consensus
+            | Family::Damage
+            | Family::Member
+            | Family::Upgrade
+            | Family::Restore => false,
         }
     }
 }

@@ -16,6 +16,7 @@ pub(super) struct Bug {
     pub(super) faults: String,
     #[serde(default)]
     pub(super) workload: Workload,
+    pub(super) replicas: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -53,7 +54,8 @@ mod tests {
         let list: List<toml::Table> = toml::from_str(BUGS_TOML).unwrap();
         assert!(list.bug.len() > 30, "only {} bugs", list.bug.len());
         for bug in list.bug.iter().chain(&list.host_bug) {
-            for change in bug["change"].as_array().unwrap() {
+            // `.ci/mutants bugs` checks the changes to openraft, whose sources are not in the repository.
+            for change in bug["change"].as_array().unwrap().iter().filter(|change| change.get("package").is_none()) {
                 let [file, find] = ["file", "find"].map(|key| change[key].as_str().unwrap());
                 let found = read(file).matches(find).count();
                 assert_eq!(found, 1, "jepsen/bugs.toml, {}: {find:?} must occur exactly once in {file}", bug["name"]);

@@ -24,26 +24,38 @@ const TEST_WRITE_BYTES: usize = 32 << 10;
 const MIN_TEST_WRITE_TIME: Duration = Duration::from_millis(250);
 
 impl Nemesis<'_> {
-    /// Cuts the power of `targets`: suspends them, discards their unsynced data, then kills and restarts them.
-    pub(super) async fn power(&mut self, targets: Vec<u64>, duration: Duration, fault: Fault) -> Result<Value> {
-        let began = Instant::now();
-        for id in &targets {
+    /// Suspends `targets`, discards their unsynced data and kills them. Returns how many of their disks then refused a write.
+    pub(super) fn cut_power(&mut self, targets: &[u64]) -> Result<usize> {
+        for id in targets {
             self.replica(*id).process.pause()?;
         }
         let mut refused = 0;
-        for id in &targets {
+        for id in targets {
             let replica = self.replica(*id);
             replica.disk.cut_power()?;
             refused += usize::from(std::fs::write(replica.disk.mount().join("after-the-cut"), b"x").is_err());
         }
-        for id in &targets {
+        for id in targets {
             self.replica(*id).process.kill()?;
         }
-        tokio::time::sleep(duration).await;
-        for id in &targets {
+        Ok(refused)
+    }
+
+    /// Restarts replicas whose power was cut.
+    pub(super) fn restore_power(&mut self, targets: &[u64]) -> Result<()> {
+        for id in targets {
             self.replica(*id).disk.reboot()?;
             self.replica(*id).process.start()?;
         }
+        Ok(())
+    }
+
+    /// Cuts the power of `targets` for `duration`.
+    pub(super) async fn power(&mut self, targets: Vec<u64>, duration: Duration, fault: Fault) -> Result<Value> {
+        let began = Instant::now();
+        let refused = self.cut_power(&targets)?;
+        tokio::time::sleep(duration).await;
+        self.restore_power(&targets)?;
         let leader = self.cluster.await_leader(None).await?;
         let gap_ms = self.record_failover_time(fault, began, Some(leader));
         let effective = refused == targets.len();

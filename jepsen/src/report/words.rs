@@ -4,7 +4,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// The guarantee that each checker verifies.
-const GUARANTEES: [(&str, &str); 28] = [
+const GUARANTEES: [(&str, &str); 30] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -23,9 +23,17 @@ const GUARANTEES: [(&str, &str); 28] = [
     ("wgl", "There is an order in which all answers are true, whatever revisions say."),
     ("details", "Leases last as long as was said, and workers are as they were shown."),
     ("acceptance", "Only clean and healthy workers return to their pool, and its rules and metrics hold."),
+    (
+        "scripts",
+        "Reboots, declarations, selectors and operators' actions have the documented effect on workers and grants.",
+    ),
     ("handover", "Unless a holder is paused or cut off, it has stopped before its resource is cleaned."),
     ("recovers", "Once faults stop, every healthy worker is back in service within a minute."),
     ("progress", "The cluster commits writes while a healthy majority exists."),
+    (
+        "consensus",
+        "Votes survive power cuts, replaced leaders serve no stale reads, and only committed entries are applied.",
+    ),
     ("jobs", "The list of ended jobs says what became of each lease."),
     ("receipts", "A worker counts as clean only by a receipt that says so."),
     ("resource", "Workers' hosts work for their newest holder, not for earlier ones, and come clean."),
@@ -36,7 +44,7 @@ const GUARANTEES: [(&str, &str); 28] = [
 ];
 
 /// Short descriptions of the faults.
-const FAULTS: [(&str, &str); 35] = [
+const FAULTS: [(&str, &str); 39] = [
     ("kill-leader", "kill -9 of the leader"),
     ("kill-follower", "kill -9 of a follower"),
     ("pause-leader", "the leader is suspended for longer than an election"),
@@ -72,6 +80,10 @@ const FAULTS: [(&str, &str); 35] = [
     ("starve-leader", "the leader runs for 30 ms in every 330"),
     ("slow-disk-election", "the leader is killed and restarted while all disks are slow"),
     ("slow-link-election", "the leader is killed while round trips between replicas take 300 ms"),
+    ("power-after-vote", "a follower loses its power just after it has voted"),
+    ("power-before-sync", "the leader loses its power with entries that only its followers have synced"),
+    ("late-acks", "acknowledgements reach a leader after it was replaced"),
+    ("late-append", "a leader's entries reach a follower after a later term has overwritten them"),
 ];
 
 fn find(list: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {

@@ -34,6 +34,7 @@ pub const SERVER: &[&str] = &[
     "log.vote.before_write",
     "log.write",
     "members.joint",
+    "net.append.hold",
     "net.append.swallow",
     "net.snapshot.mid_receive",
     "net.snapshot.mid_send",

@@ -27,6 +27,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::channel::PeerClient;
 use super::frame;
+use crate::failpoint;
 use crate::raft::clock::Clock;
 use crate::raft::quorum::{Answers, HandoverRequest, Sent};
 use crate::raft::types::{ReplicaId, TypeConfig};
@@ -36,6 +37,8 @@ type Error = RPCError<TypeConfig>;
 /// How long a commit index may be held back to go out with the next entries. This delays reads and watchers on
 /// followers, but is short compared with a commit.
 const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(2);
+/// How often a request that a failpoint delays checks whether it may be sent.
+const HELD_REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The timeout that closes an append stream when the follower stops acknowledging.
 #[derive(Debug, Clone)]
@@ -193,6 +196,10 @@ where
                 Ok(Some(next)) => request = next,
                 Ok(None) | Err(_) => break,
             }
+        }
+        // This failpoint delays entries that are ready to be sent, without blocking a thread.
+        while !request.entries.is_empty() && failpoint::fails("net.append.hold") {
+            tokio::time::sleep(HELD_REQUEST_POLL_INTERVAL).await;
         }
         Some((request, (input, is_busy, false)))
     })

@@ -24,12 +24,16 @@ use crate::raft::Node;
 const STARTUP_FAILPOINTS: &[&str] = &["identity.", "bootstrap."];
 const WRITE_FAILPOINTS: &[&str] = &["propose.", "state.apply."];
 const SNAPSHOT_BUILD_FAILPOINTS: &[&str] = &["state.snapshot."];
-const SNAPSHOT_SEND_FAILPOINTS: &[&str] = &["net."];
+const SNAPSHOT_SEND_FAILPOINTS: &[&str] = &["net.snapshot.", "net.append.swallow"];
 const SNAPSHOT_INSTALL_FAILPOINTS: &[&str] = &["state.install."];
 /// The failpoints that no test here crashes at, each with the reason.
 const EXEMPT_FAILPOINTS: &[(&str, &str)] = &[
     ("clock.leap", "it is passed at every tick, between writes: a death there is one by kill -9 at any moment"),
     ("members.joint", "the members do not change in these suites; the cluster tests die there"),
+    (
+        "net.append.hold",
+        "it only delays entries for the chaos harness; a crash there is one before the follower gets them",
+    ),
     ("report.before_propose", "services are not in these suites; the cluster tests and the chaos harness die there"),
 ];
 
