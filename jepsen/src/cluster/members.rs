@@ -16,13 +16,14 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use remuda_client::{CallOptions, Client};
+use remuda_client::{Call, CallOptions, Client};
 use remuda_wire::v1;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::replica::identity;
-use super::{Cluster, StuckError, limits};
+use super::{Cluster, StuckError, limits, node};
+use crate::fabric::address;
 use crate::history::Recorder;
 
 /// The interval between two membership samples.
@@ -70,17 +71,18 @@ pub(crate) struct Sample {
     pub(crate) promoted: Vec<u64>,
 }
 
-/// Requests the cluster status from every replica, and returns the responses that arrive in time.
-async fn query_all_replicas(clients: &[Client]) -> Vec<v1::GetClusterStatusResponse> {
+/// Sends a request to every replica, and returns the responses that arrive in time.
+async fn query_all_replicas<R: Call + 'static>(clients: &[Client], request: R) -> Vec<R::Answer> {
     let mut asked = JoinSet::new();
     for client in clients {
         let client = client.clone();
+        let request = request.clone();
         let call_options = CallOptions {
             total: limits::REPLICA_QUERY_TIMEOUT,
             attempt: limits::REPLICA_QUERY_TIMEOUT,
             ..CallOptions::default()
         };
-        asked.spawn(async move { client.request_with(call_options, v1::GetClusterStatusRequest {}).await });
+        asked.spawn(async move { client.request_with(call_options, request).await });
     }
     let mut responses = Vec::new();
     while let Some(answered) = asked.join_next().await {
@@ -106,11 +108,19 @@ impl Cluster {
     /// Returns the leader's slot, or `None` if no leader is known.
     ///
     /// Asks every replica and trusts the response with the highest term, because a partitioned leader keeps naming
-    /// itself.
+    /// itself. It asks for the time, because a status takes up to a second while a member is silent.
     pub(crate) async fn leader(&self) -> Option<u64> {
-        let responses = query_all_replicas(&self.replica_clients).await;
-        let newest = responses.iter().map(|response| (replica_and_term(response).1, response.leader_id)).max()?;
-        Some(newest.1).filter(|leader| *leader > 0).and_then(|leader| self.slot_of(leader))
+        let responses = query_all_replicas(&self.replica_clients, v1::GetTimeRequest {}).await;
+        let newest = responses
+            .into_iter()
+            .filter_map(|response| response.header)
+            .max_by_key(|header| (header.term, header.leader_term))?;
+        let (host, _) = newest.leader_endpoint.rsplit_once(':')?;
+        self.replicas
+            .iter()
+            .chain(&self.spares)
+            .map(|replica| replica.id)
+            .find(|slot| host.ends_with(&address(node(*slot))))
     }
 
     /// Returns the slot of the replica with the given id.
@@ -142,7 +152,7 @@ impl Cluster {
 
     /// Returns the voters' slots, or `None` unless every member is a caught-up voter.
     async fn voters(&self) -> Option<Vec<u64>> {
-        let responses = query_all_replicas(&self.replica_clients).await;
+        let responses = query_all_replicas(&self.replica_clients, v1::GetClusterStatusRequest {}).await;
         let members: Vec<Member> = leader_response(&responses)?.replicas.iter().map(member).collect();
         let newest = members.iter().map(|member| member.last).max()?;
         let caught_up = members.iter().all(|member| member.votes() && member.last + MAX_LAG >= newest);
@@ -240,7 +250,7 @@ impl MembershipSampler {
         loop {
             votes.extend(self.logs.iter_mut().flat_map(|(log, read)| promoted(&read_new_lines(log, read))));
             let before = self.stores();
-            let responses = query_all_replicas(&self.clients).await;
+            let responses = query_all_replicas(&self.clients, v1::GetClusterStatusRequest {}).await;
             if let Some(leader) = leader_response(&responses) {
                 // Use only stores that were the same before and after the query, because a disk may have been replaced
                 // in between.

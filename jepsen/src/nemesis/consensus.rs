@@ -68,18 +68,6 @@ async fn fill_window(client: &Client) {
 }
 
 impl Nemesis<'_> {
-    /// Waits for a replica other than `except` that considers itself the leader. It asks over the admin links, because a status
-    /// request is slow at a replica that cannot reach several of its peers.
-    async fn await_primary(&self, except: Option<u64>) -> Option<u64> {
-        let mut found = None;
-        wait_until(FAILOVER_TIMEOUT, async || {
-            found = self.cluster.primaries().await.into_iter().find(|primary| Some(*primary) != except);
-            found.is_some()
-        })
-        .await;
-        found
-    }
-
     /// Cuts a follower's power after it has voted but before it stores anything else, and reads its term after the restart.
     pub(super) async fn cut_power_after_vote(&mut self, leader: u64, voter: u64) -> Result<Value> {
         let Some(failpoints) = self.replica(voter).gates.clone() else {
@@ -135,7 +123,7 @@ impl Nemesis<'_> {
         let is_cut = self.cut_power(&[leader])? == 1;
         failpoints.close(Failpoints::COMMITTED)?;
         self.restore_power(&[leader])?;
-        let next = self.await_primary(None).await;
+        let next = self.cluster.successor(None, FAILOVER_TIMEOUT).await;
         sleep(duration).await;
         self.fabric.heal();
         Ok(json!({ "target": leader, "effective": is_held && is_ahead && is_cut, "newLeader": next }))
@@ -225,7 +213,7 @@ impl Nemesis<'_> {
         let is_held = wait_until(FAILOVER_TIMEOUT, async || failpoints.times_fired(Failpoints::SEND) > holds).await;
         let began = Instant::now();
         self.partition_pairs(&[pairs_with(leader), pairs_with(follower)].concat());
-        let next = self.await_primary(Some(leader)).await;
+        let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
         let gap_ms = self.record_failover_time(Fault::LateAppend, began, next);
         let last_index = self.cluster.metric(leader, "raft_last_log_index").await;
         let committed = self.cluster.metric(leader, "raft_commit_index").await;
