@@ -68,12 +68,23 @@ async fn fill_window(client: &Client) {
 }
 
 impl Nemesis<'_> {
+    /// Reads one of a replica's metrics, and tries again if the replica is too busy to respond in time.
+    async fn gauge(&self, replica: u64, name: &str) -> Option<f64> {
+        let mut value = None;
+        wait_until(FAILOVER_TIMEOUT, async || {
+            value = self.cluster.metric(replica, name).await;
+            value.is_some()
+        })
+        .await;
+        value
+    }
+
     /// Cuts a follower's power after it has voted but before it stores anything else, and reads its term after the restart.
     pub(super) async fn cut_power_after_vote(&mut self, leader: u64, voter: u64) -> Result<Value> {
         let Some(failpoints) = self.replica(voter).gates.clone() else {
             return Ok(skipped(voter, "it has no failpoints"));
         };
-        let term = self.cluster.metric(leader, "raft_term").await;
+        let term = self.gauge(leader, "raft_term").await;
         // A follower that has caught up has stored its vote for this term, so its next vote is for a later one.
         if !self.cluster.await_all_healthy(HEALTH_TIMEOUT).await {
             return Ok(skipped(voter, "a replica is behind"));
@@ -93,7 +104,7 @@ impl Nemesis<'_> {
         self.restore_power(&[voter])?;
         let mut term_after = None;
         wait_until(HEALTH_TIMEOUT, async || {
-            term_after = self.cluster.metric(voter, "raft_term").await.filter(|term| *term > 0.0);
+            term_after = self.gauge(voter, "raft_term").await.filter(|term| *term > 0.0);
             term_after.is_some()
         })
         .await;
@@ -117,8 +128,8 @@ impl Nemesis<'_> {
         failpoints.open(Failpoints::COMMITTED)?;
         let is_held =
             wait_until(FAILOVER_TIMEOUT, async || failpoints.times_fired(Failpoints::COMMITTED) > holds).await;
-        let synced_at_most = self.cluster.metric(leader, "raft_last_log_index").await;
-        let is_follower_ahead = async || self.cluster.metric(follower, "raft_last_log_index").await > synced_at_most;
+        let synced_at_most = self.gauge(leader, "raft_last_log_index").await;
+        let is_follower_ahead = async || self.gauge(follower, "raft_last_log_index").await > synced_at_most;
         let is_ahead = wait_until(duration, is_follower_ahead).await;
         let is_cut = self.cut_power(&[leader])? == 1;
         failpoints.close(Failpoints::COMMITTED)?;
@@ -168,7 +179,7 @@ impl Nemesis<'_> {
         followers.iter().for_each(|follower| self.fabric.set(node(*follower), node(leader), responses_only));
         sleep(SETTLE_DELAY).await;
 
-        let index_before = self.cluster.metric(leader, "raft_last_log_index").await;
+        let index_before = self.gauge(leader, "raft_last_log_index").await;
 
         // The first acknowledgement makes the leader send a new commit index, and it may mistake the next for the response.
         let began = Instant::now();
@@ -190,7 +201,7 @@ impl Nemesis<'_> {
         .await;
         let read_after = began.elapsed();
         // The followers must have received the leader's last entry. The successor's first one then comes after it.
-        let last_index = self.cluster.metric(leader, "raft_last_log_index").await;
+        let last_index = self.gauge(leader, "raft_last_log_index").await;
         let is_complete = index_before < last_index && last_index < fresh.map(|revision| revision as f64);
         let stale = on_host.run(async |client| read_revision(&client, ACK_DELAY).await).await?;
         Ok(json!({
@@ -215,29 +226,28 @@ impl Nemesis<'_> {
         self.partition_pairs(&[pairs_with(leader), pairs_with(follower)].concat());
         let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
         let gap_ms = self.record_failover_time(Fault::LateAppend, began, next);
-        let last_index = self.cluster.metric(leader, "raft_last_log_index").await;
-        let committed = self.cluster.metric(leader, "raft_commit_index").await;
-        let leader_term = self.cluster.metric(leader, "raft_term").await;
-        let term = self.cluster.metric(follower, "raft_term").await;
+        let last_index = self.gauge(leader, "raft_last_log_index").await;
+        let committed = self.gauge(leader, "raft_commit_index").await;
+        let leader_term = self.gauge(leader, "raft_term").await;
+        let term = self.gauge(follower, "raft_term").await;
 
         // The old leader rejoins the majority. The follower must not learn the new term by calling it.
         self.fabric.heal();
         self.partition_pairs(&pairs_with(follower));
         self.fabric.set(node(follower), node(leader), Policy { blocked_ports: &[PEER_PORT], ..Policy::default() });
-        let has_caught_up = async || self.cluster.metric(leader, "raft_commit_index").await > last_index;
+        let has_caught_up = async || self.gauge(leader, "raft_commit_index").await > last_index;
         let is_overwritten = wait_until(HEALTH_TIMEOUT, has_caught_up).await;
-        let before = self.cluster.metric(follower, "raft_last_log_index").await;
+        let before = self.gauge(follower, "raft_last_log_index").await;
         failpoints.close(Failpoints::SEND)?;
         // The request may be lost with its connection, or have only committed entries if the follower was behind the others.
         let has_received = async || {
-            let index = self.cluster.metric(follower, "raft_last_log_index").await;
+            let index = self.gauge(follower, "raft_last_log_index").await;
             index > before && index > committed
         };
         let hit_window = wait_until(SETTLE_DELAY * 4, has_received).await;
         sleep(SETTLE_DELAY).await;
-        let applied = self.cluster.metric(follower, "raft_applied_index").await;
-        let is_unaware =
-            term.is_some() && term == leader_term && self.cluster.metric(follower, "raft_term").await == term;
+        let applied = self.gauge(follower, "raft_applied_index").await;
+        let is_unaware = term.is_some() && term == leader_term && self.gauge(follower, "raft_term").await == term;
         let effective = is_held && next.is_some() && is_overwritten && is_unaware && committed.is_some();
         Ok(json!({
             "target": leader, "effective": effective, "hitWindow": hit_window, "newLeader": next, "gapMs": gap_ms,
