@@ -24,6 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a response to a keepalive ping before closing the connection.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same for a connection that carries a snapshot. Its pings queue behind the chunks, and a transfer that is cut off starts over.
+const SNAPSHOT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The kind of traffic that a peer connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -61,7 +63,7 @@ impl Channels {
         let channel = match open.get(&key) {
             Some(channel) => channel.clone(),
             None => {
-                let channel = self.connect(endpoint)?;
+                let channel = self.connect(endpoint, purpose)?;
                 open.insert(key, channel.clone());
                 channel
             }
@@ -71,11 +73,13 @@ impl Channels {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    fn connect(&self, endpoint: &str) -> Result<Channel, tonic::transport::Error> {
+    fn connect(&self, endpoint: &str, purpose: Purpose) -> Result<Channel, tonic::transport::Error> {
+        let keepalive_timeout =
+            if purpose == Purpose::Snapshot { SNAPSHOT_KEEPALIVE_TIMEOUT } else { KEEPALIVE_TIMEOUT };
         let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_timeout(keepalive_timeout)
             .initial_stream_window_size(HTTP2_WINDOW_BYTES)
             .initial_connection_window_size(HTTP2_WINDOW_BYTES * 2)
             .executor(JointTasks::default());

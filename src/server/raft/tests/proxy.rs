@@ -1,8 +1,10 @@
-//! A TCP proxy in front of a replica's peer port, which can reset its connections, refuse new ones and lose large packets.
+//! A TCP proxy in front of a replica's peer port, which can reset its connections, refuse new ones, lose large packets and delay
+//! requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -20,13 +22,16 @@ pub(super) struct Proxy {
     reset: Arc<Mutex<CancellationToken>>,
     /// The size of the largest packet that reaches the target.
     mtu: Arc<AtomicUsize>,
+    /// How long each packet to the target is held back.
+    delay: Arc<Mutex<Duration>>,
 }
 
 impl Proxy {
     /// Starts a proxy.
     pub(super) async fn start(address: SocketAddr, target: SocketAddr) -> Proxy {
         let mtu = Arc::new(AtomicUsize::new(usize::MAX));
-        let mut proxy = Proxy { address, target, listener: JoinSet::new(), reset: Arc::default(), mtu };
+        let mut proxy =
+            Proxy { address, target, listener: JoinSet::new(), reset: Arc::default(), mtu, delay: Arc::default() };
         proxy.accept().await;
         proxy
     }
@@ -37,10 +42,11 @@ impl Proxy {
         let target = self.target;
         let reset = self.reset.clone();
         let mtu = self.mtu.clone();
+        let delay = self.delay.clone();
         self.listener.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let reset = reset.lock().clone();
-                tokio::spawn(reset.run_until_cancelled_owned(forward(client, target, mtu.clone())));
+                tokio::spawn(reset.run_until_cancelled_owned(forward(client, target, mtu.clone(), delay.clone())));
             }
         });
     }
@@ -48,6 +54,11 @@ impl Proxy {
     /// Makes a connection hang from the moment that it carries more than `bytes` at once to the target.
     pub(super) fn lose_packets_above(&self, bytes: usize) {
         self.mtu.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Delays every packet to the target.
+    pub(super) fn delay_requests(&self, delay: Duration) {
+        *self.delay.lock() = delay;
     }
 
     /// Resets all open connections.
@@ -62,7 +73,7 @@ impl Proxy {
     }
 }
 
-async fn forward(mut client: TcpStream, target: SocketAddr, mtu: Arc<AtomicUsize>) {
+async fn forward(mut client: TcpStream, target: SocketAddr, mtu: Arc<AtomicUsize>, delay: Arc<Mutex<Duration>>) {
     let Ok(mut server) = TcpStream::connect(target).await else { return };
     for stream in [&client, &server] {
         // Either end may have closed already.
@@ -78,6 +89,10 @@ async fn forward(mut client: TcpStream, target: SocketAddr, mtu: Arc<AtomicUsize
                 // TCP delivers nothing that follows a lost packet.
                 tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
                 break;
+            }
+            let delay = *delay.lock();
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
             }
             to_server.write_all(&packet[..length]).await?;
         }

@@ -2,15 +2,17 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::storage::RaftLogStorage as _;
 use remuda_registry::Command;
+use remuda_wire::raft::v1 as peer;
 
 use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually};
 use crate::raft::Node;
 use crate::raft::log::{LogOptions, LogStore};
+use crate::raft::net::channel::{Channels, Purpose};
 use crate::raft::state::SnapshotDir;
 use crate::raft::types::log_id;
 
@@ -155,4 +157,17 @@ async fn a_snapshot_that_is_older_than_the_purged_log_is_replaced_after_the_star
     let node = &cluster.nodes[&1];
     eventually("it says how far the log is purged", || purged(node) == applied.0).await;
     eventually("another snapshot is built", || node.status().own.snapshot >= applied.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_connection_survives_a_full_queue_on_its_link() {
+    let mut cluster = Cluster::new(10_000);
+    cluster.size = 1;
+    cluster.add_proxies().await;
+    cluster.start(&[1]).await;
+    let mut client = Channels::default().client(&cluster.proxy(1).address.to_string(), Purpose::Snapshot).unwrap();
+    client.identify(peer::IdentifyRequest::default()).await.unwrap();
+    // A ping waits this long behind the chunks of a snapshot if the link carries less than they fill it with.
+    cluster.proxy(1).delay_requests(Duration::from_secs(3));
+    client.identify(peer::IdentifyRequest::default()).await.unwrap();
 }
