@@ -29,10 +29,12 @@ use super::types::{LogId, ReplicaId, Vote, term_of};
 
 mod link;
 mod monitor;
+mod split_vote;
 
 use link::Report;
 pub(super) use link::{LeaderLink, OpenStream};
 use monitor::{Fault, LeaderMonitor};
+pub(super) use split_vote::yield_to_rival;
 
 /// The shortest pause between two probes or polls. The pause grows while the fault lasts.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(3);

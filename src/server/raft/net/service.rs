@@ -29,7 +29,7 @@ use super::caller::Parties;
 use super::proposal_handler::{self, deadline_from_timeout};
 use super::{frame, snapshot};
 use crate::failpoint;
-use crate::raft::failover::{LeaderLink, OpenStream};
+use crate::raft::failover::{LeaderLink, OpenStream, yield_to_rival};
 use crate::raft::introduction::{EarlyCallers, Introduction};
 use crate::raft::node::{Node, NodeSlot};
 use crate::raft::types::{TypeConfig, term_of};
@@ -161,7 +161,9 @@ impl PeerService for Service {
             let own = own.map_err(|error| Status::unavailable(error.to_string()))?;
             authorizing.leader_id.voted_for = own.leader_id.voted_for;
         }
-        let voted = node.raft().vote(vote_request).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let voted = node.raft().vote(vote_request.clone()).await;
+        let voted = voted.map_err(|error| Status::unavailable(error.to_string()))?;
+        yield_to_rival(&node, &vote_request, &voted);
         Ok(Response::new(peer::VoteResponse { body: frame::put_voted(&voted) }))
     });
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use openraft::raft::TransferLeaderRequest;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::{Command, LogTime, Outcome, ReplicaId, Request};
 use remuda_wire::raft::v1 as peer;
@@ -377,4 +378,31 @@ async fn large_commands_get_own_frames_and_oversized_ones_are_rejected() {
         let refused = propose(node, large(9 << 20)).await;
         assert!(matches!(refused, Err(ProposeError::NotAccepted { .. })), "{refused:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn candidates_on_slow_links_do_not_keep_splitting_the_vote() {
+    // The timeouts of two candidates differ by less than a request takes, so chance does not separate them.
+    let election_min = Duration::from_secs(5);
+    let mut cluster = Cluster::new(10_000);
+    cluster.timing =
+        Timing { election_min, election_max: election_min + Duration::from_millis(1), ..Timing::default() };
+    cluster.add_proxies().await;
+    cluster.start(&[1, 2, 3]).await;
+    let leader = cluster.leader().await;
+    let revision = commit(&cluster.nodes[&leader], Command::Tick).await.revision;
+    cluster.wait_for_agreement(revision).await;
+    let term = cluster.nodes[&leader].leadership().borrow().term;
+    cluster.proxies.values().for_each(|proxy| proxy.delay_requests(Duration::from_millis(400)));
+    let stopped = cluster.nodes.remove(&leader).unwrap();
+    for node in cluster.nodes.values() {
+        let (vote, last_log) =
+            node.read_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.unwrap();
+        let request = TransferLeaderRequest::new(vote, node.replica_id().0, last_log);
+        node.raft().handle_transfer_leader(request).await.unwrap().unwrap();
+    }
+    stopped.shutdown().await;
+    let successor = cluster.leader().await;
+    let elections = cluster.nodes[&successor].leadership().borrow().term - term;
+    assert!((2..=3).contains(&elections), "{elections} elections were needed, and the first must fail");
 }
