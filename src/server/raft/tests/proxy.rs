@@ -9,7 +9,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Forwards connections from `address` to `target`. Like most proxies, it accepts a connection and then closes it if the target
@@ -82,7 +84,8 @@ async fn forward(mut client: TcpStream, target: SocketAddr, mtu: Arc<AtomicUsize
     }
     let (mut from_client, mut to_client) = client.split();
     let (mut from_server, mut to_server) = server.split();
-    let requests = async {
+    let (in_flight, mut arriving) = mpsc::unbounded_channel();
+    let receive = async move {
         let mut packet = vec![0; 64 << 10];
         while let Ok(length @ 1..) = from_client.read(&mut packet).await {
             if length > mtu.load(Ordering::Relaxed) {
@@ -90,14 +93,21 @@ async fn forward(mut client: TcpStream, target: SocketAddr, mtu: Arc<AtomicUsize
                 tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
                 break;
             }
-            let delay = *delay.lock();
-            if !delay.is_zero() {
-                tokio::time::sleep(delay).await;
-            }
-            to_server.write_all(&packet[..length]).await?;
+            // The other half has ended only if the target has closed the connection.
+            let _ = in_flight.send((Instant::now() + *delay.lock(), packet[..length].to_vec()));
         }
         std::io::Result::Ok(())
     };
+    let deliver = async {
+        while let Some((due, packet)) = arriving.recv().await {
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+            to_server.write_all(&packet).await?;
+        }
+        Ok(())
+    };
+    let requests = async { tokio::try_join!(receive, deliver) };
     tokio::select! {
         _ = requests => {}
         _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
