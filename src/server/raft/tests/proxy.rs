@@ -1,5 +1,5 @@
 //! A TCP proxy in front of a replica's peer port, which can reset its connections, refuse new ones, lose large packets and delay
-//! requests.
+//! all of them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -24,7 +25,7 @@ pub(super) struct Proxy {
     reset: Arc<Mutex<CancellationToken>>,
     /// The size of the largest packet that reaches the target.
     mtu: Arc<AtomicUsize>,
-    /// How long each packet to the target is held back.
+    /// How long each packet is held back.
     delay: Arc<Mutex<Duration>>,
 }
 
@@ -58,8 +59,8 @@ impl Proxy {
         self.mtu.store(bytes, Ordering::Relaxed);
     }
 
-    /// Delays every packet to the target.
-    pub(super) fn delay_requests(&self, delay: Duration) {
+    /// Delays every packet, in both directions.
+    pub(super) fn delay_packets(&self, delay: Duration) {
         *self.delay.lock() = delay;
     }
 
@@ -82,34 +83,44 @@ async fn forward(mut client: TcpStream, target: SocketAddr, mtu: Arc<AtomicUsize
         let _ = stream.set_nodelay(true);
         let _ = stream.set_zero_linger();
     }
-    let (mut from_client, mut to_client) = client.split();
-    let (mut from_server, mut to_server) = server.split();
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
+    let unlimited = AtomicUsize::new(usize::MAX);
+    tokio::select! {
+        _ = relay(from_client, to_server, &mtu, &delay) => {}
+        _ = relay(from_server, to_client, &unlimited, &delay) => {}
+    }
+}
+
+/// Carries one direction of a connection until either end closes it.
+async fn relay(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    mtu: &AtomicUsize,
+    delay: &Mutex<Duration>,
+) -> std::io::Result<()> {
     let (in_flight, mut arriving) = mpsc::unbounded_channel();
     let receive = async move {
         let mut packet = vec![0; 64 << 10];
-        while let Ok(length @ 1..) = from_client.read(&mut packet).await {
+        while let Ok(length @ 1..) = from.read(&mut packet).await {
             if length > mtu.load(Ordering::Relaxed) {
                 // TCP delivers nothing that follows a lost packet.
-                tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await?;
+                tokio::io::copy(&mut from, &mut tokio::io::sink()).await?;
                 break;
             }
-            // The other half has ended only if the target has closed the connection.
+            // Sending fails only once the other end has closed the connection.
             let _ = in_flight.send((Instant::now() + *delay.lock(), packet[..length].to_vec()));
         }
-        std::io::Result::Ok(())
+        Ok(())
     };
     let deliver = async {
         while let Some((due, packet)) = arriving.recv().await {
             if due > Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
-            to_server.write_all(&packet).await?;
+            to.write_all(&packet).await?;
         }
         Ok(())
     };
-    let requests = async { tokio::try_join!(receive, deliver) };
-    tokio::select! {
-        _ = requests => {}
-        _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
-    }
+    tokio::try_join!(receive, deliver).map(drop)
 }

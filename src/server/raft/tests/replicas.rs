@@ -393,7 +393,7 @@ async fn candidates_on_slow_links_do_not_keep_splitting_the_vote() {
     let revision = commit(&cluster.nodes[&leader], Command::Tick).await.revision;
     cluster.wait_for_agreement(revision).await;
     let term = cluster.nodes[&leader].leadership().borrow().term;
-    cluster.proxies.values().for_each(|proxy| proxy.delay_requests(Duration::from_millis(400)));
+    cluster.proxies.values().for_each(|proxy| proxy.delay_packets(Duration::from_millis(250)));
     let stopped = cluster.nodes.remove(&leader).unwrap();
     for node in cluster.nodes.values() {
         let (vote, last_log) =

@@ -167,7 +167,7 @@ async fn a_snapshot_connection_survives_a_full_queue_on_its_link() {
     cluster.start(&[1]).await;
     let mut client = Channels::default().client(&cluster.proxy(1).address.to_string(), Purpose::Snapshot).unwrap();
     client.identify(peer::IdentifyRequest::default()).await.unwrap();
-    // A ping waits this long behind the chunks of a snapshot if the link carries less than they fill it with.
-    cluster.proxy(1).delay_requests(Duration::from_secs(3));
+    // A ping can take this long if it waits behind the chunks of a snapshot on a narrow link.
+    cluster.proxy(1).delay_packets(Duration::from_millis(1_500));
     client.identify(peer::IdentifyRequest::default()).await.unwrap();
 }
