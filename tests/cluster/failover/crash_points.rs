@@ -294,12 +294,13 @@ fn paused_agent_cleans_its_lost_worker_again() {
         cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         // The agent is stopped just before it reports, and its run will have been replaced long before it continues.
         cluster.agents[0].signal(Signal::STOP)?;
-        cluster.agents[0].close_gate();
         let lost = until("the worker to be Lost", limits::WAIT, async || {
             let events = cluster.events_of("WORKER_LOST", &key).await?;
             Ok(events.into_iter().next())
         })
         .await;
+        // The gate stays open until now, because a thread may run on for a moment after SIGSTOP was sent.
+        cluster.agents[0].close_gate();
         cluster.agents[0].signal(Signal::CONT)?;
         let lost = lost?;
         let ended = cluster.wait_for_return(&answer.return_name).await;
