@@ -61,7 +61,7 @@ fn call_options() -> CallOptions {
 
 /// A fake agent. It keeps its id from script to script, because many silent agents would look like a network failure.
 pub(super) struct Agent {
-    /// What the agent reports when it opens a session.
+    /// The request with which the agent opens its next session.
     pub(super) report: v1::OpenSessionRequest,
     /// The current session, or zero if it has none that a script relies on.
     session: Arc<AtomicU64>,

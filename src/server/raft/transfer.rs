@@ -89,7 +89,8 @@ impl Node {
         self.heard_ago(ReplicaId(replica)).is_some_and(|age| age < self.clock().lease())
     }
 
-    /// Waits until this replica has led no quorum for [`limits::QUORUM_LOSS_TIMEOUT`], and returns the error to report.
+    /// Waits until no quorum has acknowledged this replica as its leader for [`limits::QUORUM_LOSS_TIMEOUT`], and returns the
+    /// error to report.
     async fn wait_for_quorum_loss(&self) -> TransferError {
         let mut last = Instant::now();
         while last.elapsed() < limits::QUORUM_LOSS_TIMEOUT {

@@ -1,8 +1,8 @@
 //! Keeps candidates from splitting the vote again and again.
 //!
 //! Raft separates candidates by random timeouts, but the default ones differ by at most 200 ms. If a vote request takes about as
-//! long to arrive, two candidates keep starting the same term. So when two have met in one term, the one that would not be chosen as
-//! a leader's successor sits out the next election. It still votes meanwhile.
+//! long to arrive, two candidates keep starting the same term. So when two have met in one term, the one with the shorter log, or else
+//! the higher id, skips its next election. It still votes meanwhile.
 
 use std::cmp::Reverse;
 
