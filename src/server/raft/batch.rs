@@ -33,7 +33,7 @@ use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use remuda_registry::frame::FrameError;
 use remuda_registry::limits::FRAME_COMMANDS_MAX;
-use remuda_registry::{EncodedRequests, Frame, Request, Revision};
+use remuda_registry::{Command, EncodedRequests, Frame, Request, Revision};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Interval;
 
@@ -437,7 +437,11 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
     }
     let frame = Frame::join(term, stamp.time, wall_ms(), stamp.gap, &requests);
     let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
-    failpoint::hit("propose.before_write");
+    // Tests aim the failpoints at a command, which a tick could precede at any moment.
+    let has_failpoints = cfg!(debug_assertions) && !is_tick(&requests);
+    if has_failpoints {
+        failpoint::hit("propose.before_write");
+    }
     let write = raft.write(Payload::from(frame)).with_leader(CommittedLeaderId::new(term)).responder(responder);
     let started = Instant::now();
     if let Err(fatal) = write.await {
@@ -460,9 +464,19 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
         drop(slot);
         if matches!(response, Some(Ok(_))) {
             commit_seconds.observe(started.elapsed().as_secs_f64());
+            if has_failpoints {
+                failpoint::hit("propose.after_commit");
+            }
         }
         finish_frame(&clock, term, stamp, response, answers);
     });
+}
+
+/// Returns `true` if a frame of `requests` only advances the replicated clock.
+fn is_tick(requests: &[EncodedRequests]) -> bool {
+    let mut tick = EncodedRequests::default();
+    tick.push(&Request::unmarked(Command::Tick));
+    requests == [tick]
 }
 
 /// Waits until this replica is a leader that has lost its quorum.
@@ -486,7 +500,6 @@ fn finish_frame(
 ) {
     let error = match response {
         Some(Ok(response)) => {
-            failpoint::hit("propose.after_commit");
             if let Some(callers) = callers {
                 deliver_results(response.data, callers);
             }

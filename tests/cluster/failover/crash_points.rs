@@ -61,7 +61,6 @@ fn return_is_retried_if_the_leader_dies_before_committing_it() {
     with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
-        cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
         cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
@@ -82,7 +81,6 @@ fn return_keeps_its_response_if_the_leader_dies_after_committing_it() {
     with_cluster(options, async |cluster| {
         let key = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
-        cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
         cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
@@ -186,12 +184,10 @@ fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str,
         cluster.agents[0].open_gate()?;
         let answer = cluster.begin_return(&key).await?;
         cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
-        // The agent reports its last progress with a heartbeat, and the leader writes nothing for a second after a
-        // tick. The next log entry is therefore the report.
+        // The agent reports its last progress with a heartbeat. After that, the next command is the report.
         wait_for_heartbeat(cluster).await?;
         wait_for_heartbeat(cluster).await?;
         let leader = cluster.leader(None).await?;
-        cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
         cluster.agents[0].close_gate();
         cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
@@ -259,7 +255,6 @@ fn new_leader_admits_a_worker_left_in_ready() {
         let name = free.context("two workers")?.name;
         cluster.client.write(v1::CordonWorkerRequest { name: name.clone(), ..Default::default() }).await?;
         let leader = cluster.leader(None).await?;
-        cluster.tick().await?;
         cluster.replicas[leader].open_gate()?;
         cluster.client.write(v1::UncordonWorkerRequest { name: name.clone(), ..Default::default() }).await?;
         cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
