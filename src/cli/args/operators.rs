@@ -199,7 +199,7 @@ pub(crate) enum WorkerStateArg {
     Maintenance,
     /// The worker's agent has stopped sending heartbeats
     Lost,
-    /// Permanently out of service
+    /// No longer part of the pool
     Retired,
 }
 
