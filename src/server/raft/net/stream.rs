@@ -5,6 +5,9 @@
 //! new one. After an error, openraft backs off before it produces the first request. The connection is opened only
 //! then, because a dead follower would otherwise be redialed in a tight loop.
 //!
+//! A follower that catches up over a narrow link must not run into that timeout, or into HTTP/2's. Large requests are
+//! therefore split, and each acknowledgement restarts the timeout.
+//!
 //! openraft sends each new commit index to every follower immediately, in a request without entries. Under load, the
 //! next entries follow soon and carry the index too, so such a request is briefly held back. If no other command is in
 //! flight, it is sent as soon as the leader has applied the command and responded to its caller, because an agent may
@@ -29,6 +32,7 @@ use super::channel::PeerClient;
 use super::frame;
 use crate::failpoint;
 use crate::raft::clock::Clock;
+use crate::raft::log::encoding::entry_size;
 use crate::raft::quorum::{Answers, HandoverRequest, Sent};
 use crate::raft::types::{ReplicaId, TypeConfig};
 
@@ -37,6 +41,9 @@ type Error = RPCError<TypeConfig>;
 /// How long a commit index may be held back to go out with the next entries. This delays reads and watchers on
 /// followers, but is short compared with a commit.
 const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(2);
+/// The maximum size of the entries in a request, unless it has only one. A link of 100 kB/s carries this much within the
+/// interval between keepalive pings, so that acknowledgements take their place.
+const MAX_REQUEST_BYTES: usize = 32 << 10;
 /// How often a request that a failpoint delays checks whether it may be sent.
 const HELD_REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -149,7 +156,8 @@ where
     let outstanding = UnacknowledgedRequests::new(follower);
     let sent = Arc::clone(&outstanding);
     let mut caller = Some(caller);
-    let requests = coalesce_commit_updates(wait_for_first_item(input).await, is_busy).map(move |request| {
+    let requests = coalesce_commit_updates(wait_for_first_item(input).await, is_busy);
+    let requests = requests.flat_map(|request| stream::iter(split_request(request))).map(move |request| {
         sent.send(request.vote.leader_id.term);
         append_message(&clock, &request, caller.take())
     });
@@ -205,6 +213,25 @@ where
     })
 }
 
+/// Splits a request into consecutive ones of at most [`MAX_REQUEST_BYTES`].
+fn split_request(request: AppendEntriesRequest<TypeConfig>) -> impl Iterator<Item = AppendEntriesRequest<TypeConfig>> {
+    let mut remaining = Some(request);
+    std::iter::from_fn(move || {
+        let mut part = remaining.take()?;
+        let mut bytes = 0;
+        let excess = part.entries.iter().position(|entry| {
+            bytes += entry_size(entry);
+            bytes > MAX_REQUEST_BYTES
+        });
+        if let Some(count) = excess.map(|count| count.max(1)).filter(|count| *count < part.entries.len()) {
+            let entries = part.entries.split_off(count);
+            let prev_log_id = Some(part.entries[count - 1].log_id);
+            remaining = Some(AppendEntriesRequest { prev_log_id, entries, ..part });
+        }
+        Some(part)
+    })
+}
+
 struct Acknowledgements {
     responses: Streaming<peer::AppendResponse>,
     outstanding: Arc<UnacknowledgedRequests>,
@@ -213,8 +240,11 @@ struct Acknowledgements {
 
 impl Acknowledgements {
     async fn next(&mut self) -> Result<Option<StreamAppendResult<TypeConfig>>, Error> {
+        // The previous acknowledgement has just arrived, or the stream has just been opened.
+        let progress_at = Instant::now();
         loop {
-            let deadline = self.outstanding.oldest_send_time().unwrap_or_else(Instant::now) + self.stall.after;
+            let waiting_since = self.outstanding.oldest_send_time().map_or_else(Instant::now, |at| at.max(progress_at));
+            let deadline = waiting_since + self.stall.after;
             match tokio::time::timeout_at(deadline.into(), self.responses.message()).await {
                 Ok(Ok(Some(response))) => return self.outstanding.receive(response).map(Some),
                 Ok(Ok(None)) => return Ok(None),
@@ -279,6 +309,25 @@ mod tests {
             entries: entries.iter().map(blank).collect(),
             leader_commit: Some(log_id(1, commit)),
         }
+    }
+
+    #[test]
+    fn large_request_is_split_into_consecutive_parts() {
+        let third = MAX_REQUEST_BYTES / 3 - 100;
+        let mut whole = request(4, &[3, 4, 5, 6, 7, 8]);
+        whole.prev_log_id = Some(log_id(1, 2));
+        for (entry, bytes) in whole.entries.iter_mut().zip([third, third, third, third, 2 * MAX_REQUEST_BYTES, 1]) {
+            entry.payload = EntryPayload::Normal(vec![0; bytes].into());
+        }
+        let vote = whole.vote;
+        let parts: Vec<_> = split_request(whole)
+            .inspect(|part| assert_eq!((part.vote, part.leader_commit), (vote, Some(log_id(1, 4)))))
+            .map(|part| {
+                (part.prev_log_id.unwrap().index, part.entries.iter().map(|entry| entry.log_id.index).collect())
+            })
+            .collect();
+        assert_eq!(parts, [(2, vec![3, 4, 5]), (5, vec![6]), (6, vec![7]), (7, vec![8])]);
+        assert_eq!(split_request(request(4, &[])).count(), 1, "a commit index alone is still sent");
     }
 
     #[tokio::test]

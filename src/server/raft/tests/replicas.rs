@@ -364,11 +364,14 @@ async fn unanswered_forwarded_command_has_unknown_outcome() {
     assert!(matches!(unanswered, Err(ProposeError::Unknown { .. })), "{unanswered:?}");
 }
 
+/// Returns a command of about `bytes` that has no effect.
+fn large(bytes: usize) -> Command {
+    Command::DeletePool { pool: "absent".into(), etag: None, actor: "x".repeat(bytes).into() }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_commands_get_own_frames_and_oversized_ones_are_rejected() {
     let cluster = Cluster::started(10_000).await;
-    let large =
-        |bytes: usize| Command::DeletePool { pool: "absent".into(), etag: None, actor: "x".repeat(bytes).into() };
     for id in [cluster.leader().await, cluster.follower().await] {
         let node = &cluster.nodes[&id];
         let requests = [700 << 10, 700 << 10, 10].map(|bytes| Request::unmarked(large(bytes))).to_vec();
@@ -378,6 +381,22 @@ async fn large_commands_get_own_frames_and_oversized_ones_are_rejected() {
         let refused = propose(node, large(9 << 20)).await;
         assert!(matches!(refused, Err(ProposeError::NotAccepted { .. })), "{refused:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_catches_up_over_a_narrow_link() {
+    let mut cluster = Cluster::with_default_timeouts().await;
+    let behind = cluster.follower().await;
+    cluster.kill(behind).await;
+    let leader = cluster.nodes[&cluster.leader().await].clone();
+    for _ in 0..100 {
+        commit(&leader, large(20_000)).await;
+    }
+    let last = commit(&leader, Command::Tick).await;
+    // The missing entries take five seconds, which is several times the timeout of an acknowledgement.
+    cluster.proxy(behind).limit_bandwidth(400_000);
+    cluster.start(&[behind]).await;
+    cluster.wait_for_agreement(last.revision).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
