@@ -329,13 +329,14 @@ fn docker_postgresql_sudo_and_gdb_work_as_on_any_machine() -> Result<()> {
     let engine = |engine: &str| {
         format!(
             "{image}; remuda run . --wait-clean -- sh -c '{engine} build -t shop . > log 2>&1 || cat log
-                {engine} run -d -p 8080:80 shop httpd -f -h / > log 2>&1 || cat log; curl -s --retry 9 --retry-all-errors 127.0.0.1:8080/page
-                {engine} run --rm -v \"$PWD:/src\" shop cat /src/README 2> log || cat log'; job '{engine} images -q; {engine} ps -aq'"
+                {engine} run --pull never -d -p 8080:80 shop httpd -f -h / > log 2>&1 || cat log; curl -s --retry 9 --retry-all-errors 127.0.0.1:8080/page
+                {engine} run --pull never --rm -v \"$PWD:/src\" shop cat /src/README 2> log || cat log'; job '{engine} images -q; {engine} ps -aq'"
         )
     };
     host.shows(&[
-        ("Docker", &engine("docker"), "built\nx\n"),
-        ("Docker with BuildKit", &engine("env DOCKER_BUILDKIT=1 docker"), "built\nx\n"),
+        // Use the client of Debian's package, even if the host has another one in /usr/local.
+        ("Docker", &engine("/usr/bin/docker"), "built\nx\n"),
+        ("Docker with BuildKit", &engine("env DOCKER_BUILDKIT=1 /usr/bin/docker"), "built\nx\n"),
         ("Podman", &engine("podman"), "built\nx\n"),
         (
             "apt-get under sudo, by a new user",

@@ -25,7 +25,7 @@ def on_the_host(gitea, folder):
     own = json.loads(fetch(f"{gitea.url}/api/actions/runner.v1.RunnerService/Register", asked))["runner"]
     folder.mkdir()
     (folder / ".runner").write_text(json.dumps(own | {"id": int(own["id"]), "address": gitea.url}))
-    (folder / "config.yaml").write_text(f"host: {{workdir_parent: '{folder}/work'}}")
+    (folder / "config.yaml").write_text(json.dumps({"runner": {}, "host": {"workdir_parent": f"{folder}/work"}}))
     words = [gitea.software / "gitea-runner", "daemon", "--once", "--config", "config.yaml"]
     return subprocess.Popen(words, cwd=folder, env={"PATH": "/usr/bin", "HOME": str(folder)})
 
