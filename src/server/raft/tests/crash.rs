@@ -46,7 +46,9 @@ async fn write(cluster: &Cluster, entries: usize, file: &Path) {
     let node = cluster.nodes[&cluster.leader().await].clone();
     let mut acknowledged = OpenOptions::new().create(true).append(true).open(file).unwrap();
     for _ in 0..entries {
-        let committed = commit(&node, Command::Tick).await;
+        // A tick would skip the failpoints of a proposal.
+        let command = Command::DeletePool { pool: "absent".into(), etag: None, actor: "test".into() };
+        let committed = commit(&node, command).await;
         // Use a single write. A crash between the number and its newline would join it to the next child's first
         // number.
         acknowledged.write_all(format!("{}\n", committed.revision).as_bytes()).unwrap();
