@@ -35,6 +35,7 @@ impl Nemesis<'_> {
     /// progress.
     pub(super) async fn kill_agent_while_cleaning(&mut self, duration: Duration) -> Result<Value> {
         let began = Instant::now();
+        let log_sizes: Vec<_> = self.cluster.agents.iter().map(|agent| agent.log_size()).collect();
         let mut tries = 0;
         while began.elapsed() < CLEANING_WAIT {
             tries += 1;
@@ -42,8 +43,9 @@ impl Nemesis<'_> {
             self.cluster.agents[index].pause()?;
             // Let the reports that the agent has already sent take effect.
             tokio::time::sleep(IN_FLIGHT_DELAY).await;
-            let workers = self.cluster.workers().await.unwrap_or_default().into_iter().filter_map(started_cleaning);
-            let cleaning: Vec<_> = workers.filter(|(worker, _)| self.cluster.agent_of(worker) == Some(index)).collect();
+            let workers = self.cluster.workers().await.unwrap_or_default();
+            let log = self.cluster.agents[index].log_since(log_sizes[index])?;
+            let cleaning: Vec<_> = workers.into_iter().filter_map(|worker| started_cleaning(worker, &log)).collect();
             if cleaning.is_empty() {
                 self.cluster.agents[index].resume()?;
                 continue;
@@ -95,8 +97,10 @@ impl Nemesis<'_> {
     }
 }
 
-/// Returns the worker's name and run token if its agent has started cleaning it.
-fn started_cleaning(worker: v1::Worker) -> Option<(String, u64)> {
-    let run = worker.run.filter(|run| run.phase == "STARTED")?;
-    Some((worker.name, run.run))
+/// Returns the worker's name and run token if the agent that wrote `agent_log` has started its current cleaning. The cluster
+/// cannot tell, because it learns of a start only from the next heartbeat.
+fn started_cleaning(worker: v1::Worker, agent_log: &str) -> Option<(String, u64)> {
+    let run = worker.run?.run;
+    let message = format!("cleaning run started worker={:?} run={run} ", worker.name);
+    agent_log.contains(&message).then_some((worker.name, run))
 }

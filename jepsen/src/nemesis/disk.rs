@@ -15,8 +15,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 const RAFT_FAILED_MESSAGE: &str = "openraft has failed";
 /// How long to wait for a replica to exit after its Raft core has failed.
 const RAFT_FAILURE_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// The message that a replica logs when its disk is full.
-const DISK_FULL_MESSAGE: &str = "No space left on device";
+/// The messages that a replica logs when a write fails on a full disk, and when it starts on one.
+const DISK_FULL_MESSAGES: [&str; 2] = ["No space left on device", "the disk is full"];
 /// The write rate of a slow disk in bytes per second, which is less than the log and state need.
 const SLOW_DISK_BYTES_PER_SEC: u64 = 64 << 10;
 /// The size of the test write to a slow disk. It must take at least half as long as the rate implies.
@@ -66,8 +66,8 @@ impl Nemesis<'_> {
 
     /// Fills a replica's disk and restarts the replica halfway through.
     ///
-    /// The replica keeps running at first because RocksDB preallocates its logs. After the restart, it must not serve
-    /// until space is freed.
+    /// The replica keeps running at first because RocksDB preallocates its logs. After the restart, it uses up
+    /// the space that it had reserved for that.
     pub(super) async fn fill_disk(&mut self, id: u64, duration: Duration) -> Result<Value> {
         let began = Instant::now();
         let full = self.replica(id).disk.fill()?;
@@ -81,7 +81,8 @@ impl Nemesis<'_> {
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         let replica = self.replica(id);
-        let reported_full = replica.process.log_since(filled)?.contains(DISK_FULL_MESSAGE);
+        let log = replica.process.log_since(filled)?;
+        let reported_full = DISK_FULL_MESSAGES.iter().any(|message| log.contains(message));
         replica.disk.free_space()?;
         let freed = Instant::now();
         let process = &mut replica.process;
