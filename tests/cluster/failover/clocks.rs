@@ -178,10 +178,13 @@ fn renewed_lease_and_leader_survive_a_total_partition() {
                 Ok(answer.worker)
             })
             .await?;
-            links(cluster)?.heal(|_| true);
-
+            // The followers remember that the leader was unreachable and could not commit, and would replace it if they could
+            // talk to each other. They have seen it work by the time that the lease expires.
+            links(cluster)?.heal(|flow| flow.touches(leader));
             let granted = granted(cluster, &unrenewed).await?;
             let expired = expired(cluster, &unrenewed).await?;
+            links(cluster)?.heal(|_| true);
+
             let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
             let wall = Duration::from_millis(u64::try_from(wall_ms(&expired)? - wall_ms(&granted)?)?);
             ensure!(log >= TTL, "expired after {log:?} of log time");

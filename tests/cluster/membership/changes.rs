@@ -175,11 +175,10 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
         let terminal = Terminal::of(cluster)?;
         let alone = format!("cluster = [\"1={}\"]", peer(cluster, 3));
         let alone = start_another(cluster, &alone)?;
+        // Until it has created its own cluster, the replica is empty and can be added.
+        wait_for_log(&cluster.replicas[alone], 0, "Bootstrapped").await?;
         let endpoint = peer(cluster, alone);
-        let error = until("a cluster beside this one", limits::WAIT, async || {
-            terminal.fails(4, "REPLICA_NOT_EMPTY", &["cluster", "add", &endpoint]).await.map(Some)
-        });
-        let error = error.await?;
+        let error = terminal.fails(4, "REPLICA_NOT_EMPTY", &["cluster", "add", &endpoint]).await?;
         ensure!(error.contains("mv replica replica.old") && error.contains("replica 1 of cluster"), "{error}");
         let absent = peer(cluster, 5);
         let error = terminal.fails(4, "REPLICA_UNREACHABLE", &["cluster", "add", "--no-wait", &absent]).await?;
