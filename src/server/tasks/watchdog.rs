@@ -46,16 +46,16 @@ const LOW_DISK_RECOVERY_DIVISOR: u64 = 8;
 /// because the growing log would soon cause calls to be refused.
 const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
 
-/// Starts the watchdog thread, which runs until `node` stops. Call it from the runtime that should perform leadership
-/// transfers.
+/// Starts the watchdog thread, which runs until `node` stops or the caller's runtime shuts down. Call it from the runtime
+/// that runs `node`.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned.
-pub(crate) fn start(node: &Node, data_dir: PathBuf, reserve: u64) -> io::Result<()> {
+pub(crate) fn start(node: &Node, data_dir: PathBuf, reserve: u64) -> io::Result<thread::JoinHandle<()>> {
     let node = node.downgrade();
     let runtime = Handle::current();
     let body = move || run(&node, &runtime, &data_dir, reserve);
-    thread::Builder::new().name("guard".to_owned()).spawn(body).map(drop)
+    thread::Builder::new().name("guard".to_owned()).spawn(body)
 }
 
 fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u64) {
@@ -64,7 +64,9 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
     let mut now = checked;
     // The last time at which the other replicas were also seen to be stalled.
     let mut waited = None;
-    while let Some(node) = node.upgrade().filter(|node| !node.is_stopping()) {
+    // This task finishes only when the runtime shuts down. The work that is left behind then is not stalled.
+    let runtime_lifetime = runtime.spawn(std::future::pending::<()>());
+    while let Some(node) = node.upgrade().filter(|node| !node.is_stopping() && !runtime_lifetime.is_finished()) {
         now += checked.elapsed().min(CHECK_INTERVAL * 2);
         checked = Instant::now();
         check_disk_space(&node, data_dir, reserve);

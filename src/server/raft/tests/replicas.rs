@@ -14,6 +14,7 @@ use crate::raft::state::database::{open_checkpoint, read_applied};
 use crate::raft::state::directory::Folder;
 use crate::raft::types::Membership;
 use crate::raft::{ReadError, Timing, TransferError};
+use crate::tasks::watchdog;
 
 fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
@@ -424,4 +425,18 @@ async fn candidates_on_slow_links_do_not_keep_splitting_the_vote() {
     let successor = cluster.leader().await;
     let elections = cluster.nodes[&successor].leadership().borrow().term - term;
     assert!((2..=3).contains(&elections), "{elections} elections were needed, and the first must fail");
+}
+
+#[tokio::test]
+async fn watchdog_stops_with_the_runtime_of_its_replica() {
+    let start = || {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        runtime.block_on(async {
+            let cluster = Cluster::alone().await;
+            let watchdog = watchdog::start(&cluster.nodes[&1], cluster.data_dir(1), 1).unwrap();
+            (cluster, watchdog)
+        })
+    };
+    let (_cluster, watchdog) = tokio::task::spawn_blocking(start).await.unwrap();
+    eventually("the watchdog exits", || watchdog.is_finished()).await;
 }
