@@ -211,7 +211,11 @@ async fn a_follower_that_gets_heartbeats_but_no_entries_reports_that_it_is_stall
     cluster.proxy(faulty).lose_packets_above(SMALL_MTU);
     commit(&cluster.nodes[&leader], large_command()).await;
     let stalled_ms = |id| cluster.nodes[&id].status().own.stalled_ms;
-    eventually("only that follower is stalled", || stalled_ms(faulty) >= 500 && stalled_ms(healthy) == 0).await;
-    assert!(cluster.nodes[&faulty].contact_age() >= Some(Duration::from_millis(500)));
+    // A slow disk is reported as a stall too, but does not affect the contact age.
+    let lost_contact = || cluster.nodes[&faulty].contact_age() >= Some(Duration::from_millis(500));
+    eventually("only that follower is stalled", || {
+        lost_contact() && stalled_ms(faulty) >= 500 && stalled_ms(healthy) == 0
+    })
+    .await;
     assert_eq!(cluster.leader().await, leader);
 }
