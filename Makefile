@@ -194,11 +194,11 @@ chaos-bugs:
 	.ci/deps system
 	.ci/releases
 	.ci/mutants bugs
-	cargo build --profile test --workspace --test cluster --test cli --bin remuda-jepsen
+	cargo build --profile test --workspace --test cluster --test cli
 	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/mutants/build/debug" cargo test --workspace --test cluster -- --ignored given_to_two
 	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/mutants/build/debug" cargo test --workspace --test cli -- --ignored planted_host_bug
-	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/debug/remuda-jepsen" mutants $(if $(ONLY),--only $(ONLY)) \
-	  --remuda "$(TARGET)/mutants/build/debug/remuda" --store "$(TARGET)/bugs/$$(sha256sum <"$(TARGET)/mutants/build/debug/remuda" | cut -c 1-12)"
+	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/mutants/build/debug/remuda-jepsen" mutants \
+	  $(if $(ONLY),--only $(ONLY)) --store "$(TARGET)/bugs/$$(sha256sum <"$(TARGET)/mutants/build/debug/remuda" | cut -c 1-12)"
 
 ## Show which branches of the registry's decisions a quick run executes (SEED=1)
 chaos-coverage: SEED ?= 1

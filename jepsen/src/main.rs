@@ -109,6 +109,10 @@ enum Command {
         /// four of them.
         #[arg(long)]
         quick: bool,
+        /// Do not repeat the faults of a quick run that has not reached its minimums. Its verdict is then unknown, unless it
+        /// found a violation.
+        #[arg(long, requires = "quick")]
+        no_repeat: bool,
         /// Duration of the fault phase in seconds; to test for longer, run several seeds.
         #[arg(long, default_value_t = 300, conflicts_with = "quick")]
         #[arg(value_parser = clap::value_parser!(u64).range(..=MAX_FAULT_SECONDS))]
@@ -293,6 +297,7 @@ fn run_command(command: Command) -> Result<Validity> {
             earlier,
             store,
             quick,
+            no_repeat,
             faults_for,
             clients,
             replicas,
@@ -324,7 +329,8 @@ fn run_command(command: Command) -> Result<Validity> {
             let earlier = earlier.filter(|_| upgrades).map(std::path::absolute).transpose()?;
             // The fixed minimums of a quick run assume the mixed workload and all twelve faults.
             let full = !quick || is_handover;
-            test(&Options { name, full, seed, remuda, earlier, store, schedule, clients, replicas, workload })
+            let repeats = !full && !no_repeat;
+            test(&Options { name, full, repeats, seed, remuda, earlier, store, schedule, clients, replicas, workload })
         }
         Command::TestAll { remuda, store, seed, replicas, workload, faults_for, family } => {
             let supported = Family::value_variants().iter().copied().filter(|family| workload.supports(*family));

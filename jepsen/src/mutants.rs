@@ -109,7 +109,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
                 continue;
             }
             eprintln!("{}, seed {seed}", bug.name);
-            let row = run_with_bug(bug, seed, &remuda, options, &build)?;
+            let row = look_for_bug(bug, seed, &remuda, options, &build)?;
             eprintln!("  {:?} in {:.0} s {}", row.detection, row.seconds, row.found_by.join(", "));
             rows::add(&results_file(options), &row)?;
             rows.push(row);
@@ -134,8 +134,28 @@ fn stored_rows(options: &Options, build: &BuildId) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Performs one run with `bug` enabled.
-fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, build: &BuildId) -> Result<Row> {
+/// Looks for `bug` with one seed. A quick run first goes through its faults only once, because that finds most bugs.
+fn look_for_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, build: &BuildId) -> Result<Row> {
+    let run = |flags: &[&str]| run_with_bug(bug, seed, flags, remuda, options, build);
+    match (options.full, bug.faults.as_str()) {
+        (false, "") => {
+            let row = run(&["--quick", "--no-repeat"])?;
+            if matches!(row.detection, Detection::Caught | Detection::FalseAlarm) { Ok(row) } else { run(&["--quick"]) }
+        }
+        (true, "") => run(&[FULL_RUN_FLAG]),
+        (full, faults) => run(&[if full { FULL_RUN_FLAG } else { SHORT_RUN_FLAG }, "--fault", faults]),
+    }
+}
+
+/// Performs one run with `bug` enabled, and with the faults that `flags` select.
+fn run_with_bug(
+    bug: &Bug,
+    seed: u64,
+    flags: &[&str],
+    remuda: &Path,
+    options: &Options,
+    build: &BuildId,
+) -> Result<Row> {
     let store = options.store.join(format!("{}-{seed}", bug.name));
     let mutant = if bug.name == NO_BUG { "" } else { &bug.name };
     let remuda = remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?;
@@ -144,11 +164,7 @@ fn run_with_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, build: &
     let replicas = bug.replicas.map(|count| format!("--replicas={count}"));
     let mut args = vec!["test", "--workload", &workload];
     args.extend(replicas.as_deref());
-    args.extend(match (options.full, bug.faults.as_str()) {
-        (false, "") => vec!["--quick"],
-        (true, "") => vec![FULL_RUN_FLAG],
-        (full, faults) => vec![if full { FULL_RUN_FLAG } else { SHORT_RUN_FLAG }, "--fault", faults],
-    });
+    args.extend(flags);
     args.extend(["--seed", &seed_arg, "--remuda", remuda]);
     // Allow more time for these runs, because leases may last ten minutes after a restore.
     let limit =

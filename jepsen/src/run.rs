@@ -81,6 +81,8 @@ pub(crate) struct Options {
     pub(crate) name: String,
     /// Whether this is a full run rather than a quick one.
     pub(crate) full: bool,
+    /// Whether to repeat the faults until the run has reached its minimums.
+    pub(crate) repeats: bool,
     /// The seed for all random choices.
     pub(crate) seed: u64,
     /// The `remuda` executable under test.
@@ -159,7 +161,7 @@ impl StoredOptions {
         let Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, .. } = self;
         let name = "replay".to_owned();
         let remuda = Some(remuda);
-        Ok(Options { name, full, seed, remuda, earlier, store, schedule, clients, replicas, workload })
+        Ok(Options { name, full, repeats: !full, seed, remuda, earlier, store, schedule, clients, replicas, workload })
     }
 }
 
@@ -285,7 +287,7 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     for (turn, planned) in options.schedule.iter().cycle().enumerate() {
         if turn >= options.schedule.len() {
             let until = *until.get_or_insert_with(|| Instant::now() + limits::MAX_EXTENSION);
-            if options.full || has_seen_enough(&recorder, &traffic) || Instant::now() > until {
+            if !options.repeats || has_seen_enough(&recorder, &traffic) || Instant::now() > until {
                 break;
             }
         }
