@@ -256,6 +256,21 @@ impl Nemesis<'_> {
         }
         Ok(())
     }
+
+    /// Saves the log of every replica that is not lost, up to at least `revision`.
+    pub(crate) async fn save_final_logs(&mut self, revision: u64) -> Result<()> {
+        for id in self.live_replicas() {
+            let file = self.store.file(&format!("log-{id}.jsonl"));
+            if let Err(error) = self.cluster.dump(id, revision, &file).await {
+                // A damaged replica stops when it first reads the damaged data, which may be long after the fault.
+                self.record_exits()?;
+                if !self.replica(id).lost {
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Classifies a fault's effect as `installed`, `skipped` or `indeterminate`.

@@ -308,21 +308,19 @@ async fn run(options: &Options, shape: ClusterConfig, store: &Store) -> Result<(
     log_progress("healed");
     tokio::time::sleep(limits::COOL_DOWN).await;
     traffic.end_clients().await?;
-    let settled = settle(&cluster).await;
+    let settled = settle(nemesis.cluster).await;
     match &settled {
         Ok(()) => log_progress("at rest"),
         Err(error) => record_stuck(&recorder, error)?,
     }
-    let workers = cluster.all_workers().await?;
+    let workers = nemesis.cluster.all_workers().await?;
     // A cluster that started on an earlier release has not recorded all ended jobs.
     if options.earlier.is_none() {
-        store.write("jobs.json", &cluster.ended_jobs().await?)?;
+        store.write("jobs.json", &nemesis.cluster.ended_jobs().await?)?;
     }
-    let revision = cluster.revision().await?;
+    let revision = nemesis.cluster.revision().await?;
+    nemesis.save_final_logs(revision).await?;
     let wiped: Vec<u64> = cluster.replicas.iter().filter(|replica| replica.lost).map(|replica| replica.id).collect();
-    for replica in (1..=options.replicas).filter(|replica| !wiped.contains(replica)) {
-        cluster.dump(replica, revision, &store.file(&format!("log-{replica}.jsonl"))).await?;
-    }
     traffic.end().await;
     sampler_tasks.shutdown().await;
     recorder.flush()?;
