@@ -142,20 +142,22 @@ pub(super) async fn choice(stage: &mut Stage) -> Step {
 }
 
 /// In a shared pool, a limit holds a team back, and the team with the fewest workers is served first.
+///
+/// The label `repo` names the teams, because accounts would override the label `team`.
 pub(super) async fn sharing(stage: &mut Stage) -> Step {
-    let limits = vec![v1::Limit { jobs: "team=small".into(), workers: 1, ..Default::default() }];
-    stage.create(v1::PoolSpec { share_by: "team".into(), limits, ..Stage::settings() }, &["a", "b"]).await?;
-    stage.lease("a", "team=small").await?;
-    stage.expect_grant(stage.job("team=small"), &[], "a team at its limit").await?;
+    let limits = vec![v1::Limit { jobs: "repo=small".into(), workers: 1, ..Default::default() }];
+    stage.create(v1::PoolSpec { share_by: "repo".into(), limits, ..Stage::settings() }, &["a", "b"]).await?;
+    stage.lease("a", "repo=small").await?;
+    stage.expect_grant(stage.job("repo=small"), &[], "a team at its limit").await?;
     stage.recycle("a").await?;
 
-    stage.lease("a", "team=large").await?;
-    stage.lease("b", "team=large").await?;
-    stage.enqueue(stage.job("team=large")).await?;
-    let later = stage.enqueue(stage.job("team=small")).await?;
+    stage.lease("a", "repo=large").await?;
+    stage.lease("b", "repo=large").await?;
+    stage.enqueue(stage.job("repo=large")).await?;
+    let later = stage.enqueue(stage.job("repo=small")).await?;
     stage.end_lease("a", JobOutcome::Success).await?;
     stage.report("a", |_| {}).await?;
-    let team = stage.read("a").await?.0.lease.and_then(|mut lease| lease.job_labels.remove("team"));
+    let team = stage.read("a").await?.0.lease.and_then(|mut lease| lease.job_labels.remove("repo"));
     if team.as_deref() != Some("small") {
         stage.require_waiter(later).await?;
         return expect(false, format!("a worker went to {team:?}, although a team without any was waiting"));
