@@ -28,7 +28,8 @@ pub(super) fn renewed(answer: &v1::RenewLeasesResponse) -> Result<(Answer, u64)>
     let (revision, node) = revision_and_replica(answer.header.as_ref())?;
     let result = answer.results.first().context("the renewal response has no result")?;
     // A lease from before a restore gets no time until its worker's agent confirms it, and the renewal writes nothing.
-    if result.granted == Some(prost_types::Duration::default()) {
+    // A lease whose drain is due gets no time either, but that renewal is committed.
+    if result.granted == Some(prost_types::Duration::default()) && result.agent_silent && result.draining.is_none() {
         return Ok((Answer::Absent { reason: "UNCONFIRMED".to_owned() }, node));
     }
     let refused = if result.interrupted { "INTERRUPTED" } else { result.refused.as_str() };
@@ -108,14 +109,15 @@ mod tests {
 
     #[test]
     fn unconfirmed_renewal_has_no_effect() {
-        let renewal = |seconds| {
+        let renewal = |seconds, draining| {
             let granted = Some(prost_types::Duration { seconds, nanos: 0 });
-            let result = v1::RenewalResult { granted, ..Default::default() };
+            let result = v1::RenewalResult { granted, agent_silent: true, draining, ..Default::default() };
             let header = Some(v1::ResponseHeader { revision: 5, ..Default::default() });
             renewed(&v1::RenewLeasesResponse { header, results: vec![result] }).unwrap().0
         };
-        assert_eq!(renewal(0), Answer::Absent { reason: "UNCONFIRMED".into() });
-        assert_eq!(renewal(3), Answer::Ok { revision: 5, effect: Effect::Done });
+        assert_eq!(renewal(0, None), Answer::Absent { reason: "UNCONFIRMED".into() });
+        assert_eq!(renewal(3, None), Answer::Ok { revision: 5, effect: Effect::Done });
+        assert_eq!(renewal(0, Some(v1::Cordon::default())), Answer::Ok { revision: 5, effect: Effect::Done });
     }
 
     #[test]
