@@ -34,8 +34,10 @@ pub(crate) async fn run_cli_client(load: Arc<Load>, remuda: PathBuf, endpoints: 
         command.env("REMUDA_ENDPOINTS", &endpoints).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.with_context(|| format!("cannot run {}", remuda.display()))?;
         load.recorder.complete(process, &call, 0, &Answer::Unknown { reason: "NOT_JUDGED".into() }, 1)?;
-        if !output.status.success() {
-            load.record_failure("run", String::from_utf8_lossy(&output.stderr).trim())?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        // The workload's operators drain workers on purpose, which stops their jobs.
+        if !output.status.success() && !stderr.contains("cause Drained") {
+            load.record_failure("run", stderr.trim())?;
         }
         tokio::time::sleep(PAUSE).await;
     }
