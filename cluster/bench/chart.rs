@@ -14,7 +14,7 @@ use crate::rows::Rows;
 
 /// The width of the chart. All of the following dimensions are in pixels too.
 const WIDTH: u32 = 760;
-const LABEL_WIDTH: u32 = 90;
+const LABEL_WIDTH: u32 = 110;
 const MAX_BAR_LENGTH: f64 = 540.0;
 const BAR_SPACING: u32 = 24;
 const BAR_HEIGHT: u32 = 16;
@@ -25,11 +25,13 @@ pub(crate) fn of(rows: &Rows) -> String {
     let mut y = 28;
     for line in COMPARISON_CASES.iter().filter(|line| matches!(line.figure, Benchmark::Change | Benchmark::Cycle)) {
         for clients in line.clients {
-            let bars: Vec<(&str, f64)> = line
+            let bars: Vec<(String, f64)> = line
                 .systems
                 .iter()
                 .filter(|system| !EARLIER_RELEASE_SYSTEMS.contains(system))
-                .filter_map(|system| Some((*system, rows.sum(line.figure.name(), system, *clients)?.per_second)))
+                .filter_map(|system| {
+                    Some((rows.run().label(system), rows.sum(line.figure.name(), system, *clients)?.per_second))
+                })
                 .collect();
             if !bars.is_empty() {
                 y = draw_group(&mut body, y, &title(line.figure, *clients), &bars);
@@ -58,18 +60,19 @@ fn title(figure: Benchmark, clients: u32) -> String {
 }
 
 /// Draws a group of bars starting at `y`, and returns the position of the next group.
-fn draw_group(body: &mut String, mut y: u32, title: &str, bars: &[(&str, f64)]) -> u32 {
+fn draw_group(body: &mut String, mut y: u32, title: &str, bars: &[(String, f64)]) -> u32 {
     let most = bars.iter().map(|(_, rate)| *rate).fold(f64::MIN_POSITIVE, f64::max);
     let _ = writeln!(body, "<text x=\"8\" y=\"{y}\" class=\"t\">{title}</text>");
     y += 10;
     for (system, rate) in bars {
         let length = MAX_BAR_LENGTH * rate / most;
+        let label = escape_xml(system);
         let text = y + BAR_HEIGHT - 3;
-        let class = if REMUDA_SYSTEMS.contains(system) { "remuda" } else { "other" };
+        let class = if REMUDA_SYSTEMS.contains(&system.as_str()) { "remuda" } else { "other" };
         let after = f64::from(LABEL_WIDTH) + length + 6.0;
         let _ = writeln!(
             body,
-            "<text x=\"16\" y=\"{text}\">{system}</text><rect x=\"{LABEL_WIDTH}\" y=\"{y}\" width=\"{length:.1}\" \
+            "<text x=\"16\" y=\"{text}\">{label}</text><rect x=\"{LABEL_WIDTH}\" y=\"{y}\" width=\"{length:.1}\" \
              height=\"{BAR_HEIGHT}\" class=\"{class}\"/><text x=\"{after:.1}\" y=\"{text}\">{rate:.0}</text>"
         );
         y += BAR_SPACING;
@@ -90,7 +93,7 @@ mod tests {
     #[test]
     fn bar_length_is_proportional_to_rate() {
         let directory = tempfile::tempdir().unwrap();
-        let run = Run { machine: "a<b".to_owned(), ..run("abc") };
+        let run = Run { machine: "a<b".to_owned(), etcd_version: Some("3.5.30".to_owned()), ..run("abc") };
         let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).unwrap();
         for (system, rate) in [("remuda", 400.0), ("etcd", 100.0)] {
             rows.add(slot("cycle", system, 64, 1), measured(rate), 5).unwrap();
@@ -99,6 +102,7 @@ mod tests {
         assert!(chart.contains("whole cycles per second, 64 clients") && !chart.contains("1 client<"), "{chart}");
         assert!(chart.contains("width=\"540.0\" height=\"16\" class=\"remuda\""), "{chart}");
         assert!(chart.contains("width=\"135.0\" height=\"16\" class=\"other\""), "{chart}");
+        assert!(chart.contains(">etcd 3.5.30</text>"), "{chart}");
         assert!(chart.contains("a&lt;b") && chart.ends_with("</svg>\n"), "{chart}");
     }
 }

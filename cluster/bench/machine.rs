@@ -12,7 +12,7 @@ pub(crate) fn run(seconds: u64, workers: u32) -> Run {
     let build = if cfg!(debug_assertions) { "dev" } else { "release" };
     let build = build.to_owned();
     let choice = String::new();
-    Run { commit: commit(), build, machine: machine(), seconds, workers, choice }
+    Run { commit: commit(), build, machine: machine(), seconds, workers, choice, etcd_version: None }
 }
 
 fn commit() -> String {

@@ -171,7 +171,7 @@ fn compare(args: &Args) -> Result<()> {
     );
     let mut run = Run { choice: args.choice(), ..machine::run(args.seconds, args.workers) };
     if slots.iter().any(|(_, slot)| slot.system.starts_with("etcd")) {
-        run.machine = format!("{}, etcd {}", run.machine, etcd_members::version(&etcd_executable(args)?)?);
+        run.etcd_version = Some(etcd_members::version(&etcd_executable(args)?)?);
     }
     let mut rows = Rows::open(&out.join("rows.jsonl"), run)?;
     let remaining: Vec<_> = slots.iter().filter(|(_, slot)| !rows.has(slot)).collect();

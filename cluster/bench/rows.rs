@@ -33,6 +33,19 @@ pub(crate) struct Run {
     /// interleaved.
     #[serde(default)]
     pub(crate) choice: String,
+    /// The version of etcd, if it takes part in the run.
+    #[serde(default)]
+    pub(crate) etcd_version: Option<String>,
+}
+
+impl Run {
+    /// Returns the name of `system` for tables and charts. For etcd it includes the version, on which every ratio depends.
+    pub(crate) fn label(&self, system: &str) -> String {
+        match &self.etcd_version {
+            Some(version) if system.starts_with("etcd") => format!("{system} {version}"),
+            _ => system.to_owned(),
+        }
+    }
 }
 
 /// Identifies one measurement by its benchmark, system, client count and round.
@@ -235,7 +248,7 @@ pub(crate) mod tests {
         let build = "release".into();
         let machine = "a machine".into();
         let choice = String::new();
-        Run { commit: commit.into(), build, machine, seconds: 3, workers: 10, choice }
+        Run { commit: commit.into(), build, machine, seconds: 3, workers: 10, choice, etcd_version: None }
     }
 
     pub(crate) fn slot(figure: &str, system: &str, clients: u32, round: u32) -> Slot {

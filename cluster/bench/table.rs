@@ -45,7 +45,7 @@ pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
             for system in line.systems {
                 if let Some(sum) = rows.sum(line.figure.name(), system, *clients) {
                     let compared = compared(&ours, system, &sum);
-                    let _ = writeln!(text, "{}", row(line.figure, *clients, system, &sum, &compared));
+                    let _ = writeln!(text, "{}", row(line.figure, *clients, &run.label(system), &sum, &compared));
                 }
             }
         }
@@ -73,6 +73,7 @@ fn costs(rows: &Rows, lines: &[BenchmarkCase]) -> String {
                 let least = format_cost(found.spread.0);
                 let most = format_cost(found.spread.1);
                 let figure = line.figure.name();
+                let system = rows.run().label(system);
                 let _ = writeln!(
                     text,
                     "| {figure} | {clients} | {system} | {name} | {median} | {least} to {most} | {times} |"
@@ -145,7 +146,8 @@ mod tests {
     #[test]
     fn compares_each_system_with_remuda() {
         let directory = tempfile::tempdir().unwrap();
-        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("abc")).unwrap();
+        let run = Run { etcd_version: Some("3.5.30".to_owned()), ..run("abc") };
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run).unwrap();
         for (system, rate) in [("remuda", 600.0), ("etcd", 150.0)] {
             rows.add(slot("cycle", system, 64, 1), measured(rate), 5).unwrap();
         }
@@ -154,7 +156,9 @@ mod tests {
         let table = of(&rows, &COMPARISON_CASES);
         assert!(table.contains("--rounds 1 --seconds 3 --workers 10\"`, release build, a machine."), "{table}");
         assert!(
-            table.contains("| cycle | 64 | etcd | 150 | 150 to 150 | 1.00 ms | 2.00 ms | 1 | 1 | 4.00 x the rate"),
+            table.contains(
+                "| cycle | 64 | etcd 3.5.30 | 150 | 150 to 150 | 1.00 ms | 2.00 ms | 1 | 1 | 4.00 x the rate"
+            ),
             "{table}"
         );
         assert!(table.contains("Clients: 64; acquires reach 40 % of the echo's rate."), "{table}");
