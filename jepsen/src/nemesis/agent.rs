@@ -16,6 +16,10 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 const CLEANING_WAIT: Duration = Duration::from_secs(5);
 /// The time within which a suspended agent's in-flight report is either committed or lost.
 const IN_FLIGHT_DELAY: Duration = Duration::from_millis(50);
+/// How often the agents' logs are read while waiting for a cleaning.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The message that an agent logs when it starts a cleaning.
+const CLEANING_STARTED: &str = "cleaning run started";
 
 impl Nemesis<'_> {
     /// Kills and restarts the lease-only agent if the run has one, and otherwise an agent of the main pool.
@@ -31,20 +35,18 @@ impl Nemesis<'_> {
 
     /// Kills an agent in the middle of a cleaning.
     ///
-    /// A cleaning takes only tens of milliseconds, so this suspends the agent first and resumes it if none is in
-    /// progress.
+    /// A cleaning takes only tens of milliseconds, so this suspends an agent as soon as it logs the start of one, and
+    /// resumes it if that was too late.
     pub(super) async fn kill_agent_while_cleaning(&mut self, duration: Duration) -> Result<Value> {
-        let began = Instant::now();
-        let log_sizes: Vec<_> = self.cluster.agents.iter().map(|agent| agent.log_size()).collect();
+        let deadline = Instant::now() + CLEANING_WAIT;
         let mut tries = 0;
-        while began.elapsed() < CLEANING_WAIT {
+        while let Some((index, log_offset)) = self.wait_for_cleaning(deadline).await? {
             tries += 1;
-            let index = tries % self.cluster.agents.len();
             self.cluster.agents[index].pause()?;
             // Let the reports that the agent has already sent take effect.
             tokio::time::sleep(IN_FLIGHT_DELAY).await;
             let workers = self.cluster.workers().await.unwrap_or_default();
-            let log = self.cluster.agents[index].log_since(log_sizes[index])?;
+            let log = self.cluster.agents[index].log_since(log_offset)?;
             let cleaning: Vec<_> = workers.into_iter().filter_map(|worker| started_cleaning(worker, &log)).collect();
             if cleaning.is_empty() {
                 self.cluster.agents[index].resume()?;
@@ -57,6 +59,21 @@ impl Nemesis<'_> {
             return Ok(json!({ "target": name, "effective": alive, "tries": tries, "leftCleaning": cleaning }));
         }
         Ok(json!({ "effective": false, "tries": tries }))
+    }
+
+    /// Waits until an agent logs the start of a cleaning. Returns the agent's index and the earlier size of its log, or
+    /// `None` at the deadline.
+    async fn wait_for_cleaning(&self, deadline: Instant) -> Result<Option<(usize, u64)>> {
+        let log_sizes: Vec<_> = self.cluster.agents.iter().map(|agent| agent.log_size()).collect();
+        while Instant::now() < deadline {
+            tokio::time::sleep(LOG_POLL_INTERVAL).await;
+            for (index, (agent, size)) in self.cluster.agents.iter().zip(&log_sizes).enumerate() {
+                if agent.log_since(*size)?.contains(CLEANING_STARTED) {
+                    return Ok(Some((index, *size)));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Makes the health checks of all workers misbehave for a while, then restores them.
@@ -101,6 +118,6 @@ impl Nemesis<'_> {
 /// cannot tell, because it learns of a start only from the next heartbeat.
 fn started_cleaning(worker: v1::Worker, agent_log: &str) -> Option<(String, u64)> {
     let run = worker.run?.run;
-    let message = format!("cleaning run started worker={:?} run={run} ", worker.name);
+    let message = format!("{CLEANING_STARTED} worker={:?} run={run} ", worker.name);
     agent_log.contains(&message).then_some((worker.name, run))
 }
