@@ -25,7 +25,6 @@ mod tables;
 mod tests;
 mod words;
 
-use std::fmt::Write as _;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -36,7 +35,7 @@ use anyhow::{Context as _, Result, anyhow};
 use crate::store::Store;
 use charts::{Drawing, LeaderTerm};
 use clock::Clock;
-use faults::{Fault, failovers, percentile};
+use faults::Fault;
 use page::Page;
 use series::Series;
 use stored::StoredRun;
@@ -74,7 +73,7 @@ pub(crate) fn regenerate(runs: &[PathBuf]) -> Result<()> {
         faults.extend(write(&store).with_context(|| run.display().to_string())?);
         println!("{}", store.file(REPORT_FILE).display());
     }
-    print!("{}", gaps(&faults));
+    print!("{}", faults::gap_table(&faults));
     Ok(())
 }
 
@@ -174,15 +173,4 @@ fn leader_terms(stored: &StoredRun, clock: &Clock) -> Vec<LeaderTerm> {
         leader: stored.leaders.get(term).copied(),
     };
     begins.zip(ends).zip(&stored.terms).map(reign).filter(|reign| reign.from < reign.until).collect()
-}
-
-/// Formats the longest write gaps by kind of fault as a Markdown table.
-fn gaps(faults: &[Fault]) -> String {
-    let mut text = String::from("| fault | times | no write for: p50 | p99 | longest |\n|---|---|---|---|---|\n");
-    for (kind, gaps) in failovers(faults) {
-        let [half, most, longest] =
-            [50, 99, 100].map(|percent| percentile(&gaps, percent).map_or("–".into(), words::duration));
-        let _ = writeln!(text, "| `{kind}` | {} | {half} | {most} | {longest} |", gaps.len());
-    }
-    text
 }

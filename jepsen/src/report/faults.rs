@@ -4,6 +4,7 @@
 //! recover, have no start line.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 
 use serde_json::Value;
 
@@ -203,8 +204,27 @@ pub(super) fn gaps(stored: &StoredRun) -> Vec<Gap> {
 /// Returns the longest write gap of each fault that caused a new term, grouped by kind of fault and sorted in ascending
 /// order.
 pub(super) fn failovers(faults: &[Fault]) -> BTreeMap<&str, Vec<u64>> {
+    gaps_by_kind(faults.iter().filter(|fault| fault.terms > 0))
+}
+
+/// Formats the write gaps of the faults that had an effect or caused a new term as a Markdown table, with one row for each
+/// kind of fault.
+pub(super) fn gap_table(faults: &[Fault]) -> String {
+    let faults = faults.iter().filter(|fault| fault.outcome == Outcome::Effective || fault.terms > 0);
+    let mut text = String::from("| fault | times | no write for: p50 | p99 | longest | shortest | new terms |\n");
+    text.push_str("|---|---|---|---|---|---|---|\n");
+    for (kind, gaps) in gaps_by_kind(faults.clone()) {
+        let lengths = [50, 99, 100, 0].map(|percent| percentile(&gaps, percent).map_or("–".into(), duration));
+        let terms: usize = faults.clone().filter(|fault| fault.name == kind).map(|fault| fault.terms).sum();
+        let _ = writeln!(text, "| `{kind}` | {} | {} | {terms} |", gaps.len(), lengths.join(" | "));
+    }
+    text
+}
+
+/// Groups the longest write gap of each fault by kind of fault, in ascending order.
+fn gaps_by_kind<'a>(faults: impl Iterator<Item = &'a Fault>) -> BTreeMap<&'a str, Vec<u64>> {
     let mut kinds: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for fault in faults.iter().filter(|fault| fault.terms > 0) {
+    for fault in faults {
         kinds.entry(&fault.name).or_default().extend(fault.gap.map(Gap::length));
     }
     for gaps in kinds.values_mut() {
@@ -246,6 +266,29 @@ mod tests {
         let values: Vec<u64> = (1..=200).collect();
         assert_eq!([50, 99, 100].map(|percent| percentile(&values, percent)), [Some(100), Some(198), Some(200)]);
         assert_eq!((percentile(&[7], 50), percentile(&[], 50)), (Some(7), None));
+    }
+
+    #[test]
+    fn gap_table_includes_faults_without_a_failover() {
+        let fault = |name: &str, outcome, terms, millis: u64| Fault {
+            outcome,
+            terms,
+            gap: Some(Gap { from: 0, until: millis * 1_000_000 }),
+            ..begun(&Remark { time: 0, f: name.into(), value: json!({}) }, 0)
+        };
+        let table = gap_table(&[
+            fault("kill-leader", Outcome::Effective, 1, 300),
+            fault("kill-leader", Outcome::Effective, 2, 100),
+            fault("kill-leader", Outcome::Effective, 1, 200),
+            fault("kill-follower", Outcome::Effective, 0, 150),
+            fault("disk-slow", Outcome::Skipped("no cgroup".into()), 0, 120),
+        ]);
+        let rows: Vec<&str> = table.lines().skip(2).collect();
+        let expected = [
+            "| `kill-follower` | 1 | 150 ms | 150 ms | 150 ms | 150 ms | 0 |",
+            "| `kill-leader` | 3 | 200 ms | 300 ms | 300 ms | 100 ms | 4 |",
+        ];
+        assert_eq!(rows, expected);
     }
 
     #[test]
