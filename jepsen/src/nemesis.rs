@@ -166,6 +166,7 @@ impl Nemesis<'_> {
             Fault::RestoreAgain => self.restore(duration, true).await,
             Fault::Recover => self.recover(leader, duration).await,
             Fault::IsolateFollower => self.isolate(planned, follower).await,
+            Fault::LagFollower => self.lag(follower, duration).await,
             Fault::PauseFollower | Fault::FreezeFollower => self.pause_briefly(follower, duration).await,
             Fault::FirewallLeader => self.firewall(leader, duration).await,
             Fault::MtuLeader => self.drop_large_packets(fault, leader, duration).await,

@@ -147,6 +147,8 @@ pub(crate) enum Fault {
     IsolateFollower,
     /// Suspend a follower, so that it has stale state when it resumes.
     PauseFollower,
+    /// Delay the packets from the other replicas to a follower, so that it serves clients with stale state.
+    LagFollower,
     /// Drop TCP packets to the leader's client and peer ports, while its outgoing connections work.
     FirewallLeader,
     /// Drop the large packets on the leader's links, while small ones pass.
@@ -221,7 +223,7 @@ const GRAY_FAILURE_MS: u64 = 14_000;
 
 /// The family and maximum duration in milliseconds of each fault. Zero means that the fault lasts until it has taken
 /// effect.
-const FAULT_TABLE: [(Fault, Family, u64); 80] = [
+const FAULT_TABLE: [(Fault, Family, u64); 81] = [
     (Fault::KillLeader, Family::Kill, 500),
     (Fault::KillFollower, Family::Kill, 1_000),
     (Fault::KillMajority, Family::Kill, 500),
@@ -290,6 +292,7 @@ const FAULT_TABLE: [(Fault, Family, u64); 80] = [
     (Fault::Recover, Family::Restore, 5_000),
     (Fault::IsolateFollower, Family::Access, 2_500),
     (Fault::PauseFollower, Family::Access, 2_000),
+    (Fault::LagFollower, Family::Access, 8_000),
     (Fault::FirewallLeader, Family::Gray, GRAY_FAILURE_MS),
     (Fault::MtuLeader, Family::Gray, GRAY_FAILURE_MS),
     (Fault::MtuFollower, Family::Gray, GRAY_FAILURE_MS),

@@ -32,6 +32,10 @@ pub(super) const DROP_ALL: Policy = Policy {
 /// load.
 const NARROW_LINK_BYTES_PER_SEC: u64 = 100_000;
 
+/// How far a lagging follower is behind. A client can make several calls in that time, and a forwarded write still
+/// completes within the clients' shortest timeout.
+const FOLLOWER_LAG: Duration = Duration::from_millis(150);
+
 fn shuffled(mut list: Vec<u64>, stream: &mut RandomStream) -> Vec<u64> {
     for index in (1..list.len()).rev() {
         list.swap(index, stream.index(index + 1));
@@ -102,6 +106,18 @@ impl Nemesis<'_> {
     pub(super) async fn isolate(&mut self, planned: &PlannedFault, id: u64) -> Result<Value> {
         let others: Vec<u64> = self.others(id).collect();
         self.partition_for(planned, &pairs(&[id], &others), None, json!({ "target": id })).await
+    }
+
+    /// Delays the packets from the other replicas to a follower, which can still forward writes to the leader at once.
+    pub(super) async fn lag(&mut self, id: u64, duration: Duration) -> Result<Value> {
+        let before = self.replica_link_counters();
+        for other in self.others(id) {
+            self.fabric.set(node(other), node(id), Policy { delay: FOLLOWER_LAG, ..Policy::default() });
+        }
+        tokio::time::sleep(duration).await;
+        let packets = self.replica_link_counters() - before;
+        self.fabric.heal();
+        Ok(json!({ "target": id, "effective": packets.late > 0, "packets": packets }))
     }
 
     /// Splits the replicas into two halves, with the leader randomly in the minority or the majority.

@@ -44,7 +44,7 @@ const GUARANTEES: [(&str, &str); 30] = [
 ];
 
 /// Short descriptions of the faults.
-const FAULTS: [(&str, &str); 39] = [
+const FAULTS: [(&str, &str); 40] = [
     ("kill-leader", "kill -9 of the leader"),
     ("kill-follower", "kill -9 of a follower"),
     ("pause-leader", "the leader is suspended for longer than an election"),
@@ -72,6 +72,7 @@ const FAULTS: [(&str, &str); 39] = [
     ("recover", "all disks but one are destroyed"),
     ("isolate-follower", "a follower is cut off from the other replicas, not from clients"),
     ("pause-follower", "a follower is suspended, and resumes with stale state"),
+    ("lag-follower", "a follower learns of every change late, and keeps serving clients"),
     ("firewall-leader", "a firewall blocks the leader's ports, but not its outgoing connections"),
     ("mtu-leader", "the leader's links lose large packets"),
     ("mtu-follower", "a follower's links lose large packets"),
