@@ -196,9 +196,9 @@ impl World {
         let wait = if self.rng.chance(600) { Millis(1_000 + self.rng.below(longest)) } else { Millis(0) };
         let team = self.team(client, pool);
         // A selector that excludes the contested worker would keep the job from preempting its holder.
-        let (selector, name) = match self.contested_worker(team) {
-            Some(contested) if name.is_none() => (Selector::default(), Some(contested)),
-            _ => (selector, name),
+        let (selector, name, wait) = match self.contested_worker(team) {
+            Some(contested) => (Selector::default(), Some(contested), wait.max(self.long_duration())),
+            None => (selector, name, wait),
         };
         let any = selector == Selector::default() && name.is_none();
         let number = &self.clients[client];
@@ -206,8 +206,6 @@ impl World {
         let job = team.map_or_else(|| job.clone(), |team| in_turn::job(&job, team, any));
         let mut job_labels = self.job_labels(pool, team, &job);
         job_labels.extend(team.map(|team| (in_turn::LABEL.into(), team.into())));
-        let wait =
-            if team.is_some_and(|team| team != in_turn::NIGHTLY) { wait.max(self.long_duration()) } else { wait };
         // A team's limit can cause a refusal even while workers are free.
         let any = any && team != Some(in_turn::LIMITED);
         let command = Command::AcquireWorker(Box::new(AcquireWorker {

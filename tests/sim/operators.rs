@@ -53,7 +53,7 @@ impl World {
                 let operation = self.random_operation();
                 self.send_operation(worker(number), operation);
                 let next = 500 + self.rng.below(2_500);
-                self.after(next, Timer::Operate);
+                self.after(self.disruption_pause(next), Timer::Operate);
             }
             Phase::Liveness => {
                 for number in 0..AGENTS * WORKERS_PER_AGENT {

@@ -55,6 +55,12 @@ impl World {
             .map(|(_, name)| name.clone())
     }
 
+    /// Stretches the pause between two faults or operator actions if the pool is shared. A preemption needs a job and a
+    /// waiter that both survive for 30 seconds.
+    pub(crate) fn disruption_pause(&self, millis: u64) -> u64 {
+        if self.shared { 3 * millis } else { millis }
+    }
+
     /// Returns a long duration that ends no later than the safety phase. After that phase it is zero, so that the
     /// system can settle.
     pub(crate) fn long_duration(&self) -> Millis {

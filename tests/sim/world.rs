@@ -400,7 +400,7 @@ impl World {
             _ => self.stall_replica(),
         }
         let next = 1_000 + self.rng.below(5_000);
-        self.after(next, Timer::Fault);
+        self.after(self.disruption_pause(next), Timer::Fault);
     }
 
     /// Returns the log time as a client might have last seen it, which may come from a deposed leader.
