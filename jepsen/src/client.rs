@@ -72,6 +72,8 @@ mod limits {
     pub(super) const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
     /// The timeout for single-replica clients, short enough that several calls fit into a partition of their replica.
     pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
+    /// The timeout for guests. It lets a lagging follower respond, because only a response shows that a call was accepted.
+    pub(super) const GUEST_TIMEOUT: Duration = Duration::from_secs(2);
     /// The factor by which single-replica clients pause longer than others. Their job is to be active during
     /// partitions, not to create load.
     pub(super) const SINGLE_REPLICA_PAUSE_FACTOR: u64 = 3;
@@ -462,7 +464,8 @@ impl Worker {
     fn call_options(&self) -> CallOptions {
         match self.role {
             Role::SendOnce(_) => CallOptions::once(limits::SINGLE_ATTEMPT_TIMEOUT),
-            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => CallOptions::within(limits::SHORT_TIMEOUT),
+            Role::PinnedReader(_) | Role::StaleReader(_) => CallOptions::within(limits::SHORT_TIMEOUT),
+            Role::Guest => CallOptions::within(limits::GUEST_TIMEOUT),
             Role::Retrying
             | Role::Crowd
             | Role::Repeater
@@ -485,9 +488,8 @@ impl Worker {
     fn waiting(&self, wait: Duration) -> CallOptions {
         match self.role {
             Role::SendOnce(_) => CallOptions::once(wait + limits::SINGLE_ATTEMPT_TIMEOUT),
-            Role::PinnedReader(_) | Role::StaleReader(_) | Role::Guest => {
-                CallOptions::within(wait + limits::SHORT_TIMEOUT)
-            }
+            Role::PinnedReader(_) | Role::StaleReader(_) => CallOptions::within(wait + limits::SHORT_TIMEOUT),
+            Role::Guest => CallOptions::within(wait + limits::GUEST_TIMEOUT),
             Role::Retrying
             | Role::Crowd
             | Role::Repeater

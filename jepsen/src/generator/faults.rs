@@ -292,7 +292,7 @@ const FAULT_TABLE: [(Fault, Family, u64); 81] = [
     (Fault::Recover, Family::Restore, 5_000),
     (Fault::IsolateFollower, Family::Access, 2_500),
     (Fault::PauseFollower, Family::Access, 2_000),
-    (Fault::LagFollower, Family::Access, 8_000),
+    (Fault::LagFollower, Family::Access, 15_000),
     (Fault::FirewallLeader, Family::Gray, GRAY_FAILURE_MS),
     (Fault::MtuLeader, Family::Gray, GRAY_FAILURE_MS),
     (Fault::MtuFollower, Family::Gray, GRAY_FAILURE_MS),

@@ -32,9 +32,9 @@ pub(super) const DROP_ALL: Policy = Policy {
 /// load.
 const NARROW_LINK_BYTES_PER_SEC: u64 = 100_000;
 
-/// How far a lagging follower is behind. A client can make several calls in that time, and a forwarded write still
-/// completes within the clients' shortest timeout.
-const FOLLOWER_LAG: Duration = Duration::from_millis(150);
+/// How far a lagging follower is behind. On a busy machine, a client needs a few hundred milliseconds to receive
+/// one response and send its next call.
+const FOLLOWER_LAG: Duration = Duration::from_millis(500);
 
 fn shuffled(mut list: Vec<u64>, stream: &mut RandomStream) -> Vec<u64> {
     for index in (1..list.len()).rev() {
