@@ -83,13 +83,15 @@ impl Nemesis<'_> {
         while files(&data, target).unwrap_or_default().is_empty() && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let before = if corruption == Corruption::Old {
+        let mut before = if corruption == Corruption::Old {
             copy_tail_regions(&data, target).unwrap_or_default()
         } else {
             Vec::new()
         };
         tokio::time::sleep(Duration::from_millis(planned.lasts)).await;
         while corruption == Corruption::Old && !before.iter().any(has_changed) && began.elapsed() < FILE_WAIT_TIMEOUT {
+            // The copied files may have been replaced, for example by a snapshot, and would then never change.
+            before = copy_tail_regions(&data, target).unwrap_or_default();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         self.replica(id).process.kill()?;
