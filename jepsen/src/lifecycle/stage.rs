@@ -84,6 +84,8 @@ pub(super) struct Stage {
     pub(super) agent: Agent,
     /// A second agent, with which a script may swap the first.
     pub(super) other_agent: Agent,
+    /// Whether the script has opened a session in place of one that may have expired.
+    has_replaced_expired_session: bool,
     /// The generation of the pool's settings, which receipts must name.
     generation: u64,
     secret: Secret,
@@ -118,6 +120,7 @@ impl Stage {
             pool: String::new(),
             agent,
             other_agent,
+            has_replaced_expired_session: false,
             generation: 0,
             secret: Secret::random(),
             leases: BTreeMap::new(),
@@ -175,7 +178,10 @@ impl Stage {
         let pool_id = self.pool.trim_start_matches("pools/").to_owned();
         self.write(v1::CreatePoolRequest { pool_id, spec: Some(spec), ..Default::default() }).await?;
         self.generation = 1;
-        self.report_workers(workers).await
+        self.report_workers(workers).await?;
+        // The previous session belonged to another script.
+        self.has_replaced_expired_session = false;
+        Ok(())
     }
 
     /// Creates the pool with Available workers.
@@ -207,6 +213,8 @@ impl Stage {
 
     /// Opens a new session with the agent's current report.
     pub(super) async fn open_session(&mut self) -> Step {
+        // The new session would hide that the current one has expired.
+        self.has_replaced_expired_session |= !self.has_kept_session(&self.agent).await;
         self.agent.report.incarnation += 1;
         let response = self.request(self.agent.report.clone()).await?;
         self.agent.session.store(response.session, Ordering::Relaxed);
@@ -220,18 +228,20 @@ impl Stage {
 
     /// Returns `true` if no session of the script has expired, which would have changed its workers.
     pub(super) async fn has_kept_its_sessions(&self) -> bool {
-        for agent in [&self.agent, &self.other_agent].into_iter().filter(|agent| agent.heartbeat().session > 0) {
-            // Unlike a heartbeat, a report is decided by the log. It names no open run, so only the reason for its refusal matters.
-            let v1::HeartbeatRequest { agent_id, session, .. } = agent.heartbeat();
-            let Some(worker) = agent.report.workers.first().map(|worker| worker.name.clone()) else { continue };
-            let report =
-                v1::ReportCleaningRequest { agent_id, session, worker, run: 1, receipt: Some(clean_receipt()) };
-            match self.client.request_with(call_options(), report).await {
-                Err(error) if error.fact("decided_revision").is_some() && !error.is("SESSION_ENDED") => {}
-                _ => return false,
-            }
-        }
-        true
+        !self.has_replaced_expired_session
+            && self.has_kept_session(&self.agent).await
+            && self.has_kept_session(&self.other_agent).await
+    }
+
+    /// Returns `true` if the cluster confirms the agent's current session, or if no worker depends on one.
+    async fn has_kept_session(&self, agent: &Agent) -> bool {
+        let v1::HeartbeatRequest { agent_id, session, .. } = agent.heartbeat();
+        let Some(worker) = agent.report.workers.first().filter(|_| session > 0) else { return true };
+        // Unlike a heartbeat, a report is decided by the log. It names no open run, so only the reason for its refusal matters.
+        let worker = worker.name.clone();
+        let report = v1::ReportCleaningRequest { agent_id, session, worker, run: 1, receipt: Some(clean_receipt()) };
+        let result = self.client.request_with(call_options(), report).await;
+        result.is_err_and(|error| error.fact("decided_revision").is_some() && !error.is("SESSION_ENDED"))
     }
 
     /// Reads a worker, along with the cluster's log time.
