@@ -245,7 +245,9 @@ remuda_daemon::settings! {
         /// With `finish`, they accept no new jobs, finish their current jobs and are retired until the agent starts
         /// again.
         on_stop: OnStop = ON_STOP_CHOICES, Unset::Default("leave");
-        /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended.
+        /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended. The
+        /// agent then waits until the workers are cleaned. Its service manager must allow time for both, but systemd
+        /// kills it after 90 seconds unless you raise `TimeoutStopSec=`.
         finish_seconds: u64 = FINISH_SECONDS_RANGE, Unset::Default("3600");
         /// Program that supervises jobs. Defaults to `remuda-supervisor` in the same directory as this executable, or
         /// to this executable if that is missing.

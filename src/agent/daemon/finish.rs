@@ -6,7 +6,7 @@
 //! `DEPARTED`, which lasts only until the agent registers the worker again. Below feature level 4 it is permanent.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use remuda_client::Error;
@@ -24,8 +24,9 @@ pub(super) const DEPARTED_REASON: &str = "DEPARTED";
 mod limits {
     use std::time::Duration;
 
-    /// How long to wait for the remaining leases to be ended and their workers cleaned, after the jobs' time to finish
-    /// is up.
+    /// How often a stopping agent checks whether any worker is still being cleaned.
+    pub(super) const CLEANING_POLL_INTERVAL: Duration = Duration::from_millis(100);
+    /// How long to wait for the remaining workers while none is being cleaned, after the jobs' time to finish is up.
     pub(super) const FORCED_RETIREMENT_TIMEOUT: Duration = Duration::from_secs(60);
     /// How long a departing agent waits for the cluster to confirm a heartbeat that acknowledges the retirement of its
     /// workers. This allows a few attempts.
@@ -84,13 +85,34 @@ impl Agent {
     }
 
     async fn retire_with_deadlines(&self, timeout: Duration) {
-        for (now, time) in [(false, timeout), (true, limits::FORCED_RETIREMENT_TIMEOUT)] {
-            let retired = join_all(self.workers.handles().map(|worker| self.retire(worker, now)));
-            if tokio::time::timeout(time, retired).await.is_ok() {
-                tracing::info!("all workers are retired");
-                return self.acknowledge_retirements().await;
+        let retire_all = |now: bool| join_all(self.workers.handles().map(move |worker| self.retire(worker, now)));
+
+        if tokio::time::timeout(timeout, retire_all(false)).await.is_err() {
+            tracing::warn!(after = ?timeout, "some workers are not retired yet");
+            tokio::select! {
+                _ = retire_all(true) => {}
+                () = self.until_no_cleaning_for(limits::FORCED_RETIREMENT_TIMEOUT) => {
+                    tracing::warn!("stopping although some workers are not retired");
+                    return;
+                }
             }
-            tracing::warn!(after = ?time, "some workers are not retired yet");
+        }
+
+        tracing::info!("all workers are retired");
+        self.acknowledge_retirements().await;
+    }
+
+    /// Completes when no worker has had a cleaning run for `timeout`. Runs count only while the cluster responds,
+    /// because it is the cluster that limits their duration and number.
+    pub(super) async fn until_no_cleaning_for(&self, timeout: Duration) {
+        let mut last_cleaning = Instant::now();
+        while last_cleaning.elapsed() < timeout {
+            tokio::time::sleep(limits::CLEANING_POLL_INTERVAL).await;
+
+            let silence = self.workers.context().metrics.heartbeat_age();
+            if self.workers.cleaning() && silence.is_some_and(|silence| silence < limits::UNREACHABLE_CLUSTER_TIMEOUT) {
+                last_cleaning = Instant::now();
+            }
         }
     }
 

@@ -122,6 +122,36 @@ async fn leaving_agent_waits_for_an_unreachable_cluster_only_if_it_has_a_lease()
 }
 
 #[tokio::test]
+async fn leaving_agent_waits_for_as_long_as_a_worker_is_being_cleaned() {
+    let rig = Rig::new(1).await;
+    let mut agent = Agent::start(&rig.config(&["w-1"]), launcher()).await.unwrap();
+    let timeout = Duration::from_millis(300);
+
+    let check = async {
+        eventually("a heartbeat", || agent.workers.context().metrics.heartbeat_age().is_some()).await;
+        rig.registry.change(|memory| {
+            memory.assign(W1, "REVOKED");
+            let run = memory.assignments.get_mut(W1).unwrap().run.as_mut().unwrap();
+            run.begin_after = Some(prost_types::Duration { seconds: 600, nanos: 0 });
+        });
+        eventually("the cleaning run", || agent.workers.cleaning()).await;
+
+        let waited = tokio::time::timeout(timeout * 3, agent.until_no_cleaning_for(timeout)).await;
+        assert!(waited.is_err(), "the cleaning run would be abandoned");
+
+        rig.registry.change(|memory| memory.retire(W1));
+        let waited = tokio::time::timeout(Duration::from_secs(30), agent.until_no_cleaning_for(timeout)).await;
+        assert!(waited.is_ok(), "there is nothing left to wait for");
+    };
+    tokio::select! {
+        () = check => {}
+        _ = agent.sessions.keep(&agent.stop) => panic!("the session loop has ended"),
+    }
+
+    agent.stop_tasks().await;
+}
+
+#[tokio::test]
 async fn idle_connection_does_not_delay_shutdown() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
