@@ -195,9 +195,11 @@ remuda_daemon::settings! {
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct AgentSettings in "agents." {
         /// Shortest heartbeat interval in milliseconds that agents are given. The interval grows with the number of
-        /// agents; an agent counts as lost after three intervals, and after 5 seconds at the earliest.
+        /// agents; an agent counts as lost after three intervals, and after 5 seconds at the earliest. Agents send a
+        /// heartbeat at least every 10 seconds, so a longer interval only makes them count as lost later.
         heartbeat_min_ms: u64 = Form::Number { min: 100, max: 60_000 }, Unset::Default("1000");
-        /// Longest heartbeat interval in milliseconds for agents.
+        /// Longest heartbeat interval in milliseconds for agents. After an election, no agent counts as lost for three
+        /// times this interval or 30 seconds, whichever is shorter.
         heartbeat_max_ms: u64 = Form::Number { min: 100, max: 600_000 }, Unset::Default("10000");
     }
 

@@ -21,6 +21,8 @@ pub mod limits {
     pub const SILENT_MIN: Millis = Millis::secs(5);
     /// The number of heartbeat intervals that a session must miss before it counts as silent.
     pub const SILENT_BEATS: u64 = 3;
+    /// The longest time that an agent waits between two heartbeats, even if it is given a longer interval.
+    pub(super) const AGENT_INTERVAL_MAX: Millis = Millis::secs(10);
     /// The time after which a queued acquire is dropped if no replica reports its call as open.
     pub const WAITER: Millis = Millis::secs(10);
     /// The target rate of heartbeats at the leader, across all agents.
@@ -122,7 +124,10 @@ impl FailureDetector {
         sessions: BTreeSet<SessionId>,
         waiters: BTreeSet<WaiterId>,
     ) {
-        let grace = if first { Millis(3 * self.interval_max.0).max(self.silent_after()) } else { self.silent_after() };
+        // Agents may still use an interval that the previous leader gave them.
+        let earlier_interval = if first { self.interval_max.min(limits::AGENT_INTERVAL_MAX) } else { Millis(0) };
+        let grace = Millis(earlier_interval.0 * limits::SILENT_BEATS).max(self.silent_after());
+
         self.sessions.retain(|session, _| sessions.contains(session));
         for session in sessions {
             self.sessions.entry(session).or_insert(SessionRecord::new(now + grace, here));
@@ -306,6 +311,17 @@ mod tests {
         let mut detector = detector(1);
         assert_eq!(detector.expire(LogTime(29_900)), Expired::default());
         assert_eq!(detector.expire(LogTime(30_000)).sessions, [SessionId(1)]);
+    }
+
+    #[test]
+    fn only_the_interval_in_use_extends_the_first_period_of_a_term() {
+        for (interval_min, expires_at) in [(Millis::secs(1), 30_000), (Millis::secs(60), 180_000)] {
+            let mut detector = FailureDetector::new(interval_min, Millis::secs(600));
+            detector.sync(LogTime(0), A, true, [SessionId(1)].into(), BTreeSet::new());
+
+            assert_eq!(detector.expire(LogTime(expires_at - 100)), Expired::default());
+            assert_eq!(detector.expire(LogTime(expires_at)).sessions, [SessionId(1)]);
+        }
     }
 
     #[test]
