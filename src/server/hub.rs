@@ -107,11 +107,12 @@ impl Hub {
         RecentEvents::Batches { batches, through }
     }
 
-    /// Returns the number of buffered batches from revision `next` onward, and `true` if `next` has already left the
-    /// ring buffer.
+    /// Returns the number of batches from revision `next` onward, and `true` if `next` has already left the ring
+    /// buffer. Each revision that has left it counts as one batch.
     pub fn behind(&self, next: Revision) -> (usize, bool) {
         let (ring, _) = &*self.ring.lock();
-        (ring.since(next).len(), next <= ring.floor())
+        let evicted = usize::try_from((ring.floor().0 + 1).saturating_sub(next.0)).unwrap_or(usize::MAX);
+        (ring.since(next).len().saturating_add(evicted), evicted > 0)
     }
 
     /// Creates a subscription that is notified of events about the workers, sessions and queued acquires in `keys`.

@@ -56,7 +56,7 @@ fn evicted_revisions_are_reported_as_earlier() {
     }
     assert!(matches!(hub.since(Revision(2), 10), RecentEvents::Earlier));
     assert_eq!(revisions(hub.since(Revision(3), 10)), (vec![3, 4, 5], 5));
-    assert_eq!(hub.behind(Revision(2)), (3, true));
+    assert_eq!(hub.behind(Revision(2)), (4, true), "the evicted revision counts too");
     assert_eq!(hub.behind(Revision(5)), (1, false));
 }
 

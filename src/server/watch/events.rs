@@ -161,8 +161,8 @@ impl EventStream {
     /// revisions.
     async fn read_more_events(&mut self) -> Result<bool, Failure> {
         let next = Revision(self.last_read.0 + 1);
-        let (behind, left) = self.replica.hub.behind(next);
-        if self.live && (left || behind > self.replica.settings.watch.lag_messages_max) {
+        let (behind, _) = self.replica.hub.behind(next);
+        if self.live && behind > self.replica.settings.watch.lag_messages_max {
             let lag = format!("this watcher is reading too slowly and has fallen {behind} revisions behind");
             return Err(Failure::new(reasons::SLOW_CONSUMER, lag));
         }
