@@ -26,7 +26,7 @@ pub use remuda_daemon::settings::{ConfigError, Sources};
 pub mod limits {
     /// The maximum number of workers per agent, because all of them are registered with the cluster in one session.
     pub const WORKERS_MAX: usize = 1_000;
-    /// The maximum number of labels that the cluster accepts for a worker.
+    /// The maximum number of labels, and of annotations, that the cluster accepts for a worker.
     pub const LABELS_MAX: usize = 64;
     /// The maximum number of concurrent cleaning runs. More would only compete for the disk.
     pub const PARALLEL_CLEANS_MAX: u64 = 256;
@@ -273,11 +273,12 @@ remuda_daemon::settings! {
         #[serde(skip_serializing_if = "Option::is_none")]
         count: Option<u32> = WORKER_COUNT_RANGE, Unset::Allowed;
         /// Labels by which clients can select this worker, such as gpu = "a100". The labels host, os and arch are set
-        /// by default.
+        /// by default, as far as they fit into the limit of 64 labels.
         #[serde(default)]
         labels: BTreeMap<String, String> = Form::Table, Unset::Allowed;
         /// Descriptive information about this worker, such as a serial number. Annotations cannot be used to select
-        /// workers.
+        /// workers. A worker can have 64, of up to 1,024 bytes each. The labels and annotations of all the agent's
+        /// workers must fit into one message of 4 MiB.
         #[serde(default)]
         annotations: BTreeMap<String, String> = Form::Table, Unset::Allowed;
         /// Additional supplementary groups for this worker's jobs.
@@ -461,6 +462,11 @@ impl AgentConfig {
         let mut names = std::collections::BTreeSet::<String>::new();
         for (i, worker) in self.workers.iter().enumerate() {
             for (field, map, max_len) in [("labels", &worker.labels, 63), ("annotations", &worker.annotations, 1_024)] {
+                if map.len() > limits::LABELS_MAX {
+                    let reason = format!("must have at most {} entries, not {}", limits::LABELS_MAX, map.len());
+                    refuse(&format!("workers[{i}].{field}"), reason);
+                }
+
                 let is_valid_value = |value: &str| field == "annotations" || is_value(value);
                 let invalid =
                     map.iter().find(|(key, value)| !is_key(key) || value.len() > max_len || !is_valid_value(value));

@@ -129,6 +129,20 @@ fn enforces_rules_that_span_several_keys() {
 }
 
 #[test]
+fn rejects_more_labels_or_annotations_than_the_cluster_accepts() {
+    for field in ["labels", "annotations"] {
+        let with = |count: usize| {
+            let pairs: Vec<_> = (0..count).map(|number| format!("k{number} = \"v\"")).collect();
+            parse(&format!("{VALID_CONFIG}{field} = {{ {} }}\n", pairs.join(", ")))
+        };
+
+        assert!(with(64).is_ok(), "{field}");
+        let expected = format!("agent.toml:14: workers[1].{field}: must have at most 64 entries, not 65");
+        assert_eq!(violations(with(65)), [expected]);
+    }
+}
+
+#[test]
 fn env_allows_cli_variables_and_rejects_reserved_ones() {
     let with = |name: &str| parse(&format!("env = {{ {name} = \"x\" }}\n{VALID_CONFIG}"));
     for name in ["REMUDA_ENDPOINTS", "REMUDA_CACERT", "PATH"] {
