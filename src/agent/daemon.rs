@@ -92,7 +92,15 @@ pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow
              its workers: set `listen = \"0.0.0.0:7500\"`, or `commands = false` if the workers are only leased"
         );
     }
+
     let launcher = config.supervisor.as_ref().map_or_else(Launcher::own, |program| Launcher::new(program, [HIDDEN]));
+    // An agent whose workers are only leased may never need the program.
+    if let Some(program) = config.supervisor.as_ref().filter(|_| config.commands) {
+        launcher.check_program().with_context(|| {
+            format!("cannot run {} (set `supervisor` to the path of remuda-supervisor, or omit it)", program.display())
+        })?;
+    }
+
     let agent = Agent::start(&config, launcher).await?;
     let orphaned = CancellationToken::new();
     if config.exit_with_parent {

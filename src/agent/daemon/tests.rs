@@ -57,6 +57,17 @@ async fn second_agent_on_the_same_state_directory_is_refused() {
 }
 
 #[tokio::test]
+async fn missing_supervisor_is_refused_at_startup() {
+    let rig = Rig::new(1).await;
+    let config = AgentConfig { supervisor: Some(rig.home.path().join("missing")), ..rig.config(&["w-1"]) };
+    let shutdown = CancellationToken::new();
+    shutdown.cancel();
+
+    let refused = run(config, shutdown).await.unwrap_err();
+    assert!(refused.to_string().contains("`supervisor`"), "{refused}");
+}
+
+#[tokio::test]
 async fn a_stop_leaves_jobs_running_and_drain_ends_them() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;

@@ -135,11 +135,22 @@ impl Launcher {
     }
 
     fn is_built_from(&self, sources_hash: &str) -> bool {
-        let Ok(mut command) = self.command(&HelperTask::Compare { sources: sources_hash.to_owned() }) else {
-            return false;
-        };
+        self.compare_sources(sources_hash).unwrap_or(false)
+    }
+
+    /// Checks that the helper program can be executed, and logs a warning if it is from another build.
+    pub(crate) fn check_program(&self) -> io::Result<()> {
+        if !self.compare_sources(SOURCES_HASH)? {
+            tracing::warn!("the program in `supervisor` is from a different build than the agent, so jobs may fail");
+        }
+        Ok(())
+    }
+
+    /// Runs the helper program. Returns `true` if it was built from the sources with this hash.
+    fn compare_sources(&self, sources_hash: &str) -> io::Result<bool> {
+        let mut command = self.command(&HelperTask::Compare { sources: sources_hash.to_owned() })?;
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.status().is_ok_and(|status| status.success())
+        Ok(command.status()?.success())
     }
 
     /// Returns a launcher that starts helper processes with this program and these arguments, which must end up calling
