@@ -176,20 +176,23 @@ remuda_daemon::settings! {
         /// use a certificate that the agent generates.
         insecure: bool = Form::Flag, Unset::Default("false");
         /// Maximum number of workers that are cleaned at the same time after their jobs. Additional workers wait their
-        /// turn. If the workers are in several pools, each pool leaves one of these slots to the others.
+        /// turn. If the workers are in several pools, each pool leaves one of these slots to the others. A cleaning run
+        /// fails if it waits for longer than its pool's `cleaning.queue_max`. One check of an idle worker can run in
+        /// addition.
         max_parallel_cleans: u32 = PARALLEL_CLEANS_RANGE, Unset::Default("4");
         /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
-        /// catch up. If there is no reader, the oldest output is dropped.
+        /// catch up. If there is no reader for 10 seconds, the oldest output is dropped.
         job_output_bytes: u64 = JOB_OUTPUT_BYTES_RANGE, Unset::Default("67108864");
         /// How long to keep the commands and output of ended jobs for `remuda logs`; 0 keeps nothing. Their total size,
-        /// including the results of detached jobs, is limited to 16 times `job_output_bytes`.
+        /// including the results of detached jobs, is limited to 16 times `job_output_bytes`. At most 10,000 jobs are
+        /// kept, and fewer if disk space is low. Nothing is kept if jobs have neither a dedicated user nor namespaces.
         keep_output_seconds: u64 = KEEP_OUTPUT_SECONDS_RANGE, Unset::Default("86400");
         /// Whether to use cgroups. `auto` runs each job in its own cgroup if the host allows it, and `off` disables
         /// cgroups.
         cgroup: CgroupMode = CGROUP_MODE_CHOICES, Unset::Default("auto");
         /// How jobs are isolated from the host. `own-uid` gives each worker a dedicated user, `namespaces` gives each
         /// job a private view of processes and files, `strongest` uses both if the host allows it, and `off` uses
-        /// neither.
+        /// neither. Drain the workers before you change it.
         containment: ContainmentMode = CONTAINMENT_CHOICES, Unset::Default("strongest");
         /// First of the 65,536 user IDs that are assigned to jobs. If unset, the agent picks a range that the host does
         /// not use.
@@ -200,7 +203,8 @@ remuda_daemon::settings! {
         #[serde(default)]
         groups: Vec<String> = GROUP_NAMES_VALUE_FORMAT, Unset::Allowed;
         /// Maximum total number of processes and threads for one worker's jobs, if they run as a dedicated user.
-        /// Defaults to 256 per core, and at least 4096.
+        /// Defaults to 256 per core, and at least 4096. The agent's own hard limit (`LimitNPROC=` in systemd) applies
+        /// if it is lower.
         #[serde(skip_serializing_if = "Option::is_none")]
         job_processes: Option<u64> = PROCESS_LIMIT_RANGE, Unset::Allowed;
         /// Memory limit for one worker's job in bytes, including swap. If the job exceeds it, the kernel kills the
@@ -240,6 +244,7 @@ remuda_daemon::settings! {
         /// holds it open.
         exit_with_parent: bool = Form::Flag, Unset::Default("false");
         /// End all jobs when the agent stops. By default, jobs keep running and the restarted agent takes them over.
+        /// With `true`, the service's stop timeout must exceed the pool's `lease.stop_grace`.
         drain: bool = Form::Flag, Unset::Default("false");
         /// The action to take on the workers when the agent stops. With `leave`, they wait for the agent to restart.
         /// With `finish`, they accept no new jobs, finish their current jobs and are retired until the agent starts

@@ -175,7 +175,8 @@ remuda_daemon::settings! {
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct StorageSettings in "storage." {
         /// Free disk space in bytes below which this replica stops writing snapshots and refuses calls that acquire or
-        /// register workers. Leases can still be renewed and workers returned.
+        /// register workers. Leases can still be renewed and workers returned. The replica resumes when the free space
+        /// is an eighth above this value.
         disk_reserve_bytes: u64 = Form::Number { min: 0, max: 1 << 50 }, Unset::Default("268435456");
     }
 
@@ -228,10 +229,12 @@ remuda_daemon::settings! {
     /// Graceful shutdown settings.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct ShutdownSettings in "shutdown." {
-        /// Milliseconds that a stopping leader may take to hand leadership to another replica.
+        /// Milliseconds that a stopping leader may take to hand leadership to another replica. This also limits `remuda
+        /// cluster transfer`, which gets at least a second.
         transfer_ms: u64 = Form::Number { min: 0, max: 60_000 }, Unset::Default("5000");
         /// Milliseconds that the whole shutdown may take, including `shutdown.transfer_ms`. Calls that are still open
-        /// after that are dropped.
+        /// after that are dropped. The process can take a few more seconds to exit, and the service's stop timeout (30
+        /// seconds as packaged) must allow for both.
         deadline_ms: u64 = Form::Number { min: 100, max: 600_000 }, Unset::Default("15000");
     }
 }
