@@ -5,7 +5,8 @@ use std::fmt::Display;
 use std::path::Path;
 
 /// Settings with long election timeouts, so that a cluster keeps its leader when the machine stalls for a moment.
-pub const PATIENT: &str = "[raft]\nelection_min_ms = 2000\nelection_max_ms = 2400\n";
+/// Followers replace a silent leader after half of `election_min_ms`, so these tolerate a stall of two seconds.
+pub const PATIENT: &str = "[raft]\nelection_min_ms = 4400\nelection_max_ms = 4800\n";
 
 /// Formats a founding replica as an entry of the `cluster` setting.
 pub fn founder(id: impl Display, peer: &str, client: &str) -> String {
