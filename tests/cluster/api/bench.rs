@@ -118,6 +118,30 @@ async fn check_fixed_rate_mode(cluster: &Cluster, terminal: &Terminal) -> Result
     Ok(())
 }
 
+/// A worker that is still leased at the end is a violation, and retires only after it has been cleaned.
+#[test]
+#[ignore = "slow; `make test-clusters` runs it"]
+fn violation_is_reported_and_the_pool_is_removed_although_a_worker_is_busy() {
+    with_unchecked_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
+        let terminal = Terminal::of(cluster)?;
+        let args = ["bench", "get", "--duration", "5s", "--workers", "2", "--clients", "1", "--clean-time", "1s"];
+        let mut child = terminal.begin(&args)?;
+        let list_pools = async || cluster.client.list(v1::ListPoolsRequest::default()).await;
+
+        let pool = until("the benchmark's workers", limits::WAIT, async || {
+            Ok(list_pools().await?.pools.into_iter().find(|pool| pool.workers.is_some_and(|it| it.available == 2)))
+        });
+        let pool = pool.await?.name;
+        terminal.ok(&["acquire", "--pool", &pool]).await?;
+
+        until("the benchmark's end", limits::WAIT * 3, async || Ok(child.try_wait()?)).await?;
+        let output = terminal.end(child).await?;
+        ensure!(output.err.contains("not all 2 workers became available"), "{output:?}");
+        ensure!(list_pools().await?.pools.len() == 1, "the pool was left behind: {output:?}");
+        Ok(())
+    });
+}
+
 /// When the leader dies, calls may fail or be slow and agents reconnect, but no guarantee may be violated.
 #[test]
 #[ignore = "slow; `make test-clusters` runs it"]

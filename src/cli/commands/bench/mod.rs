@@ -93,20 +93,28 @@ pub(crate) async fn run_benchmark(context: &Context, args: BenchArgs) -> Result<
         jobs: AtomicU64::new(0),
         clients,
     });
-    let run = run_measurements(&workload, &args, events).await;
-    if !args.keep {
-        pool::remove_pool(&workload).await?;
+
+    // Report before cleaning up, so that a failed cleanup cannot hide the results or a violated guarantee.
+    let reported = run_measurements(&workload, &args, events).await.and_then(|(legs, verdict)| {
+        let build = if cfg!(debug_assertions) { "dev" } else { "release" };
+        let FleetConfig { workers, agents, hosts, .. } = config;
+        let streamed = args.stream;
+        print_report(context, &BenchmarkReport { build, workers, agents, hosts, connections, streamed, legs, verdict })
+    });
+
+    let removed = if args.keep { Ok(()) } else { pool::remove_pool(&workload).await };
+    if removed.is_err() {
+        streams::print_note(format_args!("the pool {pool_id} is left behind; remove it with `remuda pool delete`"));
     }
-    let (legs, verdict) = run?;
-    let build = if cfg!(debug_assertions) { "dev" } else { "release" };
-    let workers = config.workers;
-    let agents = config.agents;
-    let streamed = args.stream;
-    let report = BenchmarkReport { build, workers, agents, hosts: config.hosts, connections, streamed, legs, verdict };
+    reported.and(removed)
+}
+
+/// Prints the report, and fails if it lists a violated guarantee.
+fn print_report(context: &Context, report: &BenchmarkReport) -> Result<(), Failure> {
     if context.output == Format::Table {
         output::print_line(&report.table())?;
     } else {
-        let value = serde_json::to_value(&report).map_err(|error| Failure::other(error.to_string()))?;
+        let value = serde_json::to_value(report).map_err(|error| Failure::other(error.to_string()))?;
         output::print_value(context.output, &value, Some("legs").filter(|_| context.output == Format::Jsonl))?;
     }
     match report.verdict.broken.as_slice() {

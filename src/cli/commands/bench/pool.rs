@@ -1,14 +1,13 @@
 //! Creates the benchmark's pool, waits for its workers to become available, and removes it afterward.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use futures_util::{StreamExt as _, stream};
 use remuda_client::Client;
-use remuda_measure::{Arrival, Load, Tally};
 use remuda_wire::v1::{self, worker::State};
 
-use super::workload::{SharedWorkload, Workload};
+use super::workload::Workload;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 
@@ -32,6 +31,10 @@ mod limits {
     pub(super) const LOST_WORKER_RETENTION_SECS: i64 = 60;
     /// The number of workers to retire concurrently.
     pub(super) const RETIRE_CONCURRENCY: usize = 64;
+    /// How long to keep trying to delete the pool. Simulated workers are cleaned within seconds even under load.
+    pub(super) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+    /// The delay between two attempts to delete the pool.
+    pub(super) const REMOVAL_RETRY_DELAY: Duration = Duration::from_millis(250);
 }
 
 fn seconds_to_proto(seconds: i64) -> Option<prost_types::Duration> {
@@ -91,34 +94,38 @@ pub(super) async fn find_unavailable_workers(workload: &Workload) -> Result<Vec<
     Ok(broken)
 }
 
-/// Retires every worker and removes the pool.
-pub(super) async fn remove_pool(workload: &SharedWorkload) -> Result<(), Failure> {
-    let retire = Load {
-        callers: limits::RETIRE_CONCURRENCY,
-        arrival: Arrival::Closed,
-        time: Duration::from_secs(3_600),
-        count: Some(workload.workers.len() as u64),
-    };
-    let shared = Arc::clone(workload);
-    let tally = Arc::new(Tally::default());
-    let counted = Arc::clone(&tally);
-    retire
-        .run(move |call| {
-            let workload = Arc::clone(&shared);
-            let tally = Arc::clone(&counted);
-            async move {
-                let name = workload.workers[usize::try_from(call.number).unwrap_or(0)].clone();
-                let reason = "the measurement is over".to_owned();
-                let request =
-                    v1::RetireWorkerRequest { name, actor: user_at_host(), reason, now: true, ..Default::default() };
-                match workload.clients[call.caller % workload.clients.len()].write(request).await {
-                    Ok(_) => tally.succeeded("retire", call.due.elapsed()),
-                    Err(error) => tally.failed("retire", error.reason()),
-                }
-            }
-        })
-        .await;
-    let request = v1::DeletePoolRequest { name: workload.pool.clone(), actor: user_at_host(), ..Default::default() };
-    workload.clients[0].write(request).await?;
-    Ok(())
+/// Retires every worker and removes the pool. A worker that is being cleaned retires only afterward, so this retries
+/// while the pool is not empty.
+pub(super) async fn remove_pool(workload: &Workload) -> Result<(), Failure> {
+    let mut failures = retire_workers(workload, workload.workers.clone()).await;
+    let deadline = Instant::now() + limits::REMOVAL_TIMEOUT;
+
+    loop {
+        let name = workload.pool.clone();
+        let request = v1::DeletePoolRequest { name, actor: user_at_host(), ..Default::default() };
+        let Err(error) = workload.clients[0].write(request).await else { return Ok(()) };
+        if !error.is("POOL_NOT_EMPTY") || Instant::now() > deadline {
+            // A failed retirement explains why the pool is not empty.
+            return Err(failures.into_values().next().unwrap_or(error).into());
+        }
+
+        tokio::time::sleep(limits::REMOVAL_RETRY_DELAY).await;
+        failures = retire_workers(workload, failures.into_keys().collect()).await;
+    }
+}
+
+/// Retires the workers with these names, and returns the error of each that could not be retired.
+async fn retire_workers(workload: &Workload, names: Vec<String>) -> BTreeMap<String, remuda_client::Error> {
+    let retirements = stream::iter(names).enumerate().map(|(number, name)| async move {
+        let request = v1::RetireWorkerRequest {
+            name: name.clone(),
+            actor: user_at_host(),
+            reason: "the measurement is over".to_owned(),
+            now: true,
+            ..Default::default()
+        };
+        let client = &workload.clients[number % workload.clients.len()];
+        client.write(request).await.err().map(|error| (name, error))
+    });
+    retirements.buffer_unordered(limits::RETIRE_CONCURRENCY).filter_map(std::future::ready).collect().await
 }
