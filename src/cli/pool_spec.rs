@@ -298,6 +298,24 @@ fn parse_enum(descriptor: &EnumDescriptor, text: &str) -> Result<Value, String> 
         .ok_or_else(|| format!("{text:?} must be one of {}", enum_value_names(descriptor)))
 }
 
+/// Returns an update mask that replaces every setting that this release knows with its value in `spec`.
+pub(crate) fn known_paths(spec: &PoolSpec) -> Vec<String> {
+    let mut paths = Vec::new();
+    for field in empty_spec().descriptor().fields() {
+        let name = field.name();
+        // Leaving out one of these tables turns its feature off, which differs from resetting each of its fields.
+        let is_removed = (name == "root" && spec.root.is_none()) || (name == "breaker" && spec.breaker.is_none());
+
+        match field.kind() {
+            Kind::Message(table) if !field.is_list() && !is_removed && table.full_name() != DURATION_TYPE_NAME => {
+                paths.extend(table.fields().map(|setting| format!("{name}.{}", setting.name())));
+            }
+            _ => paths.push(name.to_owned()),
+        }
+    }
+    paths
+}
+
 #[cfg(test)]
 mod tests {
     use remuda_wire::v1::{Choice, probe::Action, step};

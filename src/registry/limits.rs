@@ -125,7 +125,7 @@ pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 /// the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build supports.
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 /// The feature level from which the voters of the latest Raft membership compare state digests. Below it, the voters of
 /// the bootstrap command do, because release 0.1.0 ignores membership entries.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
@@ -164,6 +164,13 @@ pub(crate) const HANDOVER_LEVEL: u32 = 5;
 const LARGE_POOLS_LEVEL: u32 = 5;
 /// The feature level from which pools can have managed hosts.
 pub const HOSTS_LEVEL: u32 = 5;
+/// The feature level from which stored pools have derived timeouts, agents honor the periods of probes, changed
+/// settings reach the workers that are already waiting, and a failed health check is repeated on the host's other
+/// free workers.
+pub const SETTINGS_LEVEL: u32 = 6;
+/// The maximum number of workers whose deadlines one update of a pool moves, which bounds the work of its log entry.
+/// The others follow the new settings from their next change of state.
+pub(crate) const RESCHEDULED_WORKERS_MAX: usize = 10_000;
 /// The highest `hosts.max`. A controller reads all hosts of its pool in one message.
 pub(crate) const HOSTS_PER_POOL_MAX: u32 = 10_000;
 /// The highest `hosts.min_idle`.

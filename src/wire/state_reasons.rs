@@ -160,10 +160,13 @@ state_reasons! {
         StaleReceipt STALE_RECEIPT
             "The worker's last cleaning was too old or outdated, because the worker or its pool changed or an operator resumed it."
             ""
-        IdleCheck IDLE_CHECK "The worker had been idle for the pool's idle_check interval." ""
+        IdleCheck IDLE_CHECK "The worker had been idle for the pool's idle_check interval, or reached max_age." ""
         SharedResidue SHARED_RESIDUE
             "A job on another worker of the same host left something behind that may also affect this worker."
             "`remuda returns get` of the other worker shows what it was."
+        HostUnhealthy HOST_UNHEALTHY
+            "Another worker of the same host failed a health check, so this worker is checked before its next job."
+            "`remuda returns get` of the other worker shows which check failed."
         Retry RETRY "A worker in Maintenance is being retried automatically." ""
         Resumed RESUMED "An operator resumed the worker." ""
         Reconnected RECONNECTED

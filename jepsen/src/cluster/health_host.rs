@@ -194,15 +194,16 @@ pub(super) fn pool(scenario: Scenario) -> Result<v1::PoolSpec> {
     })
 }
 
-/// Returns a probe whose own timeout is so long that only `health.check_timeout` ends it.
+/// Returns a probe that does not give up on a silent service before `health.check_timeout` ends it.
 fn service_probe(scenario: Scenario) -> v1::Probe {
+    let (timeout, failure_threshold) = if scenario == Scenario::Timeout { (1, 100) } else { (10, 1) };
     let http =
         v1::HttpProbe { host: address(CLIENTS), port: SERVICE_PORT.into(), path: format!("/{}", scenario.pool()) };
     v1::Probe {
         name: "service".into(),
         action: Some(v1::probe::Action::Http(http)),
-        timeout: seconds(600),
-        failure_threshold: 1,
+        timeout: seconds(timeout),
+        failure_threshold,
         ..Default::default()
     }
 }

@@ -128,13 +128,8 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
         .unwrap_or_default();
     let pool = short_name(&args.write.pool);
     let dry = if validate_only { " (dry run)" } else { "" };
-    // Hide the cleaning changes that follow automatically from a change to the root.
     let root_changed = changes.iter().any(|change| change.starts_with("root."));
-    let is_implied = |change: &&String| {
-        root_changed && ["cleaning.steps:", "cleaning.timeout:"].iter().any(|it| change.starts_with(it))
-    };
-    let explicit_changes = changes.iter().filter(|change| !is_implied(change));
-    let mut lines: Vec<String> = explicit_changes.map(|change| format!("{pool}: {change}{dry}")).collect();
+    let mut lines: Vec<String> = changes.iter().map(|change| format!("{pool}: {change}{dry}")).collect();
     if root_changed && !validate_only && after.is_some_and(|after| after.root.is_some()) {
         lines
             .push(format!("Hosts are building the new root. Run `remuda pool get {pool}` to see which have finished."));

@@ -32,10 +32,7 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
             field_path.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
         });
     } else {
-        // Keep `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
-        drop_defaults(&mut message, spec, |field_path| {
-            field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes")
-        });
+        drop_defaults(&mut message, spec, may_be_implied);
     }
     let mut tables: Vec<(String, Vec<String>)> =
         vec![(String::new(), vec![format!("name = {}", quote_toml_string(name))])];
@@ -55,12 +52,44 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
         .join("\n\n")
 }
 
-/// Describes the settings that differ between two specs, one line each.
+/// Describes the settings that differ between two specs, one line each. Defaults and derived values are left out,
+/// unless nothing else has changed.
 pub(crate) fn describe_changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
-    let [from, to] = [from, to].map(|spec| BTreeMap::from_iter(flatten_settings(&to_dynamic_message(spec), "")));
-    let shown = |value: Option<&String>| value.map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "));
-    let paths: BTreeSet<_> = from.keys().chain(to.keys()).filter(|path| from.get(*path) != to.get(*path)).collect();
-    paths.into_iter().map(|path| format!("{path}: {} -> {}", shown(from.get(path)), shown(to.get(path)))).collect()
+    let [old, new] = [from, to].map(SettingValues::of);
+    let is_changed = |path: &&String| old.all.get(*path) != new.all.get(*path);
+
+    let mut paths: BTreeSet<_> = old.chosen.keys().chain(new.chosen.keys()).filter(is_changed).collect();
+    if paths.is_empty() {
+        paths = old.all.keys().chain(new.all.keys()).filter(is_changed).collect();
+    }
+    paths.into_iter().map(|path| format!("{path}: {} -> {}", old.shown(path), new.shown(path))).collect()
+}
+
+/// The values of a pool's settings in TOML, by their dotted paths.
+struct SettingValues {
+    all: BTreeMap<String, String>,
+    /// The settings that a pool file has to state.
+    chosen: BTreeMap<String, String>,
+}
+
+impl SettingValues {
+    fn of(spec: &PoolSpec) -> Self {
+        let mut message = to_dynamic_message(spec);
+        let all = flatten_settings(&message, "").into_iter().collect();
+
+        drop_defaults(&mut message, spec, may_be_implied);
+        Self { all, chosen: flatten_settings(&message, "").into_iter().collect() }
+    }
+
+    fn shown(&self, path: &str) -> String {
+        let default = self.all.get(path).filter(|_| path != "cleaning.steps");
+        self.chosen.get(path).or(default).map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "))
+    }
+}
+
+/// Returns `false` for `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
+fn may_be_implied(field_path: &FieldPath) -> bool {
+    field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes")
 }
 
 fn has_hooks(spec: &PoolSpec) -> bool {
@@ -268,5 +297,13 @@ probes = [
         let new = with_defaults("[[pool]]\nname = \"ci\"\nmax_uses = 1000\nlease.stop_grace = \"1m\"");
         let lines = describe_changes(&with_defaults("[[pool]]\nname = \"ci\""), &new);
         assert_eq!(lines, ["lease.stop_grace: \"5s\" -> \"1m\"", "max_uses: unset -> 1000"]);
+    }
+
+    #[test]
+    fn adding_a_hook_is_one_change() {
+        let plain = with_defaults("[[pool]]\nname = \"ci\"");
+        let hooked = with_defaults("[[pool]]\nname = \"ci\"\ncleaning.hooks.clean.command = [\"prune\"]");
+        assert_eq!(describe_changes(&plain, &hooked), ["cleaning.hooks.clean.command: unset -> [\"prune\"]"]);
+        assert_eq!(describe_changes(&hooked, &plain), ["cleaning.hooks.clean.command: [\"prune\"] -> unset"]);
     }
 }

@@ -6,8 +6,9 @@
 //! * A newly offered worker is granted to the first matching waiter in the same log entry.
 
 use crate::id::{Token, WorkerId};
-use crate::model::pool::Policy;
-use crate::model::worker::{Cause, Offer, StateKind, Step, WorkerState};
+use crate::limits;
+use crate::model::pool::{Policy, PoolSpec};
+use crate::model::worker::{Cause, Offer, StateKind, Step, Worker, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::time::LogTime;
@@ -49,7 +50,11 @@ impl Entry<'_> {
             Policy::LeastUsed => worker.uses,
         };
         let offer = Offer { policy_changes: pool.policy_changes, rank };
-        let idle_check_at = pool.spec.idle_check.map(|after| next_idle_check_time(id, self.now(), after.0));
+        let idle_check_at = if self.has_feature_level(limits::SETTINGS_LEVEL) {
+            next_check_time(worker, &pool.spec, self.now())
+        } else {
+            pool.spec.idle_check.map(|after| next_idle_check_time(id, self.now(), after.0))
+        };
         let to = WorkerState::Available { cleaned_at, idle_check_at, offer };
         self.transition_worker(id, Step::Admit, to, TransitionDetail::default());
         self.serve_waiter(id);
@@ -77,6 +82,14 @@ impl Entry<'_> {
             self.transition_worker(id, Step::Withhold, WorkerState::Ready { cleaned_at }, TransitionDetail::default());
         }
     }
+}
+
+/// Returns the time at which a worker that has been free since `free_since` is cleaned again, or `None` if it never is.
+/// That is at its idle check or when it reaches `max_age`, in which case the cleaning retires it.
+pub(super) fn next_check_time(worker: &Worker, spec: &PoolSpec, free_since: LogTime) -> Option<LogTime> {
+    let idle_check = spec.idle_check.map(|after| next_idle_check_time(&worker.id, free_since, after.0));
+    let too_old = spec.reuse.max_age.map(|age| worker.registered.at + age);
+    idle_check.into_iter().chain(too_old).min()
 }
 
 /// Returns the time at which an idle worker is next cleaned and health-checked. A hash of the worker's name adds up to

@@ -41,6 +41,7 @@ mod requests;
 mod roots;
 mod runs;
 mod sessions;
+mod settings_changes;
 mod shared_pools;
 #[cfg(test)]
 mod tests;

@@ -53,7 +53,45 @@ impl Entry<'_> {
         }
         self.state.edit_cluster_state().feature_level = level;
         self.emit_event(EventKind::FeatureLevelRaised { level });
+        if current < limits::SETTINGS_LEVEL && level >= limits::SETTINGS_LEVEL {
+            self.upgrade_pool_timeouts();
+        }
         Ok(Outcome::FeatureLevelRaised { level })
+    }
+
+    /// Replaces the fixed default timeouts of stored pools with derived ones. Suspended probes stay suspended, and no
+    /// worker is cleaned again.
+    fn upgrade_pool_timeouts(&mut self) {
+        let open_pools = self.state.pools.iter().filter(|(_, pool)| pool.closed.is_none());
+        let pools: Vec<_> = open_pools.map(|(id, pool)| (id.clone(), pool.spec.clone())).collect();
+        for (id, spec) in pools {
+            let upgraded = spec.with_upgraded_timeouts();
+            if upgraded != *spec {
+                self.save_new_generation(&id, upgraded, &"upgrade".into());
+            }
+        }
+
+        // An agent that has yet to start an open run must not take the former default period literally.
+        let frozen: Vec<_> = self.state.frozen.iter().map(|(key, spec)| (key.clone(), spec.clone())).collect();
+        for (key, spec) in frozen {
+            self.state.frozen.put(key, Arc::new(spec.with_upgraded_timeouts()));
+        }
+    }
+
+    /// Stores a pool's new settings, keeps the old ones if an open run uses them, and returns the new generation.
+    fn save_new_generation(&mut self, id: &PoolId, spec: PoolSpec, actor: &Arc<str>) -> u64 {
+        let pool = self.state.pools.edit(id).expect("the caller has found the pool");
+        let old = pool.generation;
+        let generation = old + 1;
+        pool.generation = generation;
+        pool.policy_changes += u32::from(pool.spec.placement.policy != spec.placement.policy);
+        let before = std::mem::replace(&mut pool.spec, Arc::new(spec));
+
+        if self.state.index.pools.get(id).is_some_and(|index| index.frozen.contains_key(&old)) {
+            self.state.frozen.put((id.clone(), old), before);
+        }
+        self.emit_event(EventKind::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
+        generation
     }
 
     /// Refuses the command if the cluster's feature level is below `needed`.
@@ -105,15 +143,8 @@ impl Entry<'_> {
         if *before == *spec {
             return Ok(Outcome::PoolSaved { pool: id.clone(), generation: old });
         }
-        if self.state.index.pools.get(id).is_some_and(|index| index.frozen.contains_key(&old)) {
-            self.state.frozen.put((id.clone(), old), before.clone());
-        }
-        let pool = self.state.pools.edit(id).expect("the row was just found in this table");
-        pool.generation += 1;
-        pool.policy_changes += u32::from(before.placement.policy != spec.placement.policy);
-        pool.spec = Arc::new(spec.clone());
-        let generation = pool.generation;
-        self.emit_event(EventKind::PoolUpdated { pool: id.clone(), generation, actor: actor.clone() });
+
+        let generation = self.save_new_generation(id, spec.clone(), actor);
         self.reset_changed_breakers(id, &before, actor);
         let old_sharing = &before.placement.sharing;
         let new_sharing = &spec.placement.sharing;
@@ -123,12 +154,14 @@ impl Entry<'_> {
         if old_sharing != new_sharing {
             self.state.rebuild_sharing_index(id);
         }
+
         if before.plan.root() != spec.plan.root() {
             self.recheck_after_root_change(id, &before);
         }
         if before.plan != spec.plan {
             self.recheck_after_plan_change(id);
         }
+        self.reschedule_after_update(id, &before, spec);
         if old_sharing != new_sharing {
             self.release_reserved_workers(id);
         }

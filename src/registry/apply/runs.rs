@@ -12,7 +12,7 @@ use crate::limits;
 use crate::model::failure_policy::Culprit;
 use crate::model::plan::{EncodedReceipt, ReceiptView};
 use crate::model::worker::{
-    Cause, Cleaning, ClosedRun, MaintenanceReason, RunStage, StateKind, Step, Verdict, Worker, WorkerState,
+    Cause, Cleaning, ClosedRun, MaintenanceReason, ReasonClass, RunStage, StateKind, Step, Verdict, Worker, WorkerState,
 };
 use crate::outcome::{Outcome, RunStatus};
 use crate::refusal::Refusal;
@@ -21,6 +21,7 @@ use crate::violation::Violations;
 use super::cleaning::{CleaningRunReport, CleaningRunResult, CleaningStartDetails};
 use super::entry::Entry;
 use super::evaluate_receipt::{ReceiptCriteria, ReceiptEvaluation, evaluate_receipt, truncate_evidence};
+use super::roots::is_free;
 
 /// The information that decides what happens after a run is closed. It is collected while the run is still open.
 struct CleaningFollowUp {
@@ -107,6 +108,9 @@ impl Entry<'_> {
         let verdict = evaluation.verdict.clone();
         let cleaning = cleaning.clone();
         let to = self.record_receipt(id, &cleaning, receipt, evaluation);
+        if let Verdict::Unhealthy(reason) = &verdict {
+            self.recheck_unhealthy_host(id, cleaning.cause, reason);
+        }
         self.follow_up_on_cleaning(id, to, follow_up);
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
@@ -255,6 +259,25 @@ impl Entry<'_> {
         for (sibling, epoch) in busy {
             self.state.change_worker(&sibling, |worker| worker.edit_rare_fields(|rare| rare.suspected = true));
             self.emit_worker_note(&sibling, Note::Suspected { epoch, by: id.clone() });
+        }
+    }
+
+    /// Checks the agent's other free workers after worker `id` failed a health check, so that they get no job on a host
+    /// that is known to be unhealthy. A missed threshold concerns all of them, and a probe those in the same pool.
+    fn recheck_unhealthy_host(&mut self, id: &WorkerId, cause: Cause, reason: &MaintenanceReason) {
+        let worker = self.state.workers.get(id).expect("the caller has found the worker");
+        // The first failure has already had the siblings checked.
+        let is_known = matches!(cause, Cause::HostUnhealthy | Cause::Retry);
+        // Lease-only workers stand for separate resources, and their jobs do not run on the agent's host.
+        if is_known || self.needs_handover(worker) || !self.has_feature_level(limits::SETTINGS_LEVEL) {
+            return;
+        }
+
+        let free = self.state.workers_of(&worker.agent).filter(|sibling| is_free(sibling));
+        let affected = free.filter(|sibling| reason.class() == ReasonClass::Host || sibling.id.pool == id.pool);
+        let affected: Vec<_> = affected.map(|sibling| sibling.id.clone()).collect();
+        for sibling in affected {
+            self.begin_cleaning(&sibling, Step::Recheck, Cause::HostUnhealthy, CleaningStartDetails::default());
         }
     }
 

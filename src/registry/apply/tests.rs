@@ -19,7 +19,9 @@ mod quarantine;
 mod recovery;
 mod retries;
 mod retry_windows;
+mod settings_changes;
 mod trims;
+mod unhealthy_hosts;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -255,6 +255,19 @@ pub enum CheckOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Evidence(pub String);
 
+impl Probe {
+    /// The default interval between tries. It is short because the worker is out of service until the probe passes.
+    pub const DEFAULT_PERIOD: Millis = Millis(100);
+    /// The period that releases before 0.4.0 stored if none was set. Their agents waited for [`Self::DEFAULT_PERIOD`].
+    pub const LEGACY_DEFAULT_PERIOD: Millis = Millis::secs(10);
+
+    /// Returns the default timeout of a try, which matches node-problem-detector for its plugins and Kubernetes for
+    /// other probes.
+    pub const fn default_timeout(is_plugin: bool) -> Millis {
+        Millis::secs(if is_plugin { 5 } else { 1 })
+    }
+}
+
 impl CheckReceipt {
     /// Returns `true` if the probe passed.
     pub const fn passed(&self) -> bool {
@@ -321,9 +334,8 @@ impl CleaningPlan {
         Millis(self.steps.iter().map(tries).fold(0, u64::saturating_add))
     }
 
-    /// Returns the default `check_timeout`: two thirds of the time that the steps leave of the cleaning run's
-    /// `timeout`, and at most ten seconds. Checks normally take milliseconds, and a pool that needs longer must set the
-    /// timeout explicitly.
+    /// Returns the default `check_timeout` for quick probes: two thirds of the time that the steps leave of the
+    /// cleaning run's `timeout`, and at most ten seconds.
     pub fn default_check_timeout(&self, timeout: Millis) -> Millis {
         let left = timeout.0.saturating_sub(self.budget().0);
         Millis((left - left / 3).clamp(1, Millis::secs(10).0))

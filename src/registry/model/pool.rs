@@ -1,7 +1,8 @@
 //! A pool's settings, with their defaults and allowed ranges.
 //!
-//! [`PoolSpec::violations`] is the only place where settings are validated, and it reports all violations at once. Each
-//! change creates a new generation, and open cleaning runs keep the generation that they started with.
+//! [`PoolSpec::violations`] validates the settings, and reports all violations at once. `timeouts` derives the limits
+//! that a user left unset. Each change creates a new generation, and open cleaning runs keep the generation that they
+//! started with.
 //!
 //! # Invariants
 //!
@@ -9,6 +10,7 @@
 
 mod placement;
 mod stored;
+mod timeouts;
 
 use std::sync::Arc;
 
@@ -21,6 +23,7 @@ use crate::model::plan::{CleaningPlan, StepKind, Thresholds};
 use crate::time::{LogTime, Millis, Moment};
 use crate::violation::{Violation, Violations};
 pub use placement::{Placement, Policy};
+pub use timeouts::{DerivedSteps, DerivedTimeouts, TimeoutConflict};
 
 /// The allowed ranges of pool settings.
 pub mod bounds {
@@ -36,7 +39,7 @@ pub mod bounds {
     pub const CLAIM: Millis = Millis::secs(10);
     /// The longest `stop_grace`, after which a process that ignores SIGTERM is killed.
     pub const STOP_GRACE_MAX: Millis = Millis::mins(10);
-    /// The shortest deadline for a stage of a cleaning run, since agents report only once per heartbeat.
+    /// The shortest deadline for a stage of a cleaning run, which must cover a round trip to the agent.
     pub const CLEANING_DEADLINE_MIN: Millis = Millis(100);
     /// The longest deadline for a stage of a cleaning run, so that a lost agent is eventually noticed.
     pub const CLEANING_DEADLINE_MAX: Millis = Millis::hours(24);
@@ -70,8 +73,7 @@ pub struct PoolSpec {
     /// The maximum age of a worker's cleaning receipt when the worker becomes Available. A worker with an older receipt
     /// is cleaned again.
     pub ready_max_age: Millis,
-    /// How long a worker may stay free before it is checked again, or `None` for no idle checks. A change applies only
-    /// to workers admitted after it.
+    /// How long a worker may stay free before it is checked again, or `None` for no idle checks.
     pub idle_check: Option<Millis>,
     /// The settings for retrying workers that are in Maintenance.
     pub maintenance: MaintenanceRules,

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_registry::limits::AVAILABILITY_LEVEL;
+use remuda_registry::limits::{AVAILABILITY_LEVEL, SETTINGS_LEVEL};
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
@@ -146,10 +146,10 @@ impl PoolService {
             let last = update.etag.is_some() || merge == MAX_UPDATE_ATTEMPTS;
             let mark = mark.clone().map(|mark| RequestMark { retry: mark.retry && last, ..mark });
             let Update { pool, actor, .. } = update.clone();
-            // A full replacement needs no etag. A masked update needs one so that it does not overwrite a concurrent
-            // change.
-            let etag =
-                if update.mask.is_empty() && etag != NEVER_MATCHING_GENERATION { update.etag } else { Some(etag) };
+            // The etag keeps the settings that the update leaves alone from overwriting a concurrent change. An update
+            // without a mask never fails for that reason, so its last attempt is unconditional.
+            let is_unconditional = last && update.mask.is_empty() && etag != NEVER_MATCHING_GENERATION;
+            let etag = if is_unconditional { update.etag } else { Some(etag) };
             let command = Command::UpdatePool { pool: pool.clone(), spec: Box::new(spec), etag, actor };
             self.replica.check_level(&command)?;
             match self.replica.propose(Proposal { mark, command }, deadline).await {
@@ -176,11 +176,16 @@ impl PoolService {
             let found = state.pool(&update.pool).map(|pool| (pool.spec.clone(), pool.generation));
             (found, mark.is_some_and(|mark| state.outcome(&mark.id).is_some()))
         });
+        let has_legacy_timeouts = self.replica.node.read(|state| state.feature_level()) < SETTINGS_LEVEL;
+
         match found {
             // The request has already been applied, so its recorded outcome is returned regardless of the pool's
             // current state.
             _ if known => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
-            Some((now, generation)) => Ok((merged(request, &now)?, update.etag.unwrap_or(generation))),
+            Some((now, generation)) => {
+                let now = if has_legacy_timeouts { Arc::new(now.with_upgraded_timeouts()) } else { now };
+                Ok((merged(request, &now)?, update.etag.unwrap_or(generation)))
+            }
             None if request.validate_only => Err(Refusal::PoolNotFound { pool: update.pool.clone() }.into()),
             None => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
         }

@@ -191,7 +191,13 @@ pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignme
     };
     let settings = generation.and_then(|generation| Some((generation, state.settings(&id.pool, generation)?)));
     let frozen = settings.map(|(generation, spec)| FrozenPlan { spec, generation });
-    assignment_to_proto(worker, frozen, now)
+    let mut assignment = assignment_to_proto(worker, frozen, now);
+
+    if let Some(plan) = assignment.run.as_mut().and_then(|run| run.plan.as_mut()) {
+        // Below this level, a probe that never set its period may still have the former default of ten seconds.
+        plan.honor_probe_periods &= state.feature_level() >= remuda_registry::limits::SETTINGS_LEVEL;
+    }
+    assignment
 }
 
 fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime) -> v1::Assignment {

@@ -14,25 +14,20 @@
 
 use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
-use remuda_registry::pool::PoolSpec;
+use remuda_registry::pool::{DerivedSteps, PoolSpec};
 
-use super::{Violations, duration, plan, root, step_parameters};
+use super::{Violations, duration, plan, root, step_parameters, timeouts};
 use crate::v1;
 use crate::v1::step::Kind;
 
 /// Builds the default list of cleaning steps, adding the steps for the `hooks`, `reset` and `baseline` settings in
-/// `settings`. If `timeout` is under a minute, the timeouts of the built-in steps shrink in proportion.
+/// `settings`. The built-in steps get their final timeouts later, from [`timeouts`].
 pub(super) fn build_default_cleaning_steps(
     violations: &mut Violations,
     settings: &v1::CleaningSettings,
     root: Option<&v1::RootSettings>,
-    timeout: Millis,
 ) -> Vec<PlanStep> {
-    let minute = Millis::mins(1).0;
     let mut steps = CleaningPlan::default().steps;
-    for step in &mut steps {
-        step.timeout = Millis((step.timeout.0 * timeout.0.min(minute) / minute).max(1));
-    }
     let position_of = |steps: &[PlanStep], kind: &StepKind| steps.iter().position(|step| step.kind == *kind);
     if let Some(reset) = &settings.reset {
         let step = v1::Step {
@@ -56,7 +51,7 @@ pub(super) fn build_default_cleaning_steps(
         steps[at].parameters = parameters;
     }
     if let Some(root) = root {
-        let timeout = Some(duration(Millis(root::template_build_timeout(root).0 + Millis::secs(5).0)));
+        let timeout = Some(root_step_timeout(root));
         let step = v1::Step { name: "root".into(), kind: Kind::Root.into(), timeout, ..Default::default() };
         let at = position_of(&steps, &StepKind::Baseline).unwrap_or(steps.len());
         steps.splice(at..at, plan::step_from_proto(violations, "root", &step));
@@ -79,10 +74,9 @@ pub(super) fn build_default_cleaning_steps(
     steps
 }
 
-/// Returns the default timeout of a cleaning run: the steps' total time budget plus 15 seconds, and at least one
-/// minute. Ten of the extra seconds are for the health check.
-pub(super) fn default_run_timeout(plan: &CleaningPlan) -> Millis {
-    Millis(plan.budget().0.saturating_add(Millis::secs(15).0)).max(Millis::mins(1))
+/// Returns the default timeout of the `root` step, which waits for a template and then creates a trial root.
+pub(super) fn root_step_timeout(root: &v1::RootSettings) -> prost_types::Duration {
+    duration(root::template_build_timeout(root).plus(Millis::secs(5)))
 }
 
 /// Reconstructs the `hooks`, `reset` and `baseline` settings from which this pool's cleaning steps were generated.
@@ -110,26 +104,21 @@ pub(super) fn default_plan_settings_to_proto(spec: &PoolSpec) -> Option<v1::Clea
         ..Default::default()
     };
     let root = root::root_settings_to_proto(&spec.plan);
-    let mut made =
-        build_default_cleaning_steps(&mut Violations::default(), &settings, root.as_ref(), spec.cleaning.timeout);
+    let mut made = build_default_cleaning_steps(&mut Violations::default(), &settings, root.as_ref());
     root::set_root_step_parameters(&mut Violations::default(), &mut made, spec.plan.root().cloned());
-    (made == spec.plan.steps).then_some(settings)
+
+    let is_default_plan = timeouts::are_same_steps(&made, &spec.plan.steps, DerivedSteps::BuiltIn)
+        && (spec.has_default_step_timeouts() || spec.derived_timeouts().steps == DerivedSteps::BuiltIn);
+    is_default_plan.then_some(settings)
 }
 
-/// Clears the values in `settings` that were derived from other settings, so that they are derived again after an
-/// update. `replaces_steps` is `true` if the update replaces the list of steps.
-pub(super) fn clear_derived_settings(spec: &PoolSpec, settings: &mut v1::PoolSpec, replaces_steps: bool) {
-    let (Some(cleaning), Some(health)) = (&mut settings.cleaning, &mut settings.health) else { return };
-    let uses_default_plan = default_plan_settings_to_proto(spec).is_some();
-    if uses_default_plan && spec.cleaning.timeout == default_run_timeout(&spec.plan) {
-        cleaning.timeout = None;
-    }
+/// Clears the steps in `settings` if they were generated, so that they are generated again after an update. If the
+/// update `replaces_steps`, clears the settings that they were generated from instead.
+pub(super) fn clear_generated_steps(spec: &PoolSpec, settings: &mut v1::PoolSpec, replaces_steps: bool) {
+    let Some(cleaning) = &mut settings.cleaning else { return };
     if replaces_steps {
         (cleaning.hooks, cleaning.reset, cleaning.baseline) = (None, None, None);
-    } else if uses_default_plan {
+    } else if default_plan_settings_to_proto(spec).is_some() {
         cleaning.steps.clear();
-    }
-    if spec.plan.check_timeout == spec.plan.default_check_timeout(spec.cleaning.timeout) {
-        health.check_timeout = None;
     }
 }

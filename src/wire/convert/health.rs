@@ -6,8 +6,7 @@ use remuda_registry::pool::PoolSpec;
 use super::{Violations, duration, plan};
 use crate::v1;
 
-/// Validates a pool's health settings and stores them in `spec`. Call this after setting the cleaning steps, because
-/// the health check's default timeout is the cleaning timeout minus the time for those steps.
+/// Validates a pool's health settings and stores them in `spec`.
 pub(super) fn health_from_proto(violations: &mut Violations, health: &v1::HealthSettings, spec: &mut PoolSpec) {
     for (field, value) in [
         ("health.disk_free_permille", health.disk_free_permille),
@@ -26,7 +25,7 @@ pub(super) fn health_from_proto(violations: &mut Violations, health: &v1::Health
     spec.thresholds = thresholds_from_proto(health);
     spec.plan.probes = plan::probes_from_proto(violations, "health.probes", &health.probes);
     let given = violations.duration("health.check_timeout", health.check_timeout.as_ref());
-    spec.plan.check_timeout = given.unwrap_or_else(|| spec.plan.default_check_timeout(spec.cleaning.timeout));
+    spec.plan.check_timeout = given.unwrap_or(spec.plan.check_timeout);
 }
 
 fn thresholds_from_proto(health: &v1::HealthSettings) -> Thresholds {

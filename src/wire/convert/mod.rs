@@ -30,6 +30,8 @@ pub mod returns;
 pub mod root;
 pub mod sharing;
 mod step_parameters;
+mod timeouts;
+mod unmasked_update;
 pub mod worker;
 
 use std::collections::HashMap;

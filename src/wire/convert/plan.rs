@@ -15,10 +15,8 @@ use crate::v1;
 
 /// The default timeout of a cleaning step.
 const DEFAULT_STEP_TIMEOUT: Millis = Millis::secs(10);
-/// The default timeout of a probe, which matches the Kubernetes default.
-const DEFAULT_PROBE_TIMEOUT: Millis = Millis::secs(1);
-/// The default timeout of a health probe that runs a node-problem-detector plugin, which matches that tool's default.
-const DEFAULT_PLUGIN_PROBE_TIMEOUT: Millis = Millis::secs(5);
+/// The time in which regular heartbeats are sure to report a run's progress: three times their longest interval.
+const HEARTBEAT_ALLOWANCE: Millis = Millis::secs(30);
 /// The maximum number of bytes of diagnostic text kept for each cleaning step or health probe in an agent's report.
 const MAX_STEP_EVIDENCE_BYTES: usize = 1_024;
 
@@ -141,10 +139,9 @@ fn probe_from_proto(violations: &mut Violations, field: &str, probe: &v1::Probe)
         found_or_default
     };
     let initial_delay = time("initial_delay", &probe.initial_delay, Millis(0));
-    let period = time("period", &probe.period, Millis::secs(10));
+    let period = time("period", &probe.period, Probe::DEFAULT_PERIOD);
     let is_plugin = matches!(&probe.action, Some(v1::probe::Action::Exec(exec)) if exec.plugin);
-    let timeout =
-        time("timeout", &probe.timeout, if is_plugin { DEFAULT_PLUGIN_PROBE_TIMEOUT } else { DEFAULT_PROBE_TIMEOUT });
+    let timeout = time("timeout", &probe.timeout, Probe::default_timeout(is_plugin));
     violations.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
     for (name, threshold) in
         [("success_threshold", probe.success_threshold), ("failure_threshold", probe.failure_threshold)]
@@ -270,6 +267,8 @@ pub fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPl
         probes: probes_to_proto(&plan.probes),
         timeout: Some(duration(spec.cleaning.timeout)),
         check_timeout: Some(duration(plan.check_timeout)),
+        report_progress_at_once: spec.cleaning.start_within.min(spec.cleaning.queue_max) < HEARTBEAT_ALLOWANCE,
+        honor_probe_periods: !plan.probes.is_empty() && plan.has_time_for_probes(),
         root: root::root_settings_to_proto(&plan),
         cache_bytes: spec.placement.cache_bytes.unwrap_or(0),
         disk_free_bytes: thresholds.disk_free_bytes_min.unwrap_or(0),

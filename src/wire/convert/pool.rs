@@ -6,14 +6,14 @@ use std::sync::Arc;
 use prost::Message as _;
 use remuda_registry::failure_policy::{BreakerRules, MaintenanceRules};
 use remuda_registry::host::HostRules;
-use remuda_registry::pool::{Policy, Pool, PoolSpec};
+use remuda_registry::pool::{DerivedSteps, Policy, Pool, PoolSpec};
 use remuda_registry::selector::Selector;
 use remuda_registry::{Command, Millis, PoolId};
 use serde::Serialize;
 
 use super::{
     Violations, default_plan, duration, failure_policy, folders, health, host, limits, plan, root, sharing,
-    step_parameters,
+    step_parameters, timeouts, unmasked_update,
 };
 use crate::{mask, name, v1};
 
@@ -28,7 +28,8 @@ pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, A
     let mut found = Violations::default();
     let pool = found.take("pool_id", name::pool_id(&request.pool_id));
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
-    let spec = pool_spec_from_proto(&mut found, "spec", request.spec.as_ref().unwrap_or(&v1::PoolSpec::default()));
+    let spec =
+        pool_spec_from_proto(&mut found, "spec", request.spec.as_ref().unwrap_or(&v1::PoolSpec::default()), None);
     found.finish(pool.map(|pool| (pool, spec, actor)))
 }
 
@@ -64,8 +65,8 @@ pub struct Update {
 /// Validates an `UpdatePool` request.
 ///
 /// # Errors
-/// Returns a violation for every invalid field. If the request has a mask and is otherwise valid, its settings are not
-/// checked until [`merged`] is called.
+/// Returns a violation for every invalid field. If the request is otherwise valid, its settings are not checked
+/// until [`merged`] is called.
 pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> {
     let mut found = Violations::default();
     let given = request.pool.clone().unwrap_or_default();
@@ -78,10 +79,10 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
         found.require(known, "update_mask", format_args!("{path:?} is not a field of `spec` or of a message in it"));
     }
     let spec = given.spec.unwrap_or_default();
-    if mask.is_empty() || !found.0.is_empty() {
-        // Masked settings are normally validated after merging. If the request is already invalid, check them now so
+    if !found.0.is_empty() {
+        // The settings are normally validated after merging. If the request is already invalid, check them now so
         // that all problems are reported together.
-        pool_spec_from_proto(&mut found, "pool.spec", &spec);
+        pool_spec_from_proto(&mut found, "pool.spec", &spec, None);
     }
     let fields = if mask.is_empty() {
         spec.encode_to_vec()
@@ -98,30 +99,56 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
 pub fn merged(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<PoolSpec, Violations> {
     let given = request.pool.clone().unwrap_or_default().spec.unwrap_or_default();
     let mask = update_mask_paths(request);
-    let merged = if mask.is_empty() {
-        given
-    } else {
-        let mut shown = spec_out(current);
-        default_plan::clear_derived_settings(current, &mut shown, mask.contains("cleaning.steps"));
-        let keeps_data = current.placement.cache_bytes.is_some() || current.plan.allows_job_images();
-        let default_policy = if keeps_data { Policy::Warm } else { Policy::default() };
-        if current.placement.policy == default_policy {
-            // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
-            shown.choice = v1::Choice::Unspecified.into();
+    if mask.is_empty() {
+        return replace_settings(given, current);
+    }
+
+    let mut shown = spec_out(current);
+    default_plan::clear_generated_steps(current, &mut shown, mask.contains("cleaning.steps"));
+    timeouts::clear_derived_timeouts(current, &mut shown);
+    let keeps_data = current.placement.cache_bytes.is_some() || current.plan.allows_job_images();
+    let default_policy = if keeps_data { Policy::Warm } else { Policy::default() };
+    if current.placement.policy == default_policy {
+        // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
+        shown.choice = v1::Choice::Unspecified.into();
+    }
+
+    root::clear_replaced_source(&mut shown.root, &given.root.clone().unwrap_or_default(), &mask);
+    if current.failure_options.never_suspend_probes && current.breaker == BreakerRules::default() {
+        // The pool was configured without `breaker`. Setting one of its fields opts in to suspending probes, as in
+        // `CreatePool`.
+        let opts_in = |path: &String| path.starts_with("breaker.") && given.breaker.is_some();
+        if mask.iter().any(opts_in) {
+            shown.breaker = None;
         }
-        root::clear_replaced_source(&mut shown.root, &given.root.clone().unwrap_or_default(), &mask);
-        if current.failure_options.never_suspend_probes && current.breaker == BreakerRules::default() {
-            // The pool was configured without `breaker`. Setting one of its fields opts in to suspending probes, as in
-            // `CreatePool`.
-            let opts_in = |path: &String| path.starts_with("breaker.") && given.breaker.is_some();
-            if mask.iter().any(opts_in) {
-                shown.breaker = None;
-            }
+    }
+
+    updated_spec(&mask::copied(POOL_SPEC_MESSAGE, &given, &shown, mask.iter()), current)
+}
+
+/// Returns the result of an update without a mask.
+fn replace_settings(mut given: v1::PoolSpec, current: &PoolSpec) -> Result<PoolSpec, Violations> {
+    unmasked_update::keep_unknown_settings(&mut given, current);
+
+    // A client that reads a pool, changes one setting and writes it back also sends everything that was derived.
+    let steps = plan::steps_to_proto(&current.plan.steps);
+    if given.cleaning.as_ref().is_some_and(|cleaning| cleaning.steps == steps) {
+        let mut edited = given.clone();
+        default_plan::clear_generated_steps(current, &mut edited, false);
+        timeouts::clear_derived_timeouts(current, &mut edited);
+
+        let has_same_steps =
+            |spec: &PoolSpec| timeouts::are_same_steps(&spec.plan.steps, &current.plan.steps, DerivedSteps::BuiltIn);
+        if let Some(spec) = updated_spec(&edited, current).ok().filter(has_same_steps) {
+            return Ok(spec);
         }
-        mask::copied(POOL_SPEC_MESSAGE, &given, &shown, mask.iter())
-    };
+    }
+    updated_spec(&given, current)
+}
+
+fn updated_spec(settings: &v1::PoolSpec, current: &PoolSpec) -> Result<PoolSpec, Violations> {
     let mut found = Violations::default();
-    let spec = pool_spec_from_proto(&mut found, "pool.spec", &merged);
+    let spec = pool_spec_from_proto(&mut found, "pool.spec", settings, Some(current));
     found.finish(Some(spec))
 }
 
@@ -131,7 +158,13 @@ fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     if paths.contains("*") { BTreeSet::new() } else { paths }
 }
 
-fn pool_spec_from_proto(violations: &mut Violations, field: &str, spec: &v1::PoolSpec) -> PoolSpec {
+/// Validates and converts the settings of a pool. `current` has its settings so far, unless it is new.
+fn pool_spec_from_proto(
+    violations: &mut Violations,
+    field: &str,
+    spec: &v1::PoolSpec,
+    current: Option<&PoolSpec>,
+) -> PoolSpec {
     let mut made = PoolSpec::default();
     let mut part = Violations::default();
     made.description = part.text("description", &spec.description, limits::DESCRIPTION_MAX).to_string();
@@ -157,6 +190,9 @@ fn pool_spec_from_proto(violations: &mut Violations, field: &str, spec: &v1::Poo
         set_duration(&mut part, "lease.ttl", lease.ttl.as_ref(), &mut made.lease.ttl);
         set_duration(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
         set_duration(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
+        if lease.ttl.is_none() {
+            made.lease.ttl = made.lease.max.clamp(remuda_registry::pool::bounds::LEASE_TTL_MIN, made.lease.ttl);
+        }
     }
     let parameters = spec.root.as_ref().and_then(|given| root::root_parameters_from_proto(&mut part, given));
     let fresh = spec.root.as_ref().filter(|_| parameters.is_some());
@@ -191,11 +227,10 @@ fn pool_spec_from_proto(violations: &mut Violations, field: &str, spec: &v1::Poo
     made.hosts = host::host_rules_from_proto(&mut part, &spec.hosts.unwrap_or_default());
     made.faults = failure_policy::fault_rules_from_proto(&mut part, spec.faults.as_ref());
     made.failure_options = failure_policy::failure_options_from_proto(spec);
-    if let Some(breaker) = &spec.breaker {
-        made.breaker.share_permille = breaker.share_permille.unwrap_or(made.breaker.share_permille);
-        made.breaker.workers = breaker.workers.unwrap_or(made.breaker.workers);
-        set_duration(&mut part, "breaker.window", breaker.window.as_ref(), &mut made.breaker.window);
-    }
+    made.breaker = breaker_from_proto(&mut part, spec.breaker.unwrap_or_default());
+
+    timeouts::derive_unset_timeouts(&mut part, spec, current, &mut made);
+
     let reported_fields: BTreeSet<String> = part.0.iter().map(|violation| violation.field.clone()).collect();
     for violation in made.violations() {
         let path = proto_field_path(&violation.field);
@@ -205,6 +240,15 @@ fn pool_spec_from_proto(violations: &mut Violations, field: &str, spec: &v1::Poo
     }
     violations.below(field, part);
     made
+}
+
+pub(super) fn breaker_from_proto(violations: &mut Violations, settings: v1::BreakerSettings) -> BreakerRules {
+    let default = BreakerRules::default();
+    BreakerRules {
+        share_permille: settings.share_permille.unwrap_or(default.share_permille),
+        workers: settings.workers.unwrap_or(default.workers),
+        window: violations.duration("breaker.window", settings.window.as_ref()).unwrap_or(default.window),
+    }
 }
 
 /// Maps the registry's path for a setting to its path in the protobuf message.
@@ -247,24 +291,29 @@ fn cleaning_from_proto(
     set_duration(violations, "cleaning.backoff_max", cleaning.backoff_max.as_ref(), &mut rules.backoff_max);
     if cleaning.backoff_max.is_none() {
         rules.backoff_max = rules.backoff_max.max(rules.backoff);
+    } else if cleaning.backoff.is_none() {
+        rules.backoff = rules.backoff.min(rules.backoff_max);
     }
     if cleaning.attempts > 0 {
         rules.attempts = cleaning.attempts;
     }
-    let default_steps = default_plan::build_default_cleaning_steps(violations, cleaning, root, rules.timeout);
+    let default_steps = default_plan::build_default_cleaning_steps(violations, cleaning, root);
     if cleaning.steps.is_empty() {
         spec.plan.steps = default_steps;
-        if cleaning.timeout.is_none() {
-            rules.timeout = default_plan::default_run_timeout(&spec.plan);
-        }
     } else {
-        spec.plan.steps = plan::steps_from_proto(violations, "cleaning.steps", &cleaning.steps);
+        let mut steps = cleaning.steps.clone();
+        for step in steps.iter_mut().filter(|step| step.kind() == v1::step::Kind::Root && cleaning.timeout.is_none()) {
+            step.timeout = step.timeout.or(root.map(default_plan::root_step_timeout));
+        }
+        spec.plan.steps = plan::steps_from_proto(violations, "cleaning.steps", &steps);
+
         let fields = [
             ("cleaning.hooks", cleaning.hooks.is_some()),
             ("cleaning.reset", cleaning.reset.is_some()),
             ("cleaning.baseline", cleaning.baseline.is_some()),
         ];
-        for (field, _) in fields.iter().filter(|(_, given)| *given && spec.plan.steps != default_steps) {
+        let is_default_plan = timeouts::are_same_steps(&spec.plan.steps, &default_steps, DerivedSteps::BuiltIn);
+        for (field, _) in fields.iter().filter(|(_, given)| *given && !is_default_plan) {
             violations.add(*field, "changes the default plan, so it cannot be combined with `steps`");
         }
     }
@@ -285,6 +334,8 @@ fn maintenance_from_proto(
     );
     if settings.retry_after_max.is_none() {
         rules.retry_after_max = rules.retry_after_max.max(rules.retry_after);
+    } else if settings.retry_after.is_none() {
+        rules.retry_after = rules.retry_after_max.clamp(Millis(1), rules.retry_after);
     }
     rules.retries = settings.retries.unwrap_or(rules.retries);
     rules.probation = settings.probation.unwrap_or(rules.probation);

@@ -2,6 +2,7 @@
 //! cleaning runs.
 
 use remuda_registry::event::ReturnResult;
+use remuda_registry::plan::{CheckOutcome, StepOutcome};
 use remuda_registry::row::{ReturnRow, RunRow};
 use remuda_registry::time::Moment;
 use remuda_registry::worker::{Cleaning, TargetState, Verdict};
@@ -80,6 +81,10 @@ fn failure_evidence(runs: &[RunRow]) -> String {
     let receipt = runs.iter().rev().find_map(|run| run.report.as_ref()).map(|report| &report.receipt);
     let failed_steps = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
     let checks = receipt.iter().flat_map(|receipt| receipt.checks.iter().filter(|check| !check.passed()));
+
+    // What was skipped after the failure explains nothing, and the receipt lists it.
+    let failed_steps = failed_steps.filter(|step| step.outcome != StepOutcome::Skipped);
+    let checks = checks.filter(|check| check.outcome != CheckOutcome::Skipped);
     let lines = failed_steps.map(|step| state_reasons::with(&step.name, &step.evidence.0));
     let lines = lines.chain(checks.map(|check| state_reasons::with(&check.name, &check.evidence.0)));
     remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0

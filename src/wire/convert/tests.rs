@@ -14,6 +14,7 @@ use crate::v1;
 
 mod pools;
 mod requests;
+mod timeouts;
 
 fn seconds(seconds: i64) -> Option<Duration> {
     Some(Duration { seconds, nanos: 0 })

@@ -151,6 +151,8 @@ async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> 
         probes: health.probes,
         timeout: cleaning.timeout,
         check_timeout: health.check_timeout,
+        honor_probe_periods: false,
+        report_progress_at_once: false,
         cache_bytes: 5 << 20,
         disk_free_bytes: 7,
         disk_free_permille: 8,

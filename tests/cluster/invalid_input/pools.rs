@@ -138,7 +138,7 @@ impl Method {
             .invalid_alone(&ttl, &[&ttl], ["0.999s".into(), "0s".into()])
             .invalid_alone(&ttl, &[&ttl, &max], ["86401s".into()])
             .invalid_duration(&max)
-            .invalid_alone(&max, &[&max], ["29s".into(), "2592001s".into()])
+            .invalid_alone(&max, &[&max], ["0.999s".into(), "2592001s".into()])
             .invalid_duration(&path("lease.stop_grace"))
             .bad(&path("lease.stop_grace"), ["601s".into()])
             .invalid_duration(&path("ready_max_age"))
@@ -285,7 +285,7 @@ impl Method {
             .invalid_alone(&path("timeout"), &[&path("timeout")], ["86401s".into()])
             .bad(&path("attempts"), [101.into(), u32::MAX.into()])
             .invalid_alone(&path("backoff"), &[&path("backoff"), &path("backoff_max")], ["86401s".into()])
-            .bad(&path("backoff_max"), ["0.5s".into(), "86401s".into()])
+            .bad(&path("backoff_max"), ["86401s".into()])
             .invalid_alone(&steps, &[&step("name")], [named("Stop"), named("1a"), named(&"a".repeat(32))])
             .invalid_alone(&steps, &[&step("name"), &steps], [named("")])
             .invalid_alone(
@@ -297,7 +297,11 @@ impl Method {
             .invalid_alone(&steps, &[&steps], [json!([{"name": "f", "kind": "KIND_FILES"}])])
             .invalid_alone(&steps, &[&hooked], [hook(json!([])), hook(json!([""])), hook(json!(["a\u{0}"]))])
             .invalid_alone(&steps, &[&hooked], [hook(many("a".into(), 65)), hook(json!([long_word]))])
-            .invalid_alone(&steps, &[&steps], [json!([{"name": "a", "kind": "KIND_STOP", "timeout": "60s"}])])
+            .invalid_alone(
+                &steps,
+                &[&path("timeout")],
+                [json!([{"name": "a", "kind": "KIND_STOP", "timeout": "86400s"}])],
+            )
             .step(at, &stop)
             .reset_and_baseline_steps(&steps, &stop)
             .hooks(at)
@@ -322,7 +326,7 @@ impl Method {
         let too_many_retries = with("retries", 11.into());
         let later = |attempt: u32| json!([stop, {"name": "f", "kind": "KIND_FILES", "from_attempt": attempt}]);
         self.invalid_alone(&parent, &[&step("timeout")], timeouts)
-            .invalid_alone(&parent, &[&step("retries"), &parent], [too_many_retries])
+            .invalid_alone(&parent, &[&step("retries")], [too_many_retries])
             .invalid_alone(&parent, &[&step("command")], [with("command", json!(["true"]))])
             .invalid_alone(&parent, &[&format!("{parent}[1].from_attempt"), &parent], [later(101), later(u32::MAX)])
             .invalid_alone(&parent, &[&parent], [with("from_attempt", 2.into())])
@@ -409,7 +413,7 @@ impl Method {
             .bad(&path("swap_used_permille"), [1_001.into()])
             .bad(&path("recovery_margin_permille"), [501.into()])
             .invalid_duration(&path("check_timeout"))
-            .bad(&path("check_timeout"), ["0s".into(), "15s".into()])
+            .bad(&path("check_timeout"), ["0s".into()])
             .any(&path("read_only"), "a flag");
         for pressure in ["cpu", "memory", "io"] {
             self = self.bad(&path(&format!("{pressure}_pressure_centipercent")), [10_001.into()]);
@@ -431,16 +435,10 @@ impl Method {
         };
         self = self.invalid_alone(&parent, &[&field("name")], ["P", "p q"].map(|name| with("name", name.into())));
         self = self.invalid_alone(&parent, &[&field("name"), &parent], [with("name", "".into())]);
-        for duration in ["period", "timeout"] {
+        for duration in ["initial_delay", "period", "timeout"] {
             let values = ["-1s", "601s"].map(|value| with(duration, value.into()));
             self = self.invalid_alone(&parent, &[&field(duration)], values);
         }
-        // A delay that exceeds the health check's timeout is reported against the probe list as a whole.
-        let wait = field("initial_delay");
-        let waits = |value: &str| with("initial_delay", value.into());
-        self = self.invalid_alone(&parent, &[&wait], [waits("-1s")]);
-        self = self.invalid_alone(&parent, &[&wait, &parent], [waits("601s")]);
-        self = self.invalid_alone(&parent, &[&parent], [waits("10s")]);
         self = self.invalid_alone(&parent, &[&field("timeout")], [with("timeout", "0s".into())]);
         for threshold in ["success_threshold", "failure_threshold"] {
             self = self.invalid_alone(&parent, &[&field(threshold)], [with(threshold, 101.into())]);

@@ -92,9 +92,8 @@ async fn disable_idle_checks(cluster: &Cluster) -> Result<()> {
     let pool = v1::Pool { name: "pools/default".into(), spec: Some(v1::PoolSpec::default()), ..Default::default() };
     let update_mask = Some(prost_types::FieldMask { paths: vec!["idle_check".to_owned()] });
     let request = v1::UpdatePoolRequest { pool: Some(pool), update_mask, ..Default::default() };
-    let updated = cluster.client.write(request).await?.header.context("a header")?.revision;
-    // A check under the old setting may be running or about to start. The new setting applies from the next admission.
-    next(cluster, "WORKER_ADMITTED", updated).await.map(drop)
+    cluster.client.write(request).await?;
+    cluster.all_available().await.map(drop)
 }
 
 #[test]

@@ -15,7 +15,10 @@ use remuda_tests::support::permit::Permit;
 use remuda_tests::support::program;
 
 /// Runs `test` with each of these executables, in a new directory and with a new block of ports.
-fn with_each(programs: impl Iterator<Item = &'static Path>, test: impl AsyncFn(&Path, &Path, &Ports) -> Result<()>) {
+pub(super) fn with_each(
+    programs: impl Iterator<Item = &'static Path>,
+    test: impl AsyncFn(&Path, &Path, &Ports) -> Result<()>,
+) {
     let _permit = Permit::take();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for program in programs {
@@ -31,7 +34,13 @@ fn with_each(programs: impl Iterator<Item = &'static Path>, test: impl AsyncFn(&
 
 /// Starts a cluster of one replica that listens on the ports of `slot` and advertises the client address `advertised`.
 /// Creates a pool called `both` in it.
-async fn start(program: &Path, directory: &Path, ports: &Ports, slot: u16, advertised: &str) -> Result<Process> {
+pub(super) async fn start(
+    program: &Path,
+    directory: &Path,
+    ports: &Ports,
+    slot: u16,
+    advertised: &str,
+) -> Result<Process> {
     let name = format!("replica-{slot}");
     let founders = [settings::founder(1, &ports.peer(slot), advertised)];
     let settings = settings::replica(Some(1), &directory.join(&name), &founders, ports.listen(slot));

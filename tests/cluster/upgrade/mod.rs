@@ -4,6 +4,7 @@
 //! is set.
 
 mod clients;
+mod pool_settings;
 pub(crate) mod releases;
 mod rolling;
 mod stored_data;

@@ -2,7 +2,7 @@
 //!
 //! The command asks the cluster for the result of each update with `validate_only`. Defaults therefore do not show up
 //! as changes, and `--dry-run` reports exactly what a real run would do. Pools that the file does not mention are left
-//! alone.
+//! alone, and so are settings that this release does not know.
 
 use remuda_client::Client;
 use remuda_daemon::files;
@@ -71,24 +71,32 @@ async fn apply_pool(
         }
         Err(error) => return Err(error.into()),
     };
-    let target = Pool { name: pool.clone(), etag: current.etag, spec: Some(wanted.spec), ..Default::default() };
-    let update = |validate_only| UpdatePoolRequest {
-        pool: Some(target.clone()),
-        update_mask: None,
+
+    let mut request = UpdatePoolRequest {
+        update_mask: Some(prost_types::FieldMask { paths: pool_spec::known_paths(&wanted.spec) }),
+        pool: Some(Pool { name: pool.clone(), etag: current.etag, spec: Some(wanted.spec), ..Default::default() }),
         request: None,
-        validate_only,
+        validate_only: true,
         actor: user_at_host(),
     };
-    let updated = client.write(update(true)).await?.pool.unwrap_or_default();
-    let changes = match (&current.spec, &updated.spec) {
-        (Some(from), Some(to)) if output::is_interactive(format) => pool_spec::write::describe_changes(from, to),
+    let preview = match client.write(request.clone()).await {
+        Err(error) if error.violations().iter().any(|violation| violation.field == "update_mask") => {
+            // The replica is older than this command, so it has no settings that the mask would have to protect.
+            request.update_mask = None;
+            client.write(request.clone()).await
+        }
+        preview => preview,
+    };
+
+    let changes = match (&current.spec, &preview?.pool.unwrap_or_default().spec) {
+        (Some(from), Some(to)) if format == Format::Table => pool_spec::write::describe_changes(from, to),
         (from, to) => list_changed_settings(from.as_ref(), to.as_ref()),
     };
     if changes.is_empty() {
         return Ok(PoolChange { pool, action: "unchanged", changes });
     }
     if !dry_run {
-        client.write(update(false)).await?;
+        client.write(UpdatePoolRequest { validate_only: false, ..request }).await?;
     }
     Ok(PoolChange { pool, action: "updated", changes })
 }

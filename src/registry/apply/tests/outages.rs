@@ -131,7 +131,15 @@ fn a_pool_recovers_from_a_three_hour_outage_of_a_probed_service() {
 
 #[test]
 fn a_quiet_pool_recovers_although_most_of_it_was_never_checked() {
-    let mut pool = Simulation::new(probed_spec(), 8, 2);
+    // Each worker has its own host. Otherwise the first failure would have them all checked.
+    let mut pool = Simulation { workers: 8, ..Simulation::new(probed_spec(), 0, 2) };
+    for name in (0..8).map(|number| format!("w{number}")) {
+        let mut open = pool.group.opening(&[(&name, Default::default())]);
+        open.agent = name.as_str().into();
+        pool.group.ok(crate::Command::OpenSession(Box::new(open)));
+    }
+    pool.run_healthy(STEP);
+
     for _ in 0..6 {
         pool.outage(Millis::hours(3), PROBE_FAILS, 8);
         pool.busy = 0;

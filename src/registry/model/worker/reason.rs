@@ -34,6 +34,8 @@ pub enum Cause {
     Resumed,
     /// The worker's agent reconnected.
     Reconnected,
+    /// Another worker on the same host failed a health check that this one may fail too.
+    HostUnhealthy,
 }
 
 /// The reason why a worker is in Maintenance.

@@ -56,7 +56,7 @@ pub enum WorkerState {
     Available {
         /// The time at which the worker's cleaning receipt was accepted.
         cleaned_at: LogTime,
-        /// The time of the next idle check, if the pool has idle checks.
+        /// The time of the next idle check, if the pool has idle checks or a `max_age`.
         idle_check_at: Option<LogTime>,
         /// The worker's sort key among the free workers of its class.
         offer: Offer,

@@ -283,8 +283,8 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
     let cleaning = v1::CleaningSettings { hooks: Some(hooks), ..Default::default() };
     assert_eq!(create_with_cleaning(cleaning.clone()).unwrap().cleaning.timeout, Millis::secs(100));
     let refused = create_with_cleaning(v1::CleaningSettings { timeout: seconds(60), ..cleaning }).unwrap_err();
-    assert_eq!(refused.0[0].field, "spec.cleaning.steps");
-    assert!(refused.0[0].description.contains("add up to 85000ms"), "{refused:?}");
+    assert_eq!(refused.0[0].field, "spec.cleaning.timeout");
+    assert!(refused.0[0].description.contains("set it to 100s"), "{refused:?}");
     let empty = v1::CleaningHooks { clean: Some(v1::CleaningHook::default()), ..Default::default() };
     let refused = create_with_cleaning(v1::CleaningSettings { hooks: Some(empty), ..Default::default() });
     assert_eq!(invalid_fields(refused), ["spec.cleaning.hooks.clean.command"]);
@@ -399,7 +399,7 @@ fn update_mask_changes_only_named_fields() {
     assert!(pool::update_in(&request).is_ok());
     let changed = pool::merged(&request, &now).unwrap();
     assert_eq!((changed.lease.max, changed.lease.ttl), (Millis::hours(1), now.lease.ttl));
-    assert_eq!(changed.cleaning.stop_grace, PoolSpec::default().cleaning.stop_grace);
+    assert_eq!(changed.cleaning.stop_grace, Millis(2_500), "the default must fit into the 5 s of the stop step");
     for path in ["lease.no", "lease.ttl.seconds", "cleaning.steps.name", ""] {
         let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&[path]), ..Default::default() };
         assert_eq!(invalid_fields(pool::update_in(&request)), ["update_mask"], "{path}");

@@ -1,0 +1,72 @@
+//! Applies a change of a pool's settings to the workers that are waiting for a deadline.
+//!
+//! A worker gets its deadline when it enters a state, and may stay there for days. From
+//! [`SETTINGS_LEVEL`](limits::SETTINGS_LEVEL), an update moves these deadlines. Leases and open cleaning runs keep
+//! theirs, because a holder or an agent relies on them.
+
+use crate::id::{PoolId, WorkerId};
+use crate::limits;
+use crate::model::failure_policy::backoff;
+use crate::model::pool::PoolSpec;
+use crate::model::worker::{MaintenanceReason, Worker, WorkerState};
+use crate::time::{LogTime, Millis};
+
+use super::admission::next_check_time;
+use super::entry::Entry;
+
+impl Entry<'_> {
+    /// Reschedules a pool's workers if a setting that their deadlines depend on differs from `before`.
+    pub(super) fn reschedule_after_update(&mut self, pool: &PoolId, before: &PoolSpec, after: &PoolSpec) {
+        let is_affected = before.idle_check != after.idle_check
+            || before.reuse != after.reuse
+            || before.retention != after.retention
+            || before.maintenance != after.maintenance;
+        if !is_affected || !self.has_feature_level(limits::SETTINGS_LEVEL) {
+            return;
+        }
+
+        let first = WorkerId { pool: pool.clone(), name: "".into() };
+        let workers = self.state.workers.range(first..).take_while(|(id, _)| id.pool == *pool);
+        let workers: Vec<_> = workers.take(limits::RESCHEDULED_WORKERS_MAX).map(|(id, _)| id.clone()).collect();
+
+        for id in &workers {
+            self.state.change_worker(id, |worker| reschedule(worker, before, after));
+
+            // A worker that is past a lowered reuse limit is retired at the end of this cleaning.
+            if self.state.workers.get(id).is_some_and(|worker| self.has_reached_reuse_limit(worker)) {
+                self.recheck_if_free(id);
+            }
+        }
+    }
+}
+
+/// Moves a worker's deadlines from the settings `before` to the settings `after`.
+fn reschedule(worker: &mut Worker, before: &PoolSpec, after: &PoolSpec) {
+    let entered = worker.entered.at;
+    let next_check = next_check_time(worker, after, entered);
+    let retries = u32::from(worker.retries);
+    let retry_delay =
+        |spec: &PoolSpec| backoff(spec.maintenance.retry_after, retries, spec.maintenance.retry_after_max);
+    let shifted = |deadline: LogTime, period: &dyn Fn(&PoolSpec) -> Millis| {
+        LogTime((deadline + period(after)).0.saturating_sub(period(before).0)).max(entered)
+    };
+
+    match &mut worker.state {
+        WorkerState::Available { idle_check_at, .. } => *idle_check_at = next_check,
+        WorkerState::Lost { give_up_at } => *give_up_at = shifted(*give_up_at, &|spec| spec.retention.lost),
+        WorkerState::Maintenance(maintenance) => {
+            maintenance.lost_at = maintenance.lost_at.map(|at| shifted(at, &|spec| spec.retention.lost));
+            maintenance.retry_at = maintenance.retry_at.map(|at| match maintenance.reason {
+                MaintenanceReason::Held => shifted(at, &|spec| spec.retention.hold_max_age),
+                // A retry is never postponed, since it may be one of the frequent retries during an outage.
+                _ if retry_delay(after) < retry_delay(before) => at.min(entered + retry_delay(after)),
+                _ => at,
+            });
+        }
+        WorkerState::Retired { remove_at, reason, acknowledged } if *acknowledged || reason.allows_return() => {
+            *remove_at = shifted(*remove_at, &|spec| spec.retention.retired);
+        }
+        // Any other retired worker is kept so that its agent learns of the retirement.
+        WorkerState::Retired { .. } | WorkerState::Cleaning(_) | WorkerState::Ready { .. } | WorkerState::Busy(_) => {}
+    }
+}

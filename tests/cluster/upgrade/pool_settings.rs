@@ -1,0 +1,95 @@
+//! Tests that pool settings survive the clients of earlier releases, and an upgrade from their replicas.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use super::clients::{start, with_each};
+use super::releases;
+use crate::fixture::cli::Terminal;
+use remuda_tests::support::program;
+
+const EVERY_SETTING: &str = include_str!("every_setting.toml");
+const NO_SETTING: &str = "[[pool]]\nname = \"both\"\n";
+
+async fn apply(terminal: &Terminal, directory: &Path, text: &str) -> Result<String> {
+    let file = directory.join("pools.toml");
+    std::fs::write(&file, text)?;
+    terminal.ok(&["pool", "apply", "-f", &file.display().to_string()]).await
+}
+
+async fn settings(terminal: &Terminal, pool: &str) -> Result<Value> {
+    Ok(terminal.json(&["pool", "get", pool]).await?["pool"]["spec"].clone())
+}
+
+#[test]
+fn apply_of_an_earlier_release_keeps_the_settings_that_it_does_not_know() {
+    let programs = releases::all().into_iter().filter_map(|release| release.program());
+    with_each(programs, async |old_program, directory, ports| {
+        let _replica = start(program::path(), directory, ports, 1, &ports.client(1)).await?;
+        let new = Terminal::with(program::path(), ports.client(1), directory)?;
+        let old = Terminal::with(old_program, ports.client(1), directory)?;
+        let defaults = settings(&new, "both").await?;
+
+        let without_root = EVERY_SETTING.split("[pool.root]").next().unwrap();
+        for file in [without_root, EVERY_SETTING] {
+            apply(&new, directory, file).await?;
+            let mut expected = settings(&new, "both").await?;
+
+            // The earliest releases cannot print a pool file, or cannot read back the root that they have printed.
+            let exported = old.run(&["pool", "get", "both", "--toml"]).await?;
+            let edited = exported.out.replace(NO_SETTING, &format!("{NO_SETTING}max_uses = 7\n"));
+            if exported.status == 0 {
+                match apply(&old, directory, &edited).await {
+                    Ok(_) => expected["maxUses"] = "7".into(),
+                    Err(error) => ensure!(file == EVERY_SETTING && !edited.contains("image"), error),
+                }
+            }
+            let after = settings(&new, "both").await?;
+            ensure!(after == expected, "applying\n{edited}\nchanged {expected} to {after}");
+
+            apply(&old, directory, NO_SETTING).await?;
+            let after = settings(&new, "both").await?;
+            ensure!(after["lease"] == defaults["lease"], "a known setting was not reset: {after}");
+            let newer = ["/hosts", "/root", "/cacheBytes", "/shareBy", "/makeWay", "/limits"];
+            for path in newer.into_iter().chain(["/faults/advisoryDeclarations", "/breaker/suspendProbes"]) {
+                ensure!(after.pointer(path) == expected.pointer(path), "{path} was erased: {after}");
+            }
+        }
+
+        apply(&new, directory, NO_SETTING).await?;
+        ensure!(settings(&new, "both").await? == defaults, "the current release must reset every setting");
+        Ok(())
+    });
+}
+
+#[test]
+fn pools_of_an_earlier_release_get_derived_timeouts() {
+    const SLOW_POOL: &str = r#"[[pool]]
+        name = "both"
+        lease.stop_grace = "30s"
+        cleaning.hooks.clean.command = ["prune"]
+        health.probes = [{ name = "db", timeout = "30s", tcp = { port = 1 } }]"#;
+
+    let programs = releases::all().into_iter().filter_map(|release| release.program());
+    with_each(programs, async |old_program, directory, ports| {
+        let mut replica = start(old_program, directory, ports, 1, &ports.client(1)).await?;
+        let terminal = Terminal::with(program::path(), ports.client(1), directory)?;
+        apply(&terminal, directory, SLOW_POOL).await?;
+
+        replica.kill()?;
+        replica.upgrade(program::path().to_owned());
+        replica.start("")?;
+        terminal.ok(&["cluster", "finish-upgrade"]).await?;
+
+        apply(&terminal, directory, &SLOW_POOL.replace("both", "new")).await?;
+        let upgraded = settings(&terminal, "both").await?;
+        let created = settings(&terminal, "new").await?;
+        ensure!(upgraded["health"]["checkTimeout"] == "92s", "the probe has too little time: {upgraded}");
+        for table in ["lease", "cleaning", "health"] {
+            ensure!(upgraded[table] == created[table], "{upgraded} differs from {created}");
+        }
+        Ok(())
+    });
+}
