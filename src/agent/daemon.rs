@@ -309,6 +309,9 @@ impl Agent {
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
                 let worker = handle.name.clone();
                 let grace = grace.unwrap_or(limits::STOP_GRACE_PERIOD);
+                if let Err(error) = crate::supervisor::mark_running_commands_interrupted(&lease) {
+                    tracing::warn!(worker, %error, "cannot record that the shutdown interrupts a job");
+                }
                 ending.spawn(async move {
                     let cancel = CancellationToken::new();
                     let deadline = std::time::Instant::now() + grace + limits::DETACHED_JOB_SHUTDOWN_TIMEOUT;

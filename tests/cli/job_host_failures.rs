@@ -36,10 +36,10 @@ fn detached_job_and_its_reader_survive_an_agent_restart() -> Result<()> {
         ("the next agent has the output, too", "up; when 'remuda logs night'; remuda logs night", "one\ntwo\n"),
         (
             "the agent ends the job when it stops",
-            "up; remuda run -d --job drained --fetch state -- sh -c 'trap \"echo saved > state; exit\" TERM; echo up; sleep 600 & wait'
+            "up; remuda run -d --job drained --fetch state -- sh -c 'trap \"echo saved > state; exit 0\" TERM; echo up; sleep 600 & wait'
             when 'remuda logs drained | grep up'; kill $agent; wait $agent; up; when 'remuda jobs drained | grep \"was clean\"'
-            remuda fetch drained; cat state",
-            "drained\nstate\nsaved\n",
+            remuda fetch drained; cat state; remuda jobs | awk '/^drained/ {print $2}'",
+            "drained\nstate\nsaved\nfailed\n",
         ),
         (
             "the host is gone",

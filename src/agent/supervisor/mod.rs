@@ -10,6 +10,8 @@
 //!                  lease.json  the supervisor's record; written by the supervisor before it starts the job
 //!                  exit.json   how the job ended
 //!                  stop        the lease has ended, and nothing more may start
+//!                  interrupted the host or the agent shut down while the job was running
+//!                  terminating.json    the processes that are handling the SIGTERM of a stop
 //!                  over        the supervisor exited with none of its job's processes left
 //!                  *.slot, *.ready   space reserved for later records, in case the job fills the disk
 //!                  *.spare     space reserved for the job's final output
@@ -64,6 +66,7 @@ pub(crate) mod executions;
 pub(crate) mod finished;
 mod follower;
 mod input;
+mod interruption;
 mod order;
 mod out_of_memory;
 mod package_managers;
@@ -82,6 +85,7 @@ use spec::ExecutionSpec;
 pub use changes::Changes;
 pub(crate) use close_lease::{close_lease, is_lease_closed};
 pub use executions::remove_output;
+pub(crate) use interruption::mark_running_commands_interrupted;
 pub use out_of_memory::OutOfMemory;
 pub(crate) use search_path::accessible_search_path;
 pub(crate) use serve::supervise;
@@ -187,7 +191,7 @@ pub enum ExecutionState {
     },
     /// The execution has ended, and its exit status was recorded.
     Ended(Exit),
-    /// The execution was started, but its exit status will never be known.
+    /// The execution was started, but its exit status will never be known or is not its own result.
     Lost {
         /// The reason that the exit status was lost.
         why: String,
@@ -364,6 +368,16 @@ fn make_fifo(path: &Path) -> io::Result<()> {
 
 /// Returns the state of one of a lease's executions.
 pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
+    Ok(match recorded_state(lease)? {
+        ExecutionState::Ended(_) if interruption::was_interrupted(lease) => {
+            ExecutionState::Lost { why: "its host or agent was shut down or restarted while it ran".to_owned() }
+        }
+        state => state,
+    })
+}
+
+/// Returns the state of an execution according to its supervisor's records.
+fn recorded_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     let directory = lease.records();
     let boot = process::boot_id()?;
     // The exit record is synced, so after a power cut it is at least in its slot.

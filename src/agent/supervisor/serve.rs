@@ -15,6 +15,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use remuda_wire::image::NOT_FOUND_IN_IMAGE;
@@ -30,7 +32,7 @@ use super::spec::ExecutionSpec;
 use super::streams::{CLOSE_STDERR_BYTE, CLOSE_STDOUT_BYTE};
 use super::terminal::RESIZE_CONTROL_BYTE;
 use super::usage::{SAMPLE_INTERVAL, UsageMeter};
-use super::{Exit, SupervisorRecord, finished, terminal};
+use super::{Exit, SupervisorRecord, finished, interruption, terminal};
 use crate::os::process;
 use crate::os::record::ReservedRecord;
 use crate::os::signals::{SignalListener, catch_ignored_signals, signal_from_number};
@@ -94,6 +96,9 @@ struct Supervisor {
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
     exited: bool,
+    /// Whether this process has received SIGTERM, which only the host sends. The signal handler itself sets the flag,
+    /// because the job gets the same signal and its exit may be noticed first.
+    is_host_stopping: Arc<AtomicBool>,
 }
 
 impl Supervisor {
@@ -120,6 +125,7 @@ impl Supervisor {
             slot: slots.exit,
             pending_exit: None,
             exited: false,
+            is_host_stopping: Arc::default(),
         };
         let prepare = || {
             let root = spec.containment.root.as_ref().map(|root| root.wait_until_ready()).transpose()?;
@@ -190,6 +196,7 @@ impl Supervisor {
     async fn run(mut self, control: File) -> io::Result<()> {
         let mut children = signal(SignalKind::child())?;
         let mut control = pipe::Receiver::from_owned_fd(control.into())?;
+        signal_hook::flag::register(signal_hook::consts::SIGTERM, Arc::clone(&self.is_host_stopping))?;
         let mut signals = SignalListener::listen()?;
         let mut poll_timer = tokio::time::interval(limits::INPUT_POLL_INTERVAL);
         // Do not catch up on ticks that were missed while the timer was not needed.
@@ -253,6 +260,12 @@ impl Supervisor {
         self.out.drain();
         self.err.drain();
         self.set_exit(code, signal, String::new());
+
+        if self.is_host_stopping.load(Ordering::SeqCst)
+            && let Err(error) = interruption::mark_interrupted(&self.folder)
+        {
+            log_line(&format!("cannot record that the host interrupted the job: {error}"));
+        }
         self.record_exit();
     }
 

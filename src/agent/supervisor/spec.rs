@@ -443,7 +443,10 @@ pub(crate) fn chown_extra_directories(
 /// Makes the worker's user the owner of an extra directory, creating it if its parent exists. Returns `false` if the
 /// directory does not exist.
 fn chown_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
-    let Some(uid) = uid else { return Ok(directory.is_dir()) };
+    if uid.is_none() && directory.is_dir() {
+        return Ok(true);
+    }
+
     let parent = directory.parent().unwrap_or(Path::new("/"));
     let name = directory.file_name().unwrap_or(OsStr::new("."));
     let Some(parent) = open::open_directory(parent, openat2)? else { return Ok(false) };
@@ -451,6 +454,8 @@ fn chown_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> i
         Ok(()) | Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
+
+    let Some(uid) = uid else { return Ok(directory.is_dir()) };
     let Some(opened) = open::open_directory(directory, openat2)? else { return Ok(false) };
     match rustix::fs::fchown(&opened, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))) {
         // The filesystem is read-only or manages owners elsewhere. Its permissions are up to the operator.

@@ -68,11 +68,18 @@ impl Executions {
         let epoch = lease.epoch();
         let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
         let finished = async {
-            let exit = wait_for_exit(lease).await?;
-            if !results.is_empty() {
+            let exit = wait_for_exit(lease).await;
+            // A job that this agent's shutdown interrupted has no result of its own, but its files are still collected.
+            if !results.is_empty() && (exit.is_some() || self.closing.is_cancelled()) {
                 self.collect_results(lease, &proof, results).await;
             }
-            Some(exit)
+            if exit.is_none() {
+                // A restarted agent reports lost jobs when it opens its session. Returning the worker before that
+                // would record the job as failed.
+                let mut watched = self.workers.context().watched_revision.subscribe();
+                drop(watched.wait_for(|revision| *revision > 0).await);
+            }
+            exit
         };
         let exit = tokio::select! {
             exit = finished => exit,
