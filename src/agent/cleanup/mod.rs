@@ -2,7 +2,7 @@
 //! observed.
 //!
 //! Steps run in the order of the plan, and concurrently where they cannot interfere (see `stages`). Each step is
-//! retried until its postcondition holds, it runs out of attempts or it times out. After a step fails, the remaining
+//! retried until its postcondition holds or it runs out of attempts. After a step fails, the remaining
 //! steps are reported as skipped: deleting files under a process that could not be killed, or below a mount, would do
 //! harm and prove nothing. A run can be interrupted at any point and restarted from the beginning.
 //!
@@ -23,7 +23,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
@@ -201,10 +201,12 @@ async fn run_plan_blocking(
     })
 }
 
-/// Deletes the files of earlier jobs if disk space is low, using at most half of the time left until `deadline`.
+/// Deletes the files of earlier jobs if disk space is low. It uses at most half of the time until `deadline` that the
+/// health check does not need.
 async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
     let host = Arc::clone(target.roots.host());
-    let control = StepControl::new(deadline.saturating_duration_since(Instant::now()) / 2, cancel);
+    let check_timeout = duration_or(plan.check_timeout.as_ref().filter(|_| !plan.probes.is_empty()), Duration::ZERO);
+    let control = StepControl::new(deadline.saturating_duration_since(Instant::now() + check_timeout) / 2, cancel);
     let min_free = background_deletion::MinFreeDisk::from_plan(plan);
     let made =
         tokio::task::spawn_blocking(move || background_deletion::free_disk_space(&host, min_free, &control)).await;
@@ -329,7 +331,9 @@ fn fail_step(step: &mut StepResult, reason: &str) {
     step.outcome = Outcome::Failed.into();
     step.observed = false;
     let room = MAX_EVIDENCE_BYTES.saturating_sub(reason.len() + 2);
-    step.evidence = format!("{}; {reason}", truncate(&step.evidence, room)).trim_start_matches("; ").to_owned();
+    // The step's own command succeeded, so the output that follows the first line explains nothing.
+    let summary = step.evidence.lines().next().unwrap_or_default();
+    step.evidence = format!("{}; {reason}", truncate(summary, room)).trim_start_matches("; ").to_owned();
 }
 
 /// Returns a "skipped" result for each probe, for use after the step named `failed_step` has failed.

@@ -84,24 +84,13 @@ pub(super) async fn run_step_command(
     };
     tally.evidence.count("left-behind", ran.removed);
     tally.removed = ran.removed;
-    let result = match ran.status {
-        Some(status) if status.success() => {
-            tally.left = ran.left;
-            Ok(())
-        }
-        Some(status) => {
-            tally.evidence.note("status", status.to_string());
-            Ok(())
-        }
-        None => {
-            tally.evidence.note("killed", step.command.join(" "));
-            control.check()
-        }
-    };
-    if !ran.output.is_empty() {
-        tally.evidence.note("output", ran.output);
+    if ran.status.is_some_and(|status| status.success()) {
+        tally.left = ran.left;
     }
-    (result, tally)
+
+    let summary = ran.status.map_or_else(|| "killed".to_owned(), |status| status.to_string());
+    tally.evidence.set_command_result(summary, ran.output);
+    (if ran.status.is_some() { Ok(()) } else { control.check() }, tally)
 }
 
 /// Sends a POST request to the webhook. Returns whether the response status was 2xx, and the status line.

@@ -71,7 +71,7 @@ pub(crate) async fn end_job_and_collect_results(
 ) -> StepTally {
     let Some(job) = job_awaiting_results(lease) else { return StepTally::default() };
     let time_left = || deadline.saturating_duration_since(Instant::now());
-    let tally = end_job(lease, grace.min(time_left()), cancel).await;
+    let tally = end_job(lease, processes::grace_within(grace, time_left()), cancel).await;
     match run_results_command(lease, job, &StepControl::new(time_left() / 2, cancel)).await {
         Ok(()) | Err(StepError::Cancelled) => {}
         Err(error) => {

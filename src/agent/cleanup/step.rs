@@ -1,8 +1,7 @@
-//! Runs one step of a cleaning plan, retrying until its postcondition holds, it runs out of attempts or it times out.
+//! Runs one step of a cleaning plan, retrying until its postcondition holds or it runs out of attempts.
 //!
 //! Blocking steps run one after another on the cleaning run's thread. Concurrent steps get a thread each and are always
-//! awaited. A step's timeout covers all its attempts, except for a reset, which waits for another program and gets the
-//! full timeout for each attempt.
+//! awaited. Each attempt gets the step's full timeout, unless the run's deadline comes first.
 //!
 //! # Invariants
 //!
@@ -63,42 +62,48 @@ pub(super) async fn run_step(
 ) -> FinishedStep {
     let started = Instant::now();
     let step_timeout = crate::processes::duration_or(step.timeout.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
-    let new_control = || StepControl::new(step_timeout.min(deadline.saturating_duration_since(Instant::now())), cancel);
     let mut total = match step.kind() {
         // The step's own timeout starts afterwards, so large results cannot make it fail.
         Kind::Stop => collect_results(plan, target, deadline, cancel).await,
         _ => StepTally::default(),
     };
-    let mut control = new_control();
-    let retries_after_timeout =
-        |tries: u32| step.kind() == Kind::Reset && tries <= step.retries && Instant::now() < deadline;
+
     let mut tries = 0;
     let outcome = loop {
         tries += 1;
+        let timeout = step_timeout.min(deadline.saturating_duration_since(Instant::now()));
+        let control = StepControl::new(timeout, cancel);
         let (ended, tally) = attempt_step(step, concurrent, plan, templates, target, &control).await;
         total.evidence.merge(tally.evidence);
         total.removed += tally.removed;
         total.left = tally.left;
         total.shared |= tally.shared;
+
+        let may_retry = tries <= step.retries && Instant::now() < deadline;
         match ended {
             Ok(()) if total.left == 0 => break Outcome::Done,
-            Err(StepError::TimedOut) if retries_after_timeout(tries) => total.evidence.count("timed-out", 1),
-            Err(StepError::TimedOut) => break Outcome::TimedOut,
+            Err(StepError::TimedOut) if may_retry => total.evidence.count("timed-out", 1),
+            Err(StepError::TimedOut) => {
+                total.evidence.set_summary(if timeout < step_timeout {
+                    "timed out when cleaning.timeout expired".to_owned()
+                } else {
+                    format!("timed out after {step_timeout:?}")
+                });
+                break Outcome::TimedOut;
+            }
             Err(StepError::Cancelled) => break Outcome::Failed,
             Err(StepError::Io(error)) => total.evidence.note("error", error.to_string()),
             Ok(()) => {}
         }
-        if tries > step.retries {
+        if !may_retry {
             break Outcome::Failed;
         }
         tokio::select! {
             () = tokio::time::sleep(RETRY_DELAY) => {}
             () = cancel.cancelled() => break Outcome::Failed,
         }
-        if step.kind() == Kind::Reset {
-            control = new_control();
-        }
     };
+
     let took = started.elapsed();
     tracing::debug!(
         worker = target.roots.worker(),
@@ -245,7 +250,12 @@ impl BlockingStep {
             }
             Kind::Strays => {
                 failpoint::hit("agent.clean.before_strays");
+                let previous_scan = scope.last_complete_scan();
                 processes::kill_stray_processes(&scope, &self.control, tally)?;
+                // A later step reports directories that cannot be resolved.
+                let configured: Vec<_> = self.folders.iter().map(|name| roots.extra_directory(name)).collect();
+                let directories = directories::resolve_real_paths(&configured, roots).unwrap_or_default();
+                processes::report_outside_processes(roots, &directories, previous_scan, &mut tally.evidence)?;
                 failpoint::hit("agent.clean.after_strays");
             }
             Kind::Mounts => {

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::measure::measure;
 use super::probe::run_probe;
 use crate::host::oom;
-use crate::processes::{Target, duration_or, duration_to_proto, truncate};
+use crate::processes::{Target, duration_or, duration_to_proto, truncate, with_output};
 
 mod limits {
     use std::time::Duration;
@@ -68,7 +68,7 @@ impl<'a> Check<'a> {
                 continue;
             }
             let ended = cancel.child_token();
-            let tried = run_probe(planned, self.target, &ended);
+            let tried = run_probe(planned, self.plan.honor_probe_periods, self.target, &ended);
             tokio::pin!(tried);
             let result = tokio::select! {
                 result = &mut tried => result,
@@ -85,7 +85,13 @@ impl<'a> Check<'a> {
 
     /// Marks the result of a probe that was interrupted by the check's timeout as timed out.
     fn mark_timed_out(&self, result: ProbeResult) -> ProbeResult {
-        let detail = format!("killed: still running when health.check_timeout ({:?}) ran out", self.time);
+        let mut summary = format!("killed: still running when health.check_timeout ({:?}) ran out", self.time);
+        let (last_try, output) = result.detail.split_once('\n').unwrap_or((&result.detail, ""));
+        if !last_try.is_empty() {
+            summary = format!("{summary}; last try: {last_try}");
+        }
+
+        let detail = with_output(&summary, output);
         ProbeResult { passed: false, outcome: Outcome::TimedOut.into(), detail, ..result }
     }
 

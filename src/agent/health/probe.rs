@@ -1,7 +1,6 @@
 //! Runs TCP, HTTP, exec and gRPC probes, which have the same fields as Kubernetes probes.
 //!
-//! A probe is repeated until it reaches its threshold of consecutive successes or failures. Attempts are at most 100 ms
-//! apart, because the worker is idle until the probe is decided.
+//! A probe is repeated until it reaches its threshold of consecutive successes or failures.
 //!
 //! An exec probe can be a node-problem-detector plugin. A plugin's UNKNOWN result is reported separately from a
 //! failure, because it points the operator at the plugin instead of the worker.
@@ -26,22 +25,21 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::http::probe_http;
 use crate::processes::command::CommandResult;
-use crate::processes::{Target, command, duration_or, duration_to_proto, truncate};
+use crate::processes::{MAX_EVIDENCE_BYTES, Target, command, duration_or, duration_to_proto, truncate, with_output};
 
 mod limits {
     use std::time::Duration;
 
-    /// The default period of a probe. This and the following defaults are the same as in Kubernetes.
-    pub(super) const DEFAULT_PERIOD: Duration = Duration::from_secs(10);
+    /// The default period of a probe. It is short because the worker is out of service until the probe passes.
+    pub(super) const DEFAULT_PERIOD: Duration = Duration::from_millis(100);
+    /// The default timeout of an attempt. This and the following defaults are the same as in Kubernetes.
     pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
     pub(super) const DEFAULT_SUCCESS_THRESHOLD: u32 = 1;
     pub(super) const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
-    /// The maximum delay between two attempts of a probe.
-    pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_millis(100);
-    /// The maximum number of attempts, which ends a probe that keeps flapping.
+    /// The number of attempts after which a probe that keeps flapping fails, unless its thresholds need more.
     pub(super) const MAX_ATTEMPTS: u32 = 60;
-    /// The maximum length of a probe's detail text in the cleaning run's receipt, in bytes.
-    pub(super) const MAX_DETAIL_BYTES: usize = 256;
+    /// The maximum length of a plugin's message or of a command in a probe's detail text, in bytes.
+    pub(super) const MAX_MESSAGE_BYTES: usize = 240;
 }
 
 /// The way in which a probe attempt failed, with a message.
@@ -77,12 +75,20 @@ impl From<String> for ProbeFailure {
     }
 }
 
-/// Runs one probe, including its retries. If cancelled, returns promptly with a failed result.
-pub(super) async fn run_probe(probe: &Probe, target: &Target, cancel: &CancellationToken) -> ProbeResult {
+/// Runs one probe, including its retries. Unless `honor_period` is set, attempts are at most the default period apart.
+/// If cancelled, returns promptly with a failed result that describes the last attempt.
+pub(super) async fn run_probe(
+    probe: &Probe,
+    honor_period: bool,
+    target: &Target,
+    cancel: &CancellationToken,
+) -> ProbeResult {
     let started = Instant::now();
-    let (outcome, detail) = run_probe_attempts(probe, target, cancel).await;
+    let attempt = |timeout| attempt_probe(probe, target, timeout, cancel);
+    let (outcome, detail) = run_probe_attempts(probe, honor_period, cancel, tokio::time::sleep, attempt).await;
+
     let passed = outcome == Outcome::Passed;
-    let detail = truncate(&detail, limits::MAX_DETAIL_BYTES).to_owned();
+    let detail = truncate(&detail, MAX_EVIDENCE_BYTES).to_owned();
     let took = Some(duration_to_proto(started.elapsed()));
     ProbeResult { name: probe.name.clone(), passed, took, detail, outcome: outcome.into() }
 }
@@ -98,23 +104,34 @@ fn more_conclusive_outcome(one: Outcome, other: Outcome) -> Outcome {
     std::cmp::max_by_key(one, other, rank)
 }
 
-async fn run_probe_attempts(probe: &Probe, target: &Target, cancel: &CancellationToken) -> (Outcome, String) {
+/// Calls `attempt` with the probe's timeout until one of its thresholds is reached, and `sleep` before each attempt.
+async fn run_probe_attempts<F: Future<Output = Result<String, ProbeFailure>>, S: Future<Output = ()>>(
+    probe: &Probe,
+    honor_period: bool,
+    cancel: &CancellationToken,
+    sleep: impl Fn(Duration) -> S,
+    mut attempt: impl FnMut(Duration) -> F,
+) -> (Outcome, String) {
     let or = |count: u32, default| if count == 0 { default } else { count };
     let success_threshold = or(probe.success_threshold, limits::DEFAULT_SUCCESS_THRESHOLD);
     let failure_threshold = or(probe.failure_threshold, limits::DEFAULT_FAILURE_THRESHOLD);
     let timeout = duration_or(probe.timeout.as_ref(), limits::DEFAULT_TIMEOUT);
-    let retry_delay = duration_or(probe.period.as_ref(), limits::DEFAULT_PERIOD).min(limits::MAX_RETRY_DELAY);
+    let period = duration_or(probe.period.as_ref(), limits::DEFAULT_PERIOD);
+    let retry_delay = if honor_period { period } else { period.min(limits::DEFAULT_PERIOD) };
+    let max_attempts = limits::MAX_ATTEMPTS.max(failure_threshold.saturating_add(success_threshold));
+
     let mut wait = duration_or(probe.initial_delay.as_ref(), Duration::ZERO);
     let mut successes = 0;
     let mut failures = 0;
     let mut last = String::new();
     let mut outcome = Outcome::Unknown;
-    for _ in 0..limits::MAX_ATTEMPTS {
+    for _ in 0..max_attempts {
         tokio::select! {
-            () = tokio::time::sleep(wait) => wait = retry_delay,
-            () = cancel.cancelled() => return (Outcome::Failed, "cancelled".to_owned()),
+            () = sleep(wait) => wait = retry_delay,
+            () = cancel.cancelled() => return (Outcome::Failed, last),
         }
-        match attempt_probe(probe, target, timeout, cancel).await {
+        match attempt(timeout).await {
+            Err(_) if cancel.is_cancelled() && !last.is_empty() => return (Outcome::Failed, last),
             Ok(message) => {
                 (successes, failures, last) = (successes + 1, 0, message);
                 if successes >= success_threshold {
@@ -131,7 +148,7 @@ async fn run_probe_attempts(probe: &Probe, target: &Target, cancel: &Cancellatio
             }
         }
     }
-    (Outcome::Failed, format!("neither passed nor failed in {} tries; last: {last}", limits::MAX_ATTEMPTS))
+    (Outcome::Failed, format!("neither passed nor failed in {max_attempts} tries; last: {last}"))
 }
 
 /// Makes one attempt of a probe. Both the success and the error describe what was observed.
@@ -227,19 +244,19 @@ fn interpret_exec_result(
     timeout: Duration,
     cancelled: bool,
 ) -> Result<String, ProbeFailure> {
-    let command = || exec.command.join(" ");
+    let command = exec.command.join(" ").replace('\n', " ");
+    let command = truncate(&command, limits::MAX_MESSAGE_BYTES);
+    let described = |summary: String| with_output(&summary, &ran.output);
     if ran.left > 0 {
-        let message = format!("{} processes of {} could not be ended {}", ran.left, command(), ran.output);
-        return Err(ProbeFailure::Failed(message));
+        return Err(ProbeFailure::Failed(described(format!("{} processes of {command} could not be ended", ran.left))));
     }
+
     match ran.status {
         Some(status) if exec.plugin => interpret_plugin_result(status, &ran),
         Some(status) if status.success() => Ok(ran.output),
-        Some(status) => Err(ProbeFailure::Failed(format!("{status}: {}", ran.output))),
-        None if cancelled => Err(ProbeFailure::Failed("cancelled".to_owned())),
-        None => {
-            Err(ProbeFailure::Hung(format!("exec probe hung: {} killed after {timeout:?} {}", command(), ran.output)))
-        }
+        Some(status) => Err(ProbeFailure::Failed(described(status.to_string()))),
+        None if cancelled => Err(ProbeFailure::Failed(described("cancelled".to_owned()))),
+        None => Err(ProbeFailure::Hung(described(format!("exec probe hung: {command} killed after {timeout:?}")))),
     }
 }
 
@@ -248,14 +265,15 @@ fn interpret_exec_result(
 /// The message is the first line of standard output. For an unexpected exit status, it is the command's output, which
 /// may explain the problem.
 fn interpret_plugin_result(status: ExitStatus, ran: &CommandResult) -> Result<String, ProbeFailure> {
-    let message = ran.head.trim().lines().next().unwrap_or_default().trim();
+    let message = truncate(ran.head.trim().lines().next().unwrap_or_default().trim(), limits::MAX_MESSAGE_BYTES);
     match status.code() {
         Some(0) => Ok(message.to_owned()),
         Some(1) => Err(ProbeFailure::Failed(format!("NONOK: {message}"))),
         Some(2) => Err(ProbeFailure::Unknown(format!("UNKNOWN: {message}"))),
-        Some(_) | None => {
-            Err(ProbeFailure::Unknown(format!("UNKNOWN: {status} has no meaning for a plugin: {}", ran.output)))
-        }
+        Some(_) | None => Err(ProbeFailure::Unknown(with_output(
+            &format!("UNKNOWN: {status} has no meaning for a plugin"),
+            &ran.output,
+        ))),
     }
 }
 
@@ -307,6 +325,45 @@ mod tests {
         );
         let silent = CommandResult { head: String::new(), ..ran(Some(0), 0) };
         assert_eq!(verdict_for(true, silent), Ok(String::new()));
+    }
+
+    /// Probes a service that comes up after `boot_time`, and returns the outcome and the simulated time that it took.
+    async fn probe_booting_service(probe: &Probe, honor_period: bool, boot_time: Duration) -> (Outcome, Duration) {
+        let clock = &std::cell::Cell::new(Duration::ZERO);
+        let sleep = |time| async move { clock.set(clock.get() + time) };
+        let attempt = |_| async move {
+            if clock.get() >= boot_time { Ok(String::new()) } else { Err(ProbeFailure::Failed("down".into())) }
+        };
+
+        let (outcome, _) = run_probe_attempts(probe, honor_period, &CancellationToken::new(), sleep, attempt).await;
+        (outcome, clock.get())
+    }
+
+    #[tokio::test]
+    async fn periods_and_thresholds_are_honored_over_their_whole_range() {
+        for period in [1, 100, 2_000, 10_000, 600_000].map(Duration::from_millis) {
+            for (failure_threshold, success_threshold) in [(1, 1), (5, 1), (100, 1), (1, 100), (100, 100)] {
+                let probe = Probe {
+                    period: Some(duration_to_proto(period)),
+                    failure_threshold,
+                    success_threshold,
+                    ..Probe::default()
+                };
+                let last_try = period * (failure_threshold - 1);
+
+                let just_in_time = probe_booting_service(&probe, true, last_try).await;
+                assert_eq!(just_in_time, (Outcome::Passed, last_try + period * (success_threshold - 1)), "{probe:?}");
+                let too_late = probe_booting_service(&probe, true, last_try + period).await;
+                assert_eq!(too_late, (Outcome::Failed, last_try), "{probe:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn default_period_of_an_earlier_release_does_not_delay_the_return() {
+        let probe = Probe { period: Some(duration_to_proto(Duration::from_secs(10))), ..Probe::default() };
+        let result = probe_booting_service(&probe, false, Duration::from_millis(150)).await;
+        assert_eq!(result, (Outcome::Passed, Duration::from_millis(200)));
     }
 
     #[test]

@@ -25,9 +25,9 @@ async fn probe(bench: &TestHost, action: Action) -> ProbeResult {
 async fn run(bench: &TestHost, probe: &Probe) -> ProbeResult {
     let target = Target { roots: bench.roots.clone(), run: 3, job: String::new(), epoch: 0 };
     let begun = Instant::now();
-    let result = super::probe::run_probe(probe, &target, &CancellationToken::new()).await;
+    let result = super::probe::run_probe(probe, true, &target, &CancellationToken::new()).await;
     assert!(begun.elapsed() < TEST_TIMEOUT);
-    assert!(result.detail.len() <= 256 && result.took.is_some() && result.name == "p");
+    assert!(result.detail.len() <= 1024 && result.took.is_some() && result.name == "p");
     result
 }
 

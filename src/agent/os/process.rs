@@ -260,6 +260,16 @@ pub fn ties(pid: Pid, directories: &[PathBuf]) -> io::Result<Option<&'static str
     Ok(held.any(|fd| is_writable(pid, &fd)).then_some("fd"))
 }
 
+/// Returns `true` if a process catches, ignores or blocks `signal`, and can therefore keep running after it.
+pub(crate) fn survives_signal(pid: Pid, signal: Signal) -> bool {
+    let status = kernel::read(format!("/proc/{pid}/status")).unwrap_or_default();
+    String::from_utf8_lossy(&status)
+        .lines()
+        .filter_map(|line| ["SigCgt:", "SigIgn:", "SigBlk:"].iter().find_map(|name| line.strip_prefix(name)))
+        .filter_map(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .any(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
+}
+
 /// Returns `true` if a process's working directory is below one of `directories`.
 pub(crate) fn has_cwd_below(pid: Pid, directories: &[PathBuf]) -> bool {
     link_points_below(&format!("/proc/{pid}/cwd"), directories)

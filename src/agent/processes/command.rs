@@ -14,11 +14,11 @@ use std::io;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::sync::CancellationToken;
 
 use super::control::{StepControl, StepError};
 use super::evidence::StepTally;
+use super::output::{OutputExcerpt, last_lines_of_both};
 use super::search::ProcessSearchScope;
 use super::strays;
 use super::target::Target;
@@ -28,9 +28,10 @@ use crate::os::orphans;
 mod limits {
     use std::time::Duration;
 
-    /// The number of bytes kept from each end of a command's output. The end usually explains a failure, and the start
-    /// has a plugin's findings.
-    pub(super) const OUTPUT_EXCERPT_BYTES: usize = 512;
+    /// The number of bytes of a failed command's output in a receipt. It leaves room for the rest of the evidence.
+    pub(super) const FAILURE_OUTPUT_BYTES: usize = 700;
+    /// The number of bytes of a successful command's output in a receipt. It is small because every return stores it.
+    pub(super) const SUCCESS_OUTPUT_BYTES: usize = 200;
     /// The time allowed for killing the command's processes.
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
     /// The time allowed for reading output that is still in the pipe after its writers were killed.
@@ -42,7 +43,7 @@ mod limits {
 pub(crate) struct CommandResult {
     /// The exit status, or `None` if the command timed out or was cancelled.
     pub(crate) status: Option<ExitStatus>,
-    /// The end of the command's standard output, followed by the end of its standard error.
+    /// The last lines of the command's standard output, followed by those of its standard error.
     pub(crate) output: String,
     /// The start of the command's standard output.
     pub(crate) head: String,
@@ -78,8 +79,8 @@ pub(crate) async fn run_pool_command(
             return Err(error);
         }
     };
-    let out = tokio::spawn(read_excerpt(child.stdout.take()));
-    let err = tokio::spawn(read_excerpt(child.stderr.take()));
+    let out = tokio::spawn(OutputExcerpt::read(child.stdout.take()));
+    let err = tokio::spawn(OutputExcerpt::read(child.stderr.take()));
 
     let status = tokio::select! {
         status = child.wait() => status.map(Some),
@@ -94,14 +95,28 @@ pub(crate) async fn run_pool_command(
         child.wait().await?;
     }
     let killed_main_process = u64::from(status.is_none());
-    let out = finish_reading_output(out).await;
-    let err = finish_reading_output(err).await;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let output = format!("{}{}", text(&out.tail), text(&err.tail)).trim().to_owned();
+
+    let stdout = finish_reading_output(out).await.text();
+    let stderr = finish_reading_output(err).await.text();
+    let has_succeeded = status.is_some_and(|status| status.success());
+    if !has_succeeded && !cancel.is_cancelled() {
+        tracing::warn!(
+            worker = target.roots.worker(),
+            run = target.run,
+            // The arguments may contain credentials.
+            program = command.first(),
+            result = status.map_or_else(|| "timed out".to_owned(), |status| status.to_string()),
+            stdout,
+            stderr,
+            "a hook, reset or probe failed"
+        );
+    }
+
+    let max_bytes = if has_succeeded { limits::SUCCESS_OUTPUT_BYTES } else { limits::FAILURE_OUTPUT_BYTES };
     Ok(CommandResult {
         status,
-        output,
-        head: text(&out.head),
+        output: last_lines_of_both(&stdout, &stderr, max_bytes),
+        head: stdout,
         removed: tally.removed.saturating_sub(killed_main_process),
         left: tally.left,
     })
@@ -136,13 +151,6 @@ fn remove_cgroups(scope: &ProcessSearchScope) -> Result<(), StepError> {
     Ok(())
 }
 
-/// The first and last bytes of an output stream.
-#[derive(Debug, Default)]
-struct OutputExcerpt {
-    head: Vec<u8>,
-    tail: Vec<u8>,
-}
-
 async fn finish_reading_output(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt {
     let abort = reading.abort_handle();
     match tokio::time::timeout(limits::OUTPUT_DRAIN_TIMEOUT, reading).await {
@@ -152,19 +160,4 @@ async fn finish_reading_output(reading: tokio::task::JoinHandle<OutputExcerpt>) 
             OutputExcerpt::default()
         }
     }
-}
-
-/// Reads a pipe to the end, keeping its first and last bytes.
-async fn read_excerpt(pipe: Option<impl AsyncRead + Unpin>) -> OutputExcerpt {
-    let mut excerpt = OutputExcerpt::default();
-    let Some(mut pipe) = pipe else { return excerpt };
-    let mut chunk = [0; 4096];
-    while let Ok(count @ 1..) = pipe.read(&mut chunk).await {
-        let room = limits::OUTPUT_EXCERPT_BYTES - excerpt.head.len();
-        excerpt.head.extend_from_slice(&chunk[..count.min(room)]);
-        excerpt.tail.extend_from_slice(&chunk[..count]);
-        let surplus = excerpt.tail.len().saturating_sub(limits::OUTPUT_EXCERPT_BYTES);
-        excerpt.tail.drain(..surplus);
-    }
-    excerpt
 }

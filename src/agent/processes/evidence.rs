@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! * The text is at most 1 KiB and is sorted by keyword. Longer text is cut at a character boundary and ends in `...`.
+//! * The output of a command follows the first line, and is never cut again.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +23,8 @@ pub(crate) struct StepEvidence {
     /// An optional sentence that is shown before the keywords.
     sentence: String,
     observations: BTreeMap<String, ProcessObservation>,
+    /// The last lines that the step's command printed.
+    output: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -53,10 +56,16 @@ impl StepEvidence {
         self.sentence = sentence;
     }
 
-    /// Adds the observations in `other` to these.
+    /// Records how the step's command ended, and the last lines that it printed.
+    pub(crate) fn set_command_result(&mut self, summary: String, output: String) {
+        self.sentence = summary;
+        self.output = output;
+    }
+
+    /// Adds the observations in `other` to these. Its summary and output, if any, replace the earlier ones.
     pub(crate) fn merge(&mut self, other: StepEvidence) {
         if !other.sentence.is_empty() {
-            self.sentence = other.sentence;
+            self.set_command_result(other.sentence, other.output);
         }
         for (keyword, seen) in other.observations {
             let mine = self.observations.entry(keyword).or_default();
@@ -74,12 +83,20 @@ impl StepEvidence {
         });
         let sentence = Some(self.sentence.clone()).filter(|sentence| !sentence.is_empty());
         let text = sentence.into_iter().chain(observations).collect::<Vec<_>>().join("; ");
-        if text.len() <= MAX_EVIDENCE_BYTES {
-            return text;
-        }
-        let ellipsis = " ...";
-        format!("{}{ellipsis}", truncate(&text, MAX_EVIDENCE_BYTES - ellipsis.len()))
+        with_output(&text, &self.output)
     }
+}
+
+/// Joins a `summary` and the lines of a command's `output`. If they exceed the size limit, the summary is cut.
+pub(crate) fn with_output(summary: &str, output: &str) -> String {
+    let output = if output.is_empty() { String::new() } else { format!("\n{output}") };
+    let room = MAX_EVIDENCE_BYTES.saturating_sub(output.len());
+    if summary.len() <= room {
+        return format!("{summary}{output}");
+    }
+
+    let ellipsis = " ...";
+    format!("{}{ellipsis}{output}", truncate(summary, room.saturating_sub(ellipsis.len())))
 }
 
 /// A cleaning step's results so far.

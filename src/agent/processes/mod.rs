@@ -6,15 +6,18 @@
 pub(crate) mod command;
 mod control;
 mod evidence;
+mod output;
+mod outsiders;
 mod search;
 mod stop;
 mod strays;
 mod target;
 
 pub(crate) use control::{Backoff, StepControl, StepError, log_and_continue};
-pub(crate) use evidence::{MAX_EVIDENCE_BYTES, StepEvidence, StepTally, truncate};
+pub(crate) use evidence::{MAX_EVIDENCE_BYTES, StepEvidence, StepTally, truncate, with_output};
+pub(crate) use outsiders::report_outside_processes;
 pub(crate) use search::ProcessSearchScope;
-pub(crate) use stop::{end_job_processes, kill, stop, stop_lease};
+pub(crate) use stop::{end_job_processes, grace_within, kill, stop, stop_lease};
 pub(crate) use strays::kill_stray_processes;
 pub use target::Target;
 pub(crate) use target::{duration_or, duration_to_proto};

@@ -161,6 +161,11 @@ impl ProcessSearchScope {
         }
     }
 
+    /// Returns the start time of the newest process at the worker's last complete scan, or zero if there was none.
+    pub(crate) fn last_complete_scan(&self) -> u64 {
+        UNRELATED_PROCESSES.lock().get(&self.roots.process_marker_prefix()).map_or(0, |unrelated| unrelated.before)
+    }
+
     /// Lists all processes, returning only IDs for those known not to belong to these leases. While any process has the
     /// worker's user, every process is read in full.
     fn list_processes(&self, records: &[SupervisorRecord]) -> io::Result<Listing> {

@@ -12,7 +12,9 @@
 //!
 //! # Invariants
 //!
-//! * Each process gets SIGTERM once, including one that appears during the grace period.
+//! * Once a process that handles SIGTERM has received it, no further process does, because new ones may be part of the
+//!   job's teardown. This also holds if the stop is interrupted and started again.
+//! * SIGKILL is sent before the step times out, even if that shortens the grace period.
 //! * A scope only counts as stopped once two scans after the last signal have found no live process. If the jobs had a
 //!   dedicated user, the second scan is replaced by the kernel's confirmation that no process has that user.
 //!
@@ -31,8 +33,8 @@ use super::evidence::{StepEvidence, StepTally};
 use super::search::{ProcessScan, ProcessSearchScope};
 use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
-use crate::os::process;
 use crate::os::process::{Id, Process};
+use crate::os::{process, record};
 use crate::sandbox::root::{ROOT_DIRECTORY, RootCreationResult, hold_network_interface};
 use crate::supervisor::finished;
 use crate::{failpoint, supervisor};
@@ -47,9 +49,25 @@ pub(super) mod limits {
     pub(super) const LEASE_LOCK_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time allowed for stopping a lease, in addition to the grace period.
     pub(super) const TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(10);
+    /// The least time that must follow the grace period for SIGKILL to be sent in time.
+    pub(super) const MIN_KILL_TIME: Duration = Duration::from_millis(500);
+    /// The time that is kept for SIGKILL if a timeout is too short for the whole grace period.
+    pub(super) const KILL_RESERVE: Duration = Duration::from_secs(2);
+    /// The longest extra pause between two scans, which keeps a grace period of minutes from using a whole CPU.
+    pub(super) const MAX_GRACE_PAUSE: Duration = Duration::from_millis(200);
     /// The number of consecutive empty scans needed before a job counts as stopped. A single scan may miss a process
     /// that is forking.
     pub(in super::super) const REQUIRED_EMPTY_SCANS: u32 = 2;
+}
+
+/// The file in a lease's directory that lists the processes that have received SIGTERM and handle it.
+const TERMINATING_FILE: &str = "terminating.json";
+
+/// Returns `grace`, or a shorter period if no time would remain for SIGKILL. Pools of earlier releases can have
+/// timeouts that are shorter than their grace period.
+pub(crate) fn grace_within(grace: Duration, time_left: Duration) -> Duration {
+    let has_time_to_kill = grace + limits::MIN_KILL_TIME <= time_left;
+    if has_time_to_kill { grace } else { grace.min(time_left - (time_left / 4).min(limits::KILL_RESERVE)) }
 }
 
 /// Stops the processes of all leases in `scope`, with SIGTERM and then SIGKILL. `tally` counts the stopped processes as
@@ -67,7 +85,7 @@ pub(crate) fn stop(
     let mut process_scan = termination.scan()?;
     if !process_scan.proves_no_processes_left() {
         termination.thaw_cgroups_and_hang_up_terminals()?;
-        let left = termination.terminate_gracefully(grace)?;
+        let left = termination.terminate_gracefully(process_scan, grace_within(grace, control.time_left()))?;
         failpoint::hit("agent.stop.after_term");
         let left = termination.kill(left)?;
         failpoint::hit("agent.stop.after_kill");
@@ -160,11 +178,21 @@ struct JobTermination<'a> {
     killed: HashSet<Id>,
     /// Every process found so far, excluding supervisors.
     seen: HashSet<Id>,
+    /// Whether a process that handles SIGTERM has received it.
+    is_tearing_down: bool,
 }
 
 impl<'a> JobTermination<'a> {
     fn new(scope: &'a ProcessSearchScope, control: &'a StepControl, tally: &'a mut StepTally) -> Self {
-        Self { scope, control, tally, terminated: HashSet::new(), killed: HashSet::new(), seen: HashSet::new() }
+        Self {
+            scope,
+            control,
+            tally,
+            terminated: HashSet::new(),
+            killed: HashSet::new(),
+            seen: HashSet::new(),
+            is_tearing_down: false,
+        }
     }
 
     /// Thaws frozen cgroups so that signals arrive, and sends SIGHUP to commands at a terminal.
@@ -178,13 +206,37 @@ impl<'a> JobTermination<'a> {
         Ok(())
     }
 
-    /// Sends SIGTERM and SIGCONT to each process that has not had them yet.
+    /// Sends SIGTERM and SIGCONT to each process that has not had them yet, unless the job is already tearing down.
+    /// Until then, a new process can only be one that was forked just before its parent was terminated.
     fn terminate_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
-        for (process, _) in &process_scan.processes {
-            if self.terminated.insert(process.id) {
-                self.send_signal(process.id, Signal::TERM)?;
-                self.send_signal(process.id, Signal::CONT)?;
-            }
+        if self.is_tearing_down {
+            return Ok(());
+        }
+        let ids = process_scan.processes.iter().map(|(process, _)| process.id);
+        let ids: Vec<Id> = ids.filter(|id| self.terminated.insert(*id)).collect();
+
+        // An earlier stop may have begun the teardown, before the agent restarted or the run was replaced.
+        let file =
+            self.scope.epochs()?.last().map(|epoch| self.scope.roots.lease(*epoch).folder().join(TERMINATING_FILE));
+        let earlier =
+            file.as_ref().filter(|file| file.is_file()).and_then(|file| record::read::<HashSet<Id>>(file).ok()?);
+        if earlier.is_some_and(|handlers| ids.iter().any(|id| handlers.contains(id))) {
+            self.is_tearing_down = true;
+            return Ok(());
+        }
+
+        // Handlers go first. Otherwise a shell could see its child die, and exit without running its trap.
+        let (handlers, others): (Vec<Id>, Vec<Id>) =
+            ids.iter().partition(|id| process::survives_signal(id.pid, Signal::TERM));
+        for id in handlers.iter().chain(&others) {
+            self.send_signal(*id, Signal::TERM)?;
+            self.send_signal(*id, Signal::CONT)?;
+        }
+
+        self.is_tearing_down = !handlers.is_empty();
+        if let Some(file) = file.filter(|_| self.is_tearing_down) {
+            // Without the record, as on a full disk, a repeated stop sends SIGTERM again.
+            let _ = record::write_unsynced(&file, &handlers);
         }
         Ok(())
     }
@@ -248,16 +300,23 @@ impl<'a> JobTermination<'a> {
     }
 
     /// Sends SIGTERM and SIGCONT, then waits up to `grace` for the processes to exit. Returns the last scan.
-    fn terminate_gracefully(&mut self, grace: Duration) -> Result<ProcessScan, StepError> {
-        let deadline = Instant::now() + grace;
+    fn terminate_gracefully(
+        &mut self,
+        mut process_scan: ProcessScan,
+        grace: Duration,
+    ) -> Result<ProcessScan, StepError> {
+        let started = Instant::now();
         let mut backoff = Backoff::new();
         loop {
-            let process_scan = self.scan()?;
-            if (process_scan.sure && process_scan.processes.is_empty()) || Instant::now() >= deadline {
+            let elapsed = started.elapsed();
+            if (process_scan.sure && process_scan.processes.is_empty()) || elapsed >= grace {
                 return Ok(process_scan);
             }
+
             self.terminate_each(&process_scan)?;
             self.wait_for_processes(&process_scan, &mut backoff)?;
+            self.control.pause((elapsed / 50).min(limits::MAX_GRACE_PAUSE).min(grace - elapsed))?;
+            process_scan = self.scan()?;
         }
     }
 

@@ -62,6 +62,8 @@ pub const REFUSED: Backoff = Backoff::new(Duration::from_secs(1), Duration::from
 /// The agent's connection to the cluster.
 #[derive(Debug)]
 pub struct Link {
+    /// Wakes the session's heartbeat loop, so that it sends the next heartbeat immediately.
+    pub(super) heartbeat_wanted: tokio::sync::Notify,
     client: Client,
     reports: reports::ReportStreams,
     /// The URL of the replica that most recently failed to respond to a call.
@@ -84,6 +86,7 @@ impl Link {
     /// fails (see [`Client::sticky`]).
     pub fn over(client: Client) -> Arc<Self> {
         Arc::new(Self {
+            heartbeat_wanted: tokio::sync::Notify::new(),
             client,
             reports: reports::ReportStreams::default(),
             unresponsive: watch::Sender::default(),

@@ -404,9 +404,12 @@ impl SessionManager {
                 }
                 Err(refusal) => tracing::warn!(%refusal, "the cluster refuses a heartbeat"),
             }
-            self.farewell
-                .next_heartbeat(interval.clamp(limits::MIN_HEARTBEAT_INTERVAL, limits::MAX_HEARTBEAT_INTERVAL))
-                .await;
+
+            let pause = interval.clamp(limits::MIN_HEARTBEAT_INTERVAL, limits::MAX_HEARTBEAT_INTERVAL);
+            tokio::select! {
+                () = self.farewell.next_heartbeat(pause) => {}
+                () = context.link.heartbeat_wanted.notified() => {}
+            }
         }
     }
 

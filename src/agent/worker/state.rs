@@ -119,6 +119,11 @@ impl WorkerStateMachine {
         (phase > cleaning_run.reported).then_some((cleaning_run.run, phase))
     }
 
+    /// Returns `true` if the assigned run's progress cannot wait for the next regular heartbeat.
+    pub(crate) fn is_progress_urgent(&self) -> bool {
+        matches!(&self.desired, DesiredState::Run { cleaning_run, .. } if cleaning_run.plan.report_progress_at_once)
+    }
+
     /// Returns `true` if the run only checks an idle worker. Such a run has no job to clean up after and should finish
     /// quickly.
     pub fn is_idle_check(&self, run_token: u64) -> bool {

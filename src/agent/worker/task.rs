@@ -137,13 +137,18 @@ impl WorkerTask {
         }
         // Release the slot if no run took it.
         self.slot = None;
-        self.publish.send_replace(WorkerStatus {
+
+        let progress = self.machine.progress();
+        let before = self.publish.send_replace(WorkerStatus {
             facts: self.machine.facts().clone(),
-            progress: self.machine.progress(),
+            progress,
             cleaning: self.machine.cleaning(),
             lease: self.lease.clone(),
             last: self.last.clone(),
         });
+        if progress.is_some() && progress != before.progress && self.machine.is_progress_urgent() {
+            self.context.link.heartbeat_wanted.notify_one();
+        }
     }
 
     /// Performs one action. Returns `false` if the agent is stopping and the remaining actions must be skipped.

@@ -3,6 +3,7 @@
 //!
 //! The thresholds are not part of a receipt. `remuda pool get` shows them.
 
+use remuda_daemon::escape;
 use remuda_wire::v1;
 
 use crate::output::formatting::{enum_label, format_duration, format_table, key_value_list};
@@ -18,12 +19,33 @@ pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {
             seen.to_owned(),
             format_duration(s.took),
             s.removed.to_string(),
-            s.evidence.clone(),
+            first_line(&s.evidence),
         ]
     };
     let header = ["CLEANING", "OUTCOME", "AFTERWARDS", "TOOK", "REMOVED", "EVIDENCE"];
-    let cleaning = format_table(&header, receipt.steps.iter().map(result));
+    let (skipped, tried): (Vec<_>, Vec<_>) =
+        receipt.steps.iter().partition(|step| step.outcome() == v1::step_result::Outcome::Skipped);
+
+    let mut cleaning = format_table(&header, tried.iter().copied().map(result));
+    cleaning.extend(format_skipped("steps", skipped.iter().map(|step| &*step.name)));
+    cleaning.extend(tried.iter().filter_map(|step| format_output(&step.name, &step.evidence)));
     [cleaning, format_health_results(receipt)].join("\n\n").trim_end().to_owned()
+}
+
+fn first_line(text: &str) -> String {
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+/// Formats a line that names the skipped steps or probes. Returns `None` if there are none.
+fn format_skipped<'a>(kind: &str, names: impl Iterator<Item = &'a str>) -> Option<String> {
+    let names = names.collect::<Vec<_>>().join(", ");
+    (!names.is_empty()).then(|| format!("\nSkipped {kind}: {}", escape::line(&names)))
+}
+
+/// Formats a command's output, which follows the first line of its evidence. Returns `None` if there is none.
+fn format_output(name: &str, evidence: &str) -> Option<String> {
+    let (_, output) = evidence.split_once('\n')?;
+    Some(format!("\n\nLast output of {}:\n  {}", escape::line(name), escape::lines(output).replace('\n', "\n  ")))
 }
 
 /// Formats the health probe results and measurements in an agent's cleaning report. Returns an empty string if it has
@@ -35,12 +57,19 @@ fn format_health_results(receipt: &v1::CleaningReceipt) -> String {
             v1::probe_result::Outcome::Unspecified => "Failed".to_owned(),
             outcome_code => enum_label(outcome_code.as_str_name(), "OUTCOME_"),
         };
-        vec![probe.name.clone(), outcome, format_duration(probe.took), probe.detail.clone()]
+        vec![probe.name.clone(), outcome, format_duration(probe.took), first_line(&probe.detail)]
     };
-    let probes = match receipt.probes.as_slice() {
-        [] => None,
-        probes => Some(format_table(&["PROBE", "OUTCOME", "TOOK", "DETAIL"], probes.iter().map(probe))),
-    };
+    let (skipped, tried): (Vec<_>, Vec<_>) =
+        receipt.probes.iter().partition(|probe| probe.outcome() == v1::probe_result::Outcome::Skipped);
+
+    let mut probes = String::new();
+    if !tried.is_empty() {
+        probes = format_table(&["PROBE", "OUTCOME", "TOOK", "DETAIL"], tried.iter().copied().map(probe));
+    }
+    probes.extend(format_skipped("probes", skipped.iter().map(|probe| &*probe.name)));
+    probes.extend(tried.iter().filter_map(|probe| format_output(&probe.name, &probe.detail)));
+    let probes = Some(probes.trim_start().to_owned()).filter(|probes| !probes.is_empty());
+
     let parts = [probes, receipt.measures.as_ref().map(format_measurements)];
     parts.into_iter().flatten().collect::<Vec<_>>().join("\n\n")
 }

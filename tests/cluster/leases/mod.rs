@@ -7,4 +7,5 @@ pub(crate) mod failure_policy;
 pub(crate) mod health;
 pub(crate) mod operators;
 pub(crate) mod shared_leftovers;
+pub(crate) mod slow_return;
 pub(crate) mod stale_agent;

@@ -316,3 +316,45 @@ async fn fork_chain_is_killed_or_reported() {
     std::fs::write(bench.outside.join("end"), "").unwrap();
     assert!(!(ended && grew), "said to be clean while the chain went on: {receipt:#?}");
 }
+
+#[tokio::test]
+async fn job_is_killed_before_a_stop_step_with_a_longer_grace_period_times_out() {
+    let bench = TestHost::uncontained(&[]);
+    let lease = bench.start(7, "trap '' TERM; echo $$ > pid; exec sleep 1000").await;
+    let job = wait_for_sleeping_pid(&lease.work().join("pid")).await;
+
+    let mut plan = plan(&BASIC_STEPS);
+    plan.stop_grace = Some(duration_to_proto(Duration::from_secs(600)));
+    plan.steps[0].timeout = Some(duration_to_proto(Duration::from_secs(4)));
+    clean(&bench, 8, &plan).await;
+    wait_until("the job's end", || !is_alive(job)).await;
+}
+
+#[tokio::test]
+async fn teardown_is_not_signaled_even_if_the_run_is_replaced() {
+    for bench in TestHost::with_and_without_cgroups() {
+        let outside = &bench.outside;
+        let script = format!(
+            r#"cd {}; teardown() {{ sh -c 'echo $$ > teardown
+                until [ -e go ]; do sleep 0.02; done; sleep 0.5 && touch done'; }}
+            trap 'trap - TERM; teardown; exit' TERM; sleep 1000 & echo $! > pid; wait"#,
+            outside.display()
+        );
+        bench.start(7, &script).await;
+        wait_for_sleeping_pid(&outside.join("pid")).await;
+        let mut plan = plan(&BASIC_STEPS);
+        plan.stop_grace = Some(duration_to_proto(Duration::from_secs(30)));
+
+        let target = Target { roots: bench.roots.clone(), run: 8, job: "build".to_owned(), epoch: 7 };
+        let cancel = CancellationToken::new();
+        let (first_run, ()) = tokio::join!(run(&plan, &target, cancel.clone()), async {
+            wait_for_pid_file(&outside.join("teardown")).await;
+            cancel.cancel();
+        });
+        assert_eq!(first_run, Err(CleaningError::Cancelled));
+
+        std::fs::write(outside.join("go"), "").unwrap();
+        assert_clean(&bench, &clean(&bench, 9, &plan).await);
+        assert!(outside.join("done").exists(), "the teardown was cut short");
+    }
+}
