@@ -14,6 +14,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use remuda_daemon::{escape, log};
 use rustix::process::{Pid, Signal, kill_process};
@@ -61,6 +62,8 @@ pub(super) struct ChildSupervisor {
 struct ChildGroup {
     tasks: TaskTracker,
     stop: CancellationToken,
+    /// The time that the children get to exit in addition to [`limits::STOP_TIMEOUT`].
+    extra_stop_time: std::sync::OnceLock<Duration>,
 }
 
 impl ChildSupervisor {
@@ -103,8 +106,9 @@ impl ChildSupervisor {
     }
 
     /// Stops the agents and then the replicas. Agents stop their jobs and replicas transfer leadership. Any child that
-    /// takes too long is killed.
-    pub(super) async fn stop(&self) {
+    /// takes too long is killed, but agents first get the jobs' `stop_grace`.
+    pub(super) async fn stop(&self, stop_grace: Duration) {
+        self.agents.extra_stop_time.get_or_init(|| stop_grace);
         for group in [&self.agents, &self.replicas] {
             group.stop.cancel();
             group.tasks.close();
@@ -149,7 +153,8 @@ impl ChildSupervisor {
         };
         let stopped = status.is_none();
         if stopped {
-            terminate(spec, &mut child).await;
+            let extra_time = self.group(spec).extra_stop_time.get().copied().unwrap_or_default();
+            terminate(spec, &mut child, limits::STOP_TIMEOUT + extra_time).await;
         }
         drop(pipe);
         self.update_process_list(|running| running.retain(|entry| entry.pid != pid));
@@ -227,17 +232,12 @@ fn last_log_message(log: &Path) -> Option<String> {
 }
 
 /// Sends SIGTERM to a child, and then SIGKILL if it does not exit in time.
-async fn terminate(spec: &ChildSpec, child: &mut Child) {
+async fn terminate(spec: &ChildSpec, child: &mut Child, timeout: Duration) {
     if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)) {
         let _ = kill_process(pid, Signal::TERM);
     }
-    if tokio::time::timeout(limits::STOP_TIMEOUT, child.wait()).await.is_err() {
-        log::say(&format!(
-            "warning: {} {} did not stop within {:?}: killing it",
-            spec.role,
-            spec.id,
-            limits::STOP_TIMEOUT
-        ));
+    if tokio::time::timeout(timeout, child.wait()).await.is_err() {
+        log::say(&format!("warning: {} {} did not stop within {timeout:?}: killing it", spec.role, spec.id));
         let _ = child.kill().await;
     }
 }

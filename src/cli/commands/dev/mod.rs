@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use remuda_client::{CallOptions, Client};
 use remuda_daemon::{escape, log};
 use remuda_wire::v1::{
-    CreatePoolRequest, GetPoolRequest, GetTimeRequest, ListWorkersRequest, Pool, PoolSpec, RootSettings,
+    self, CreatePoolRequest, GetPoolRequest, GetTimeRequest, ListWorkersRequest, Pool, PoolSpec, RootSettings,
     UpdatePoolRequest, Worker, worker::State,
 };
 use rustix::fs::{FlockOperation, flock};
@@ -55,6 +55,8 @@ use startup::{STARTUP_TIMEOUT, WorkerDeadline};
 mod limits {
     use std::time::Duration;
 
+    /// How long a shutdown waits for the pools' settings. The replicas may all be down.
+    pub(super) const POOL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
     /// The cache size limit per worker in bytes, which is enough for a project and its build output.
     pub(super) const MAX_CACHE_BYTES: u64 = 10 << 30;
     /// The interval at which readiness is polled during startup.
@@ -130,29 +132,43 @@ async fn run_cluster(args: DevArgs) -> Result<(), Failure> {
     let directory = DataDir::create(args.data_dir.clone())?;
     log::say(&format!("data and logs: {}", directory.path().display()));
     let children = Arc::new(ChildSupervisor::new(directory.path().to_owned(), !args.no_restart)?);
+
+    let mut client = None;
     let result = tokio::select! {
         result = start_cluster(&args, &ports, directory.path(), &children) => match result {
-            Ok(()) => tokio::select! {
-                _ = signals.next() => Ok(()),
-                why = children.wait_for_startup_failure() => Err(why),
-            },
+            Ok(connected) => {
+                client = Some(connected);
+                tokio::select! {
+                    _ = signals.next() => Ok(()),
+                    why = children.wait_for_startup_failure() => Err(why),
+                }
+            }
             Err(failure) => Err(failure),
         },
         why = children.wait_for_startup_failure() => Err(why),
         _ = signals.next() => Ok(()),
     };
-    children.stop().await;
+
+    children.stop(longest_stop_grace(client).await.unwrap_or_default()).await;
     directory.close();
     result
 }
 
-/// Starts the replicas and agents, and announces the cluster once every worker is Available.
+/// Returns the longest `lease.stop_grace` of any pool, or `None` if no replica responds at once.
+async fn longest_stop_grace(client: Option<Client>) -> Option<Duration> {
+    let read = Some(v1::ReadOptions { consistency: v1::Consistency::Stale.into(), ..Default::default() });
+    let request = v1::ListPoolsRequest { read, ..Default::default() };
+    let listed = tokio::time::timeout(limits::POOL_LOOKUP_TIMEOUT, client?.list(request)).await.ok()?.ok()?;
+    listed.pools.into_iter().filter_map(|pool| pool.spec?.lease?.stop_grace?.try_into().ok()).max()
+}
+
+/// Starts the replicas and agents, announces the cluster once every worker is in service, and returns a client for it.
 async fn start_cluster(
     args: &DevArgs,
     ports: &PortBlock,
     directory: &Path,
     children: &Arc<ChildSupervisor>,
-) -> Result<(), Failure> {
+) -> Result<Client, Failure> {
     let secure = args.secure.then(|| config::create_certificates(directory)).transpose()?;
     let ca = secure.as_ref().map(|certificates| certificates.ca.as_path());
     for id in 1..=args.replicas {
@@ -222,7 +238,7 @@ async fn start_cluster(
         jobs.iter().for_each(|line| log::say(line));
         print_line("ready");
     }
-    Ok(())
+    Ok(client)
 }
 
 /// Builds the welcome message, which describes the cluster and suggests commands to try.
@@ -309,21 +325,24 @@ async fn set_fresh_root_source(client: &Client, from: Option<String>) -> Result<
     Ok(())
 }
 
-/// Waits until every worker is Available. Returns `Some(reason)` early if a worker fails to set up the root file system
-/// for its jobs.
+/// Waits until every worker has been Available or Busy. Returns `Some(reason)` early if a worker fails to set up the
+/// root file system for its jobs.
 async fn wait_for_workers(client: &Client, workers: u16, directory: &Path) -> Result<Option<String>, Failure> {
     let mut worker_deadline = WorkerDeadline::new(directory, Instant::now());
     let wanted: Vec<String> =
         (1..=workers).map(|id| format!("pools/{POOL_NAME}/workers/{}", config::worker_id(id))).collect();
     let mut reported = BTreeSet::new();
+    let mut seen_in_service = BTreeSet::new();
     loop {
         let deadline = worker_deadline.update(Instant::now());
         let request =
             ListWorkersRequest { parent: format!("pools/{POOL_NAME}"), page_size: 1000, ..Default::default() };
         match client.list(request).await {
             Ok(list) => {
-                let available =
-                    |name: &String| list.workers.iter().any(|w| w.name == *name && w.state() == State::Available);
+                // Jobs may be waiting already, so the workers need not be free, nor be seen in service all at once.
+                let working = list.workers.iter().filter(|it| matches!(it.state(), State::Available | State::Busy));
+                seen_in_service.extend(working.map(|worker| worker.name.clone()));
+                let available = |name: &String| seen_in_service.contains(name);
                 if wanted.iter().all(available) {
                     return Ok(None);
                 }
