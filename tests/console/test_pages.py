@@ -68,6 +68,29 @@ def test_a_pool_without_workers_is_out_of_them(cluster, console):
     cluster.run("pool", "delete", "empty")
 
 
+def test_failed_hook_is_named_and_its_pool_is_out_of_workers(new_cluster, browser):
+    cluster = new_cluster("--replicas", "1")
+    settings = [
+        "cleaning.attempts=1",
+        "cleaning.hooks.clean.command=['sh', '-c', 'echo no such device; exit 1']",
+        "health.probes=[{name = 'nhc', exec = {command = ['true']}}]",
+    ]
+    cluster.run("pool", "create", "broken", *(f"--set={setting}" for setting in settings))
+    cluster.agent("b-1", pool="broken")
+    cluster.until("broken/b-1", "MAINTENANCE")
+
+    console = browser.tab(cluster.console)
+    console.go("#/")
+    console.shows("broken is out of workers.")
+    console.go("#/workers/broken/b-1")
+    console.shows("step clean failed")
+    console.shows("no such device")
+    assert "nhc failed" not in console.text()
+
+    console.close()
+    assert not console.problems
+
+
 def plain(worker):
     """What an order does to a worker, without who gave it and when."""
     cordon = {key: worker.get("cordon", {}).get(key) for key in ("reason", "then")}

@@ -200,6 +200,7 @@ export interface StepResult {
 export interface ProbeResult {
   name: string;
   passed?: boolean;
+  outcome?: string;
   took?: string;
   detail?: string;
 }

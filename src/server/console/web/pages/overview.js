@@ -37,6 +37,15 @@ function emptyPage() {
   return { title: "Overview", element, changed };
 }
 
+/** Returns the ids of the pools whose workers are all Lost or in Maintenance, whether or not a job is waiting. */
+function deadPools() {
+  const dead = [...state.pools.values()].filter(({ workers }) => {
+    const inService = workers?.available || workers?.busy || workers?.cleaning || workers?.ready;
+    return !inService && (workers?.lost || workers?.maintenance);
+  });
+  return dead.map(({ name }) => poolId(name));
+}
+
 /**
  * Returns the page's heading, which names the pools that are out of workers.
  * @param {Need[]} needs @param {number} all the number of problems, including those of the cluster's checks
@@ -45,10 +54,12 @@ function headline(needs, all) {
   const pools = (/** @type {Need[]} */ some) => [...new Set(some.map((need) => poolId(need.pool)))];
   const waits = needs.filter(({ kind }) => WAIT_KINDS.test(kind));
   // If a job without a selector can never start, its pool has no workers in service.
-  const short = pools(waits.filter(({ kind, detail }) => kind === "POOL_TOO_SMALL" || !detail));
+  const starved = pools(waits.filter(({ kind, detail }) => kind === "POOL_TOO_SMALL" || !detail));
+  const short = [...new Set([...starved, ...deadPools()])];
   if (!short.length) return all ? "No pool is out of workers." : "All is well.";
-  const who = short.length > 3 ? `${number(short.length)} pools` : short.join(" and ");
-  const served = short.length < state.pools.size && short.length === pools(waits).length;
+  const many = `${short.slice(0, 2).join(", ")} and ${number(short.length - 2)} other pools`;
+  const who = short.length > 3 ? many : short.join(" and ");
+  const served = short.length < state.pools.size && pools(waits).every((id) => short.includes(id));
   const others = served ? " All other pools are served." : "";
   // A pool can be short although workers are free, while they are reserved for a job that needs several.
   const hasFree = short.every((id) => state.pools.get(`pools/${id}`)?.workers?.available);

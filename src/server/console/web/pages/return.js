@@ -64,12 +64,18 @@ function schedule({ steps = [], probes = [] }) {
       ok,
     };
   });
-  const probeRows = probes.map(({ name, took, detail, passed }) => {
-    const seen = passed ? "it answered" : "failed";
+  const probeRows = probes.map(({ name, took, detail, passed, outcome }) => {
+    const seen = passed ? "it answered" : OUTCOME[outcome ?? ""] ?? "failed";
     return { name: `probe ${name}`, took: seconds(took), evidence: detail, removed: 0, seen, ok: Boolean(passed) };
   });
+
+  const all = [...stepRows, ...probeRows];
+  const shown = all.filter(({ seen }) => seen !== OUTCOME.OUTCOME_SKIPPED);
+  const skipped = all.filter((row) => !shown.includes(row)).map(({ name }) => name).join(", ");
+  if (skipped) shown.push({ name: "skipped", took: 0, evidence: skipped, removed: 0, seen: "not tried", ok: false });
+
   let [begin, longest, previous] = [0, 0, ""];
-  const rows = [...stepRows, ...probeRows].map((step) => {
+  const rows = shown.map((step) => {
     const isConcurrent = CONCURRENT_STEPS.has(step.name) && CONCURRENT_STEPS.has(previous);
     if (!isConcurrent) [begin, longest] = [begin + longest, 0];
     [longest, previous] = [Math.max(longest, step.took), step.name];
@@ -91,7 +97,7 @@ function steps(receipt) {
       h("td", { class: "num", "data-label": "removed" }, step.removed ? number(step.removed) : ""),
       h("td", { class: "num" }, formatDuration(step.took)),
       h("td", { class: "when" }, h("div", {}, h("span", { css }))),
-      h("td", {}, h("code", {}, step.evidence)),
+      h("td", {}, h("code", { class: "output-lines" }, step.evidence)),
     );
   };
   const titles = ["Step", "Afterwards", "Removed", "Took", "When", "Evidence"].map((title) => {

@@ -59,7 +59,7 @@ function result({ result, reason }) {
 }
 
 /**
- * Summarizes what a cleaning removed and what it could not remove, or names the probe that failed.
+ * Summarizes what a cleaning removed and what it could not remove, or names the step or probe that failed.
  * @param {Receipt | undefined} receipt
  */
 export function describeLeftovers(receipt) {
@@ -73,9 +73,19 @@ export function describeLeftovers(receipt) {
     [sum(["files", "temp"]), "file", "files"],
   ].filter(([n]) => n).map(([n, one, many]) => plural(Number(n), String(one), String(many)));
   const left = steps.reduce((all, step) => all + Number(step.left ?? 0), 0);
-  const probe = probes.find(({ passed }) => !passed);
-  if (probe) return `probe ${probe.name} failed`;
-  return `${parts.join(", ") || "nothing"}${left ? `; ${left} left` : ""}`;
+  const removed = parts.join(", ");
+
+  const step = steps.find(({ outcome }) => outcome === "OUTCOME_FAILED" || outcome === "OUTCOME_TIMED_OUT");
+  if (step) return `step ${step.name} ${describeFailure(step.outcome)}${removed ? `; removed ${removed}` : ""}`;
+  const probe = probes.find(({ passed, outcome }) => !passed && outcome !== "OUTCOME_SKIPPED");
+  if (probe) return `probe ${probe.name} ${describeFailure(probe.outcome)}`;
+  return `${removed || "nothing"}${left ? `; ${left} left` : ""}`;
+}
+
+/** Says how a step or probe that did not succeed has ended. @param {string | undefined} outcome */
+function describeFailure(outcome) {
+  if (outcome === "OUTCOME_SKIPPED") return "was skipped";
+  return outcome === "OUTCOME_TIMED_OUT" ? "timed out" : "failed";
 }
 
 /** Renders the worker's states during the last hour as a timeline. @param {HistoryPart[]} history */
@@ -142,8 +152,9 @@ function health({ name, recovering }, receipt) {
       "li",
       { class: probe.passed ? null : "missed" },
       h("b", {}, `Probe ${probe.name}`),
-      ` ${probe.passed ? "passed" : "failed"} in ${formatDuration(seconds(probe.took))}`,
-      h("code", {}, probe.detail),
+      ` ${probe.passed ? "passed" : describeFailure(probe.outcome)}`,
+      probe.outcome === "OUTCOME_SKIPPED" ? null : ` in ${formatDuration(seconds(probe.took))}`,
+      h("code", { class: "output-lines" }, probe.detail),
     )
   );
   const seen = healthTable(receipt?.measures, bounds, recovering);
