@@ -47,6 +47,7 @@ mod projects;
 mod replicas;
 mod resource_commands;
 mod resources;
+mod return_settings;
 mod roots;
 mod run_from_programs;
 mod run_in_shell;

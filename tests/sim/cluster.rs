@@ -23,21 +23,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use remuda_registry::command::Bootstrap;
 use remuda_registry::event::Note;
-use remuda_registry::failure_policy::{BreakerRules, NoRetryReason};
-use remuda_registry::lease::Declaration;
+use remuda_registry::failure_policy::NoRetryReason;
 use remuda_registry::limits::FEATURE_LEVEL;
-use remuda_registry::plan::{Probe, ProbeAction};
-use remuda_registry::pool::PoolSpec;
 use remuda_registry::worker::{Maintenance, WorkerState};
 use remuda_registry::{
-    Applied, ClusterId, Command, Digest, EventKind, Frame, LogTime, Millis, PoolId, ReplicaId, Request, Revision,
-    SessionId, State, WaiterId, apply,
+    Applied, ClusterId, Command, Digest, EventKind, Frame, LogTime, PoolId, ReplicaId, Request, Revision, SessionId,
+    State, WaiterId, apply,
 };
 use remuda_tests::guarantees::history::Statement;
 
 use crate::rules::InjectedBug;
 use crate::world::{Origin, Timer, World};
-use crate::{client, guests};
+use crate::{guests, pool_settings};
 
 pub(crate) use asks::{ClusterCall, Heartbeat};
 
@@ -189,7 +186,7 @@ impl World {
         let level = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
         let mut requests = vec![Request::unmarked(Command::Bootstrap(group)), Request::unmarked(level)];
         for pool in POOLS {
-            let mut spec = Box::new(spec());
+            let mut spec = Box::new(pool_settings::draw_for_simulation(&mut self.rng));
             // In the second pool, a worker reaches the flap limit before it can fail its probation.
             spec.maintenance.flaps = if pool == POOLS[1] { 2 } else { 0 };
             spec.failure_options.never_suspend_probes = pool == POOLS[1];
@@ -375,39 +372,4 @@ impl World {
             self.record_digest(number);
         }
     }
-}
-
-/// Returns the settings of the simulated pools. Timeouts are short so that they all fire within one run.
-pub(crate) fn spec() -> PoolSpec {
-    let mut spec = PoolSpec::default();
-    spec.lease.ttl = Millis::secs(8);
-    spec.lease.max = Millis::secs(60);
-    spec.cleaning.start_within = Millis::secs(6);
-    spec.cleaning.queue_max = Millis::secs(15);
-    spec.cleaning.timeout = Millis::secs(46);
-    spec.plan.check_timeout = spec.plan.default_check_timeout(spec.cleaning.timeout);
-    spec.maintenance.retry_after = Millis::secs(2);
-    spec.maintenance.retry_after_max = Millis::secs(5);
-    spec.maintenance.retries = 100;
-    spec.ready_max_age = Millis::secs(20);
-    spec.idle_check = Some(Millis::secs(15));
-    spec.retention.lost = Millis::secs(8);
-    spec.retention.retired = Millis::secs(8);
-    spec.retention.hold_max_age = Millis::secs(6);
-    (spec.faults.job_key_workers, spec.faults.worker_jobs, spec.faults.window) = (2, 2, Millis::mins(10));
-    spec.faults.exit_codes = [(client::BROKEN_EXIT_CODE, Declaration::Broken)].into();
-    spec.maintenance.probation = 2;
-    spec.breaker = BreakerRules { share_permille: 400, workers: 2, window: Millis::secs(30) };
-    spec.plan.probes.push(Probe {
-        name: PROBE.into(),
-        action: ProbeAction::Tcp { address: "db:1".into() },
-        initial_delay: Millis(0),
-        period: Millis::secs(1),
-        timeout: Millis::secs(1),
-        success_threshold: 1,
-        failure_threshold: 1,
-    });
-    // Run the last cleaning step only after a first attempt without it has failed.
-    spec.plan.steps.last_mut().expect("the default plan has steps").from_attempt = 2;
-    spec
 }

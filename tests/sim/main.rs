@@ -25,11 +25,13 @@ mod cluster;
 mod faults;
 mod guests;
 mod operators;
+mod pool_settings;
 #[allow(dead_code, reason = "the registry's tests use the rest")]
 #[path = "../../src/registry/tests/bench/receipt.rs"]
 mod receipt;
 mod record;
 mod recovery;
+mod return_timeouts;
 #[allow(dead_code, reason = "the registry's tests use the rest")]
 #[path = "../../src/registry/tests/bench/rng.rs"]
 mod rng;

@@ -7,8 +7,9 @@ use remuda_registry::{Command, Millis, PoolId, Request, WorkerId};
 use remuda_tests::guarantees::history::Call;
 
 use crate::client::{JOB_KEYS, worker};
-use crate::cluster::{ClusterCall, POOLS, PROBE, TRANSIENT_POOL, spec};
+use crate::cluster::{ClusterCall, POOLS, PROBE, TRANSIENT_POOL};
 use crate::guests::GUESTS;
+use crate::pool_settings::draw_for_simulation;
 use crate::record::Sent;
 use crate::recovery::removed_by;
 use crate::world::{AGENTS, Message, Origin, Phase, Timer, WORKERS_PER_AGENT, World};
@@ -106,10 +107,14 @@ impl World {
     fn change_random_pool(&mut self) {
         let actor = "operator".into();
         let command = match self.rng.below(3) {
-            0 => Command::CreatePool { pool: PoolId::from(TRANSIENT_POOL), spec: Box::new(spec()), actor },
+            0 => Command::CreatePool {
+                pool: PoolId::from(TRANSIENT_POOL),
+                spec: Box::new(draw_for_simulation(&mut self.rng)),
+                actor,
+            },
             1 => Command::DeletePool { pool: PoolId::from(TRANSIENT_POOL), etag: None, actor },
             _ => {
-                let mut spec = Box::new(spec());
+                let mut spec = Box::new(draw_for_simulation(&mut self.rng));
                 spec.placement.sharing = self.sharing();
                 spec.idle_check = self.rng.chance(500).then(|| Millis::secs(5));
                 spec.ready_max_age = Millis::secs(2 + self.rng.below(20));
