@@ -307,12 +307,17 @@ impl World {
             Sent { process: id.to_string(), call: pending.call.clone(), request: Some((&request, not_after)), attempt };
         let op = self.record.sent(now, sent);
         pending.ops.push(op);
+        let may_be_refused_at_once = matches!(pending.call, Call::Acquire { wait_ms: 0, .. });
         let request = Request { mark: Some(mark), command: pending.command.clone() };
         let message =
             Message::ClusterCall(ClusterCall::Write { from: Origin::Client { client, instance }, op, request });
         // Only retries may be duplicated by the network, because the response to a first attempt is treated as final.
         if attempt > 1 {
             self.send_duplicable(message)
+        } else if may_be_refused_at_once && self.fault(400) {
+            // Let a retry overtake this attempt. If the retry is refused, this one must not get a worker afterward.
+            let delay = limits::RETRY_MS + self.rng.below(3_000);
+            self.send_after(delay, message)
         } else {
             self.send(message)
         }

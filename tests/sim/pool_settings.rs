@@ -66,7 +66,8 @@ pub(crate) fn draw_for_simulation(rng: &mut Rng) -> PoolSpec {
 
     let mut seconds = |min, max| Millis(number(rng, min * SECOND, max * SECOND));
     spec.lease.ttl = seconds(5, 10);
-    spec.lease.max = seconds(30, 60);
+    // The long jobs of a shared pool must fit into a lease.
+    spec.lease.max = seconds(55, 60);
     spec.cleaning.start_within = seconds(4, 8);
     spec.cleaning.queue_max = seconds(10, 20);
     spec.cleaning.backoff = seconds(0, 2);

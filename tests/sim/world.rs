@@ -234,6 +234,11 @@ impl World {
         self.transmit(message, true);
     }
 
+    /// Delivers a message after exactly this delay.
+    pub(crate) fn send_after(&mut self, delay: u64, message: Message) {
+        self.push(delay, Item::Message(Box::new(message)));
+    }
+
     fn transmit(&mut self, message: Message, may_double: bool) {
         let isolated = message.agent().is_some_and(|agent| self.agents[agent].isolated_until > self.now);
         if isolated && self.faulty() {
