@@ -39,7 +39,7 @@ fn detached_job_and_its_reader_survive_an_agent_restart() -> Result<()> {
             "up; remuda run -d --job drained --fetch state -- sh -c 'trap \"echo saved > state; exit 0\" TERM; echo up; sleep 600 & wait'
             when 'remuda logs drained | grep up'; kill $agent; wait $agent; up; when 'remuda jobs drained | grep \"was clean\"'
             remuda fetch drained; cat state; remuda jobs | awk '/^drained/ {print $2}'",
-            "drained\nstate\nsaved\nfailed\n",
+            "drained\nstate\nsaved\nlost\n",
         ),
         (
             "the host is gone",

@@ -68,18 +68,14 @@ impl Executions {
         let epoch = lease.epoch();
         let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
         let finished = async {
-            let exit = wait_for_exit(lease).await;
-            // A job that this agent's shutdown interrupted has no result of its own, but its files are still collected.
-            if !results.is_empty() && (exit.is_some() || self.closing.is_cancelled()) {
+            let Some(exit) = wait_for_exit(lease).await else {
+                self.wait_until_loss_is_reported().await;
+                return None;
+            };
+            if !results.is_empty() {
                 self.collect_results(lease, &proof, results).await;
             }
-            if exit.is_none() {
-                // A restarted agent reports lost jobs when it opens its session. Returning the worker before that
-                // would record the job as failed.
-                let mut watched = self.workers.context().watched_revision.subscribe();
-                drop(watched.wait_for(|revision| *revision > 0).await);
-            }
-            exit
+            Some(exit)
         };
         let exit = tokio::select! {
             exit = finished => exit,
@@ -98,6 +94,17 @@ impl Executions {
                 "cannot return the worker of a detached job; its lease has already ended"
             );
         }
+    }
+
+    /// Waits for the agent's first session, which reports the jobs that were lost. Returning a worker before that would
+    /// record its job as failed. An agent that is shutting down leaves the return to its next process.
+    async fn wait_until_loss_is_reported(&self) {
+        if self.closing.is_cancelled() {
+            return std::future::pending().await;
+        }
+
+        let mut watched = self.workers.context().watched_revision.subscribe();
+        drop(watched.wait_for(|revision| *revision > 0).await);
     }
 
     /// Renews the lease until a renewal is refused. Returns `true` if the job was lost and the worker must still be
