@@ -78,7 +78,11 @@ pub(crate) const KINDS: &[Kind] = &[
     Kind {
         name: "hook-that-hangs",
         configure_pool: |spec| hook(spec, &["sh", "-c", "trap '' TERM; (setsid sleep 1000 &); sleep 1000"]),
-        expected: Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text: "killed", why: WHY_HOOK_FAILED },
+        expected: Expected::Maintenance {
+            reason: "CLEANING_FAILED",
+            evidence_text: "timed out after",
+            why: WHY_HOOK_FAILED,
+        },
         in_sample: true,
         ..CHECKED
     },
