@@ -146,8 +146,8 @@ impl PoolService {
             let last = update.etag.is_some() || merge == MAX_UPDATE_ATTEMPTS;
             let mark = mark.clone().map(|mark| RequestMark { retry: mark.retry && last, ..mark });
             let Update { pool, actor, .. } = update.clone();
-            // The etag keeps the settings that the update leaves alone from overwriting a concurrent change. An update
-            // without a mask never fails for that reason, so its last attempt is unconditional.
+            // The merged settings include values that were just read, so the etag protects a concurrent change.
+            // Callers without a mask or an etag do not expect a mismatch, so their last attempt is unconditional.
             let is_unconditional = last && update.mask.is_empty() && etag != NEVER_MATCHING_GENERATION;
             let etag = if is_unconditional { update.etag } else { Some(etag) };
             let command = Command::UpdatePool { pool: pool.clone(), spec: Box::new(spec), etag, actor };

@@ -82,7 +82,7 @@ fn failure_evidence(runs: &[RunRow]) -> String {
     let failed_steps = receipt.iter().flat_map(|receipt| receipt.steps.iter().filter(|step| !step.observed));
     let checks = receipt.iter().flat_map(|receipt| receipt.checks.iter().filter(|check| !check.passed()));
 
-    // What was skipped after the failure explains nothing, and the receipt lists it.
+    // Leave out skipped steps and probes, because they did not cause the failure. The receipt still lists them.
     let failed_steps = failed_steps.filter(|step| step.outcome != StepOutcome::Skipped);
     let checks = checks.filter(|check| check.outcome != CheckOutcome::Skipped);
     let lines = failed_steps.map(|step| state_reasons::with(&step.name, &step.evidence.0));
