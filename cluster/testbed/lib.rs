@@ -5,6 +5,9 @@
 //!
 //! The crate does not depend on the product's code. It writes settings as text, so it can start earlier releases too.
 
+pub mod child;
+mod dev;
+mod directory;
 pub mod http;
 mod ports;
 mod process;
@@ -12,6 +15,8 @@ mod random;
 pub mod settings;
 pub mod wait;
 
+pub use dev::Dev;
+pub use directory::{Directory, log_tail};
 pub use ports::Ports;
 pub use process::Process;
 pub use random::split_mix;

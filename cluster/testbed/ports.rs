@@ -70,6 +70,11 @@ impl Ports {
         None
     }
 
+    /// Returns the first port of the block.
+    pub fn first(&self) -> u16 {
+        self.base
+    }
+
     /// Returns the client address of replica `id`.
     pub fn client(&self, id: u16) -> String {
         self.at(limits::PORTS_PER_REPLICA * (id - 1))

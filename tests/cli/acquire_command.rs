@@ -5,7 +5,7 @@ use remuda_client::{Acquire, Client};
 use remuda_testbed::Ports;
 use remuda_testbed::settings::agent;
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 
 /// Two workers of the pool `db`. Only the first has the annotation `note`.
 const WORKERS: &str = r#"

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// Shell helpers for the test. `all_are STATE` waits until all three workers are in that state.
 const HELPERS: &str = r#"count() { remuda worker list --state "$1" | grep -c 'w-[0-9]'; }

@@ -9,7 +9,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 use crate::fixture::manual_cluster::{Cluster, figure};
 
 /// Returns a command prefix that makes a replica write its backups to `directory`.

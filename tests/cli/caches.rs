@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 #[test]
 fn the_next_job_of_a_project_finds_its_caches() -> Result<()> {

@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 
 /// A script that creates a CA, a replica certificate signed by it, and a second CA.
 const CREATE_CERTIFICATES: &str = "remuda cert ca --dir c; remuda cert replica r --dir c; remuda cert ca --dir new";

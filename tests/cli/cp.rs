@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 
 /// A script that acquires a worker and stores its lease in a file.
 const ACQUIRE: &str = "export REMUDA_LEASE=$PWD/lease.json; \

@@ -12,7 +12,7 @@ use remuda_tests::support::tools;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::fixture::machine::{BackgroundProcess, Machine, end, signal, until};
+use remuda_tests::support::machine::{BackgroundProcess, Machine, end, signal, until};
 use crate::fixture::python;
 
 const GUIDE: &str = include_str!("../../docs/guides/databases.md");

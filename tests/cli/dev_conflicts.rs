@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 
 #[test]
 fn second_dev_cluster_reports_conflicts_with_the_first() -> Result<()> {

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 use crate::fixture::root_host::RootHost;
 
 /// Installs two tools in the home directory, the way rustup and pyenv do, next to some credentials.

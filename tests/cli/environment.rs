@@ -7,7 +7,7 @@ use std::process::{Child, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 
 /// The longest allowed pool name. `WORKER` is a similarly long worker name.
 const POOL: &str = "linux-large-with-a-name-that-says-everything-about-its-machines";

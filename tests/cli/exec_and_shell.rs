@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::fixture::machine::{Machine, end, until};
+use remuda_tests::support::machine::{Machine, end, until};
 
 /// A script that acquires a worker and stores its lease in a file.
 const ACQUIRE: &str =

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use remuda_tests::support::permit::Permit;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// The C source of a preload library that delays the `rows` thread in closing its database, and the process exit even
 /// longer. This reproduces the timing of a busy machine.

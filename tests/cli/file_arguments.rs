@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// A prelude that sets the credentials and defines the `hidden` filter, which replaces the access token and PEM lines
 /// with `SECRET`.

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// The stub source files for the native crates, with paths relative to `crates/`.
 const SOURCES: [(&str, &str); 8] = [

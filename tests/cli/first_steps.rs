@@ -6,7 +6,7 @@ use std::net::TcpListener;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 
 #[test]
 fn first_steps_with_a_dev_cluster_succeed() -> Result<()> {

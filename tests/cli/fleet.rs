@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 use crate::fixture::manual_cluster::{Cluster, Running, page};
 
 /// Starts a replica, and writes the settings file of all hosts.

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use remuda_tests::support::tools;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 #[test]
 fn errors_are_readable_in_grpcurl() -> Result<()> {

@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow, ensure};
 use remuda_client::{Acquire, Client};
 use remuda_wire::v1::JobOutcome;
 
-use crate::fixture::machine::until;
+use remuda_tests::support::machine::until;
 use crate::fixture::python;
 use crate::fixture::resource_pool::{Resource, ResourcePools};
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 
 /// The time limit for failing over to another worker. It is well below the minute after which an agent is given up.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(25);

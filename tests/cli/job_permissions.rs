@@ -9,7 +9,7 @@ use remuda_client::{Client, Error, LeaseKey, Secret};
 use remuda_wire::agent::v1::{LeaseProof, ReadOutputRequest};
 use remuda_wire::v1::{GetJobOutputRequest, ListWorkersRequest};
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// Shell helpers. `by NAME COMMAND..` runs a command with that account's access token and a separate state directory.
 const ACCOUNT_HELPERS: &str = r#"export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token

@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 #[test]
 fn finished_job_is_listed_with_its_status_and_output() -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use remuda_testbed::Ports;
 use remuda_tests::support::permit::Permit;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// Shell helpers.
 ///

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use anyhow::{Result, ensure};
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 
 /// The number of pools, and of workers in the first pool. At a quarter of a megabyte each, the total exceeds the 16 MiB
 /// message limit of Remuda's clients.

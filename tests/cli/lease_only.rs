@@ -5,7 +5,7 @@ use std::process::Stdio;
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
 
-use crate::fixture::machine::until;
+use remuda_tests::support::machine::until;
 use crate::fixture::manual_cluster::Cluster;
 
 #[test]

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 
 #[test]
 fn a_worker_of_another_cluster_with_the_same_name_is_left_alone() -> Result<()> {

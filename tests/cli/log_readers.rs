@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 
-use crate::fixture::machine::{signal, until};
+use remuda_tests::support::machine::{signal, until};
 use crate::fixture::manual_cluster::{Cluster, figure};
 
 /// The number of bytes after which to give up reading. It exceeds what a process buffers of its log.

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// Defines `admin`, which runs a command as the cluster's admin, and leaves no cluster selected otherwise.
 const PRELUDE: &str = r#"ours=$REMUDA_ENDPOINTS; unset REMUDA_ENDPOINTS

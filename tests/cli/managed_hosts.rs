@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use remuda_testbed::Ports;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 const CHAOS: &str = include_str!("managed_hosts/chaos.sh");
 

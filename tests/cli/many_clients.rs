@@ -8,7 +8,7 @@ use std::process::{Child, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 
 /// The soft limit on open files with which the replica is started. The replica has to raise it itself.
 const OPEN_FILE_LIMIT: usize = 256;

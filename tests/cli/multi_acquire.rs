@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 #[test]
 fn multi_worker_acquire_is_not_starved_by_single_acquires() -> Result<()> {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_tests::support::permit::Permit;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 use crate::fixture::manual_cluster::Running;
 
 /// Starts `remuda` under `nohup`, with its stdout redirected to the file `out`.

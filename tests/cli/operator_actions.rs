@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// A shell helper. `tab WORDS` prints bash's completions for the last word.
 const COMPLETION_HELPER: &str = r#"source <(remuda completions bash)

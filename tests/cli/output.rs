@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::{Machine, end, until};
+use remuda_tests::support::machine::{Machine, end, until};
 
 /// The command prefix that runs a job on a worker.
 const RUN: &str = "remuda run --pool default --wait 30s --";

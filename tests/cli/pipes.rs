@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// Commands that print help, a list and a script without needing a cluster.
 const COMMANDS: [&str; 3] = ["--help", "explain", "completions bash"];

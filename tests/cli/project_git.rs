@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 use crate::fixture::root_host::RootHost;
 
 /// Shell helpers for these tests.

@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 #[test]
 fn the_worker_gets_what_git_sees() -> Result<()> {

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::fixture::machine::{signal, until};
+use remuda_tests::support::machine::{signal, until};
 use crate::fixture::manual_cluster::Cluster;
 
 /// Simulates copying the same settings file to all machines, so that all replicas start with id 1.

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::until;
+use remuda_tests::support::machine::until;
 use crate::fixture::python;
 use crate::fixture::resource_pool::{Resource, ResourcePools};
 

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// Shell helpers. `configure SETTING..` updates the pool, `in_state STATE COUNT` waits until that many workers are in
 /// the state, and `start_agent SETTING..` starts an agent with `$workers` workers, or only `w-1`.

@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 
 /// The command prefix that runs a job on a worker.
 const RUN: &str = "remuda run --pool default --wait 30s --";

@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::{HOST_SNAPSHOT_TIMEOUT, Machine};
+use remuda_tests::support::machine::{HOST_SNAPSHOT_TIMEOUT, Machine};
 
 const CREATE_PROJECT: &str = r#"printf 'test: cart.o\n\t@echo 40 passed | tee report.xml; grep -q mended cart.c\ncart.o: cart.c\n\tcp cart.c $@\n' > Makefile
     touch cart.c; printf '*.o\nreport.xml\n' > .gitignore"#;

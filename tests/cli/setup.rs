@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use remuda_tests::support::permit::Permit;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 const INSTALL: &str = include_str!("../../docs/operations/install.md");
 const MAINTENANCE: &str = include_str!("../../docs/operations/maintenance.md");

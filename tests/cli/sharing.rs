@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 /// Shell helpers for the sharing tests.
 ///

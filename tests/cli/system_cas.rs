@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 #[test]
 fn https_endpoints_trust_the_cas_of_the_system() -> Result<()> {

@@ -10,7 +10,7 @@ use remuda_testbed::settings::{agent, worker};
 use remuda_tests::support::permit::Permit;
 use rustix::process::Signal;
 
-use crate::fixture::machine::{Machine, end, signal, until};
+use remuda_tests::support::machine::{Machine, end, signal, until};
 use crate::fixture::manual_cluster::Running;
 
 /// Runs the `ExecStart` command of a role's systemd unit with the given settings. Sends it SIGHUP repeatedly until

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::fixture::machine::Machine;
+use remuda_tests::support::machine::Machine;
 
 #[test]
 fn a_command_gets_a_terminal_only_on_request() -> Result<()> {

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::fixture::machine::{Machine, until};
+use remuda_tests::support::machine::{Machine, until};
 use crate::fixture::manual_cluster::page;
 
 /// A duration that is too large for any clock.

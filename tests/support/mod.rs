@@ -1,6 +1,6 @@
 //! Fixtures that several test targets share.
 
-pub mod permit;
+pub mod machine;
 pub mod program;
 pub mod tools;
 pub mod wall;

@@ -22,15 +22,19 @@ pub fn path() -> &'static Path {
     })
 }
 
+/// Returns the root directory of the checkout. It is read at run time, because clones may share a target directory.
+pub fn repository() -> PathBuf {
+    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
+    Path::new(&package).parent().expect("the package is a directory of the workspace").to_owned()
+}
+
 fn build() -> PathBuf {
     let test_executable = std::env::current_exe().expect("a test knows its executable");
     let profile = test_executable.parent().and_then(Path::parent).expect("the executable is in TARGET/PROFILE/deps");
     let target = profile.parent().expect("the profile's directory is in the target directory");
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
-    let root = Path::new(&package).parent().expect("the package is a directory of the workspace");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    command.args(["build", "--workspace", "--bin", NAME, "--bin", SUPERVISOR]).current_dir(root);
+    command.args(["build", "--workspace", "--bin", NAME, "--bin", SUPERVISOR]).current_dir(repository());
     if profile.ends_with("release") {
         command.arg("--release");
     }

@@ -7,9 +7,13 @@ use std::path::PathBuf;
 /// # Panics
 /// Panics if it is missing and `CI` is set.
 pub fn installed(relative: &str) -> Option<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let cache = cache.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache")));
-    required(relative, cache.map(|cache| cache.join("remuda/tools").join(relative)).filter(|path| path.exists()))
+    required(relative, Some(directory().join(relative)).filter(|path| path.exists()))
+}
+
+/// Returns the directory in which the tools are installed.
+pub fn directory() -> PathBuf {
+    let default_cache = || std::env::home_dir().unwrap_or_default().join(".cache");
+    std::env::var_os("XDG_CACHE_HOME").map_or_else(default_cache, PathBuf::from).join("remuda/tools")
 }
 
 /// Returns `found`, and reports that the test is skipped if it is `None`.
@@ -18,8 +22,16 @@ pub fn installed(relative: &str) -> Option<PathBuf> {
 /// Panics if `found` is `None` and `CI` is set.
 pub fn required(name: &str, found: Option<PathBuf>) -> Option<PathBuf> {
     if found.is_none() {
-        assert!(std::env::var_os("CI").is_none(), "{name} is missing; `.ci/deps integration` installs it");
-        eprintln!("skipped: {name} is missing; `make test-integration` installs it");
+        skip(&format!("{name} is missing; `make test-integration` installs it"));
     }
     found
+}
+
+/// Reports that the test is skipped, in the form that `.ci/test` counts.
+///
+/// # Panics
+/// Panics if `CI` is set, because CI must run every test.
+pub fn skip(reason: &str) {
+    assert!(std::env::var_os("CI").is_none(), "CI must not skip this test, but {reason}");
+    eprintln!("skipped: {reason}");
 }
