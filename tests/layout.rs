@@ -65,6 +65,17 @@ const AGENT_LAYERS: [&str; 16] = [
     "helper",
     "daemon",
 ];
+/// The parts of the chaos harness, each with the earlier parts that it may import.
+const HARNESS_PARTS: [(&str, &[&str]); 8] = [
+    ("plan", &[]),
+    ("history", &["plan"]),
+    ("cluster", &["plan", "history"]),
+    ("workload", &["plan", "history", "cluster"]),
+    ("nemesis", &["plan", "history", "cluster"]),
+    ("checker", &["plan", "history"]),
+    ("report", &["plan", "history", "checker"]),
+    ("commands", &["plan", "history", "cluster", "workload", "nemesis", "checker", "report"]),
+];
 /// The only dependencies that the deterministic registry crate may have.
 const REGISTRY_DEPENDENCIES: [&str; 8] =
     ["blake3", "hashbrown", "postcard", "self_cell", "serde", "strum", "thiserror", "xxhash-rust"];
@@ -168,6 +179,33 @@ fn agent_modules_import_only_from_lower_layers() {
         assert!(layer_index(used) <= layer_index(&module[0]), "{} must not use {shown}", module.join("::"));
     }
     assert!(crossings > 200, "only {crossings} imports were found: the scan is broken");
+}
+
+#[test]
+fn harness_parts_import_in_one_direction() {
+    let mut imports = Imports::default();
+    imports.read("jepsen/src/main.rs", &[]);
+    let allowed = BTreeMap::from(HARNESS_PARTS);
+    let parts: BTreeSet<String> = allowed.keys().map(|part| (*part).to_owned()).collect();
+    assert_eq!(imports.folders, parts, "the top-level modules of jepsen/src must be those of HARNESS_PARTS");
+
+    let mut crossings = 0;
+    for (module, path) in &imports.paths {
+        let Some(part) = module.first().filter(|part| **part != path[0]) else { continue };
+        let is_allowed = allowed[part.as_str()].contains(&path[0].as_str());
+        assert!(is_allowed, "{} must not use crate::{}", module.join("::"), path.join("::"));
+        crossings += 1;
+    }
+    assert!(crossings > 200, "only {crossings} imports were found: the scan is broken");
+}
+
+#[test]
+fn harness_checkers_import_no_product_code() {
+    let parts = ["jepsen/src/checker", "jepsen/src/history", "jepsen/src/plan"];
+    for source in sources().iter().filter(|source| parts.iter().any(|part| source.starts_with(part))) {
+        let text = read(source).replace("remuda_tests::guarantees", "").replace("remuda_testbed", "");
+        assert!(!text.contains("remuda_"), "{source} imports from the product");
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! ```text
 //!   history.jsonl ──> ops ─────┬──> witness     every call, at its revision
 //!   log-N.jsonl ──> merged ────┼──> wgl         every worker, ignoring revisions and the log
-//!   watch-N, endings ──────────┼──> promises    one checker per guarantee, shared with the simulation
+//!   watch-N, endings ──────────┼──> guarantees  one checker per guarantee, shared with the simulation
 //!                              ├──> receipts    the evidence that each worker was clean
 //!   details.jsonl ─────────────┼──> details     lease durations and reported worker state
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
@@ -15,28 +15,41 @@
 //!   jobs.json ─────────────────┼──> jobs        the list of ended jobs
 //!   work.jsonl ────────────────┼──> resource    tokens and leftovers as the workers' hosts saw them
 //!   members.jsonl ─────────────┼──> members     ids, stores and promotions, in runs that change the membership
-//!   successions, cluster-K/ ───┼──> clusters    each restored cluster in turn, and `lineage` for what carries over
+//!   successions, cluster-K/ ───┼──> lineage     what carries over into each restored cluster
 //!   test.json ─────────────────┴──> coverage    whether enough happened to call the run valid
 //! ```
 //!
-//! The run's verdict is that of its worst finding.
+//! The run's [`verdict`] is that of its worst finding. Each checker is in the module of its name, except that `details`
+//! is in [`response_fields`].
+//!
+//! The checkers read only a run's files, and share no logic with the product: [`model`] implements the registry's rules
+//! independently. They are tested on [`synthetic`] histories, which `mutations` makes invalid.
 
 mod acceptance;
-mod clusters;
 mod consensus;
 mod coverage;
-mod details;
+mod guarantees;
 mod handover;
-pub(crate) mod jobs;
+pub(crate) mod interned_history;
+pub(crate) mod interner;
+mod jobs;
 mod lineage;
 mod members;
+mod model;
+#[cfg(test)]
+mod mutations;
 mod progress;
-mod promises;
 mod receipts;
 mod recovers;
 mod resource;
+mod response_fields;
+mod restored_clusters;
 mod scripts;
 mod session;
+pub(crate) mod synthetic;
+pub(crate) mod verdict;
+pub(crate) mod wgl;
+pub(crate) mod witness;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -45,17 +58,17 @@ use clap::ValueEnum as _;
 use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op, WatchItem};
 use serde::{Deserialize, Serialize};
 
-use crate::generator::{Family, Fault, Workload, value_name};
-use crate::history::{self, Line};
-use crate::run::StoredOptions;
-use crate::store::{Store, Test};
-use crate::trial::Trial;
-use crate::verdict::{Finding, Validity};
-use crate::{dump, edn, wgl, witness};
-pub(crate) use acceptance::CriterionCounts;
-use clusters::Run;
+use crate::history::store::{Store, Test};
+use crate::history::{self, Line, edn, replica_log};
+use crate::plan::faults::{Family, Fault};
+use crate::plan::options::Workload;
+use crate::plan::scenarios::CriterionCounts;
+use crate::plan::value_name;
 use handover::RevocationCounts;
+use interned_history::InternedHistory;
 use progress::LongestGaps;
+use restored_clusters::Run;
+use verdict::{Finding, Validity};
 
 /// The results of checking a run, as stored in `results.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -107,18 +120,18 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let ops = history::ops(&lines)?;
     let dumps = store.dumps()?;
     let endings = store.endings()?;
-    let mut logs = dump::merge(&dumps);
+    let mut logs = replica_log::merge(&dumps);
     let mut watches = store.watches()?;
     if let Some(endings) = &endings {
-        dump::name_agents(logs.events.iter_mut(), &endings.agents);
+        replica_log::name_agents(logs.events.iter_mut(), &endings.agents);
     }
-    let mut waiting = dump::JobsByWaiter::new();
-    dump::name_waiters(&mut waiting, logs.events.iter_mut());
+    let mut waiting = replica_log::JobsByWaiter::new();
+    replica_log::name_waiters(&mut waiting, logs.events.iter_mut());
     for watch in &mut watches {
         let agents = endings.as_ref().map(|endings| &endings.agents);
-        dump::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
+        replica_log::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
         if let Some(agents) = agents {
-            dump::name_agents(watch.items.iter_mut().filter_map(batch_events).flatten(), agents);
+            replica_log::name_agents(watch.items.iter_mut().filter_map(batch_events).flatten(), agents);
         }
     }
     let mut ops = use_first_attempt_revisions(ops, &logs.events);
@@ -149,12 +162,12 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let work = store.work()?;
         let details = recorded_details.unwrap_or_default();
         let run = Run { logs, ops, watches, endings, work, details };
-        findings.extend(clusters::run_checker(store, &successions, run)?);
+        findings.extend(restored_clusters::run_checker(store, &successions, run)?);
     } else if !dumps.is_empty() {
-        let trial = Trial::new(&logs.events, &ops, recorded_details.as_deref().unwrap_or_default());
+        let interned = InternedHistory::new(&logs.events, &ops, recorded_details.as_deref().unwrap_or_default());
         let removals =
-            plans(&test, Family::Access).then(|| promises::removals(recorded_details.as_deref().unwrap_or_default()));
-        findings.extend([witness::run_checker(&trial), wgl::lease::run_checker(&trial)]);
+            plans(&test, Family::Access).then(|| guarantees::removals(recorded_details.as_deref().unwrap_or_default()));
+        findings.extend([witness::run_checker(&interned), wgl::lease::run_checker(&interned)]);
         let input = acceptance::Input {
             events: &logs.events,
             ops: &ops,
@@ -164,24 +177,26 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let (acceptance, counts) = acceptance::run_checker(&input, &test.required_criteria);
         criteria = counts;
         findings.push(acceptance);
-        if StoredOptions::of(&test).is_ok_and(|options| options.workload == Workload::Handover) {
+        if test.stored_options().is_ok_and(|options| options.workload == Workload::Handover) {
             let (finding, counts) = handover::run_checker(input.events, input.ops, input.details);
             revocations = counts;
             findings.push(finding);
         }
         findings.extend(endings.as_ref().map(|endings| recovers::run_checker(&logs.events, &ops, &endings.workers)));
-        findings.extend(recorded_details.map(|recorded_details| details::run_checker(&trial, &recorded_details)));
-        placed = witness::placed(&trial) as u64;
+        findings.extend(
+            recorded_details.map(|recorded_details| response_fields::run_checker(&interned, &recorded_details)),
+        );
+        placed = witness::placed(&interned) as u64;
         findings.extend(store.work()?.map(|work| resource::run_checker(&work, &logs.events)));
         findings.push(receipts::run_checker(&logs.accepted, &logs.events));
         findings.extend(store.jobs()?.map(|listed| jobs::run_checker(&listed, &logs.events, &ops)));
         findings.extend(session::run_checker(&ops));
         let isolated = test.required_faults.contains_key(Fault::IsolateLeader.name().as_str());
-        findings.extend(promises::run_checker(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
+        findings.extend(guarantees::run_checker(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
     } else if !plans(&test, Family::Restore) {
         // Only `wgl` needs no log, and `coverage` has reported that the logs are missing. A restore that was interrupted before it
         // was recorded may have undone acknowledged calls.
-        findings.push(wgl::lease::run_checker(&Trial::new(&[], &ops, &[])));
+        findings.push(wgl::lease::run_checker(&InternedHistory::new(&[], &ops, &[])));
     }
     let results = Results {
         validity: findings.iter().map(|finding| finding.validity).max().unwrap_or(Validity::Unknown),

@@ -12,20 +12,26 @@
 //!
 //! The number `i` is the replica's *slot*. It stays the same when the replica loses its disk and rejoins under a new
 //! id.
+//!
+//! The [`sandbox`] isolates all of this from the machine, and the [`fabric`] carries its packets. [`Cluster`] starts the
+//! processes from a [`config`], and offers the [`queries`] and [`operator_actions`] that the nemesis needs.
 
+mod config;
 mod disk;
+pub(crate) mod fabric;
 mod health_host;
+mod host_client;
 mod http;
-mod looks;
+mod kernel;
 mod members;
-mod on_host;
-mod orders;
+mod operator_actions;
 mod process;
+mod queries;
 mod releases;
 mod replica;
 mod resources;
+pub(crate) mod sandbox;
 mod security;
-mod shape;
 mod terminal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,24 +43,24 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::{CallOptions, Client};
 use remuda_wire::v1;
 
+pub(crate) use config::{
+    ClusterConfig, FAKE_AGENT_STEP, Failpoints, ProbeBehavior, binary_contains, fake_agent_pool, has_failpoints,
+};
 pub(crate) use disk::{Disk, throttle};
 pub(crate) use health_host::{UntidyJob, set_healthy};
-pub(crate) use members::{Member, Sample};
 pub(crate) use process::Process;
 pub(crate) use replica::Replica;
 pub(crate) use resources::{AccessReader, HolderLauncher};
 pub(crate) use security::{Security, account, has_curl, with_credentials};
-pub(crate) use shape::{
-    ClusterConfig, FAKE_AGENT_MAX_USES, FAKE_AGENT_STEP, Failpoints, PRIORITY_MAX, ProbeBehavior, binary_contains,
-    fake_agent_pool, has_failpoints,
-};
 pub(crate) use terminal::Terminal;
 
-use crate::fabric::{CLIENTS, Fabric, Node, address};
-use crate::handover::Revocation;
-use crate::sandbox::run_tool;
-use crate::scenario::Scenario;
-use crate::trial::pool_of;
+use crate::plan::RECOVERY_TIMEOUT;
+use crate::plan::handover::Revocation;
+use crate::plan::pools::pool_of;
+use crate::plan::pools::{FAKE_AGENT_POOL, POOL, SHARED_POOL};
+use crate::plan::scenarios::Scenario;
+use fabric::{CLIENTS, Fabric, Node, address};
+use sandbox::run_tool;
 
 /// Timeouts for operations on the cluster, chosen to suit a busy machine.
 mod limits {
@@ -62,7 +68,7 @@ mod limits {
 
     /// How long to wait for a leader, for the workers' first cleaning, and for the cluster to settle at the end of a
     /// run.
-    pub(super) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+    pub(super) const SETTLE_TIMEOUT: Duration = super::RECOVERY_TIMEOUT;
     /// How long a lease may last if a restore revived it after its holder had given it up. The manual documents this
     /// limit.
     pub(super) const INHERITED_LEASE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -76,9 +82,6 @@ mod limits {
     pub(super) const LOG_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 }
 
-/// The time in which a healthy worker must be back in service once faults have stopped.
-pub(crate) const RECOVERY_TIMEOUT: Duration = limits::SETTLE_TIMEOUT;
-
 /// The port on which replicas serve clients.
 pub(crate) const CLIENT_PORT: u16 = 7400;
 /// The port on which replicas serve their peers.
@@ -89,12 +92,6 @@ const ADMIN_PORT: u16 = 7402;
 const MOVED_PORT_OFFSET: u16 = 10;
 /// The offset of the agents' node numbers in the fabric.
 const AGENT_NODE_OFFSET: Node = 50;
-/// The main pool, whose workers are served by real agents.
-pub(crate) const POOL: &str = "default";
-/// The pool whose workers are served by the harness's fake agent.
-pub(crate) const FAKE_AGENT_POOL: &str = "puppets";
-/// The pool that teams share in the `share` workload. It also has a fake agent.
-pub(crate) const SHARED_POOL: &str = "shared";
 
 /// An error indicating that the cluster did not recover by itself after the faults were removed.
 #[derive(Debug)]
@@ -124,7 +121,7 @@ pub(crate) struct Cluster {
     pub(crate) client: Client,
     /// One client for each replica and each spare.
     replica_clients: Vec<Client>,
-    shape: ClusterConfig,
+    config: ClusterConfig,
     /// A cache that maps the cluster's replica ids to slots.
     places: Mutex<BTreeMap<u64, u64>>,
     /// Whether this cluster was restored from another one, in which case its log does not start at revision 1.
@@ -150,34 +147,34 @@ fn admin(replica: u64) -> String {
 
 impl Cluster {
     /// Creates the namespaces, network devices, disks and settings, and starts the replicas.
-    pub(crate) fn start(shape: ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
-        std::fs::create_dir_all(&shape.logs)?;
+    pub(crate) fn start(config: ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
+        std::fs::create_dir_all(&config.logs)?;
         fabric.attach(CLIENTS, None)?;
         ProbeBehavior::Passing.install()?;
         let mut replicas = Vec::new();
-        for id in 1..=shape.replicas + shape.spares {
-            replicas.push(Replica::make(id, &shape, fabric)?);
+        for id in 1..=config.replicas + config.spares {
+            replicas.push(Replica::make(id, &config, fabric)?);
         }
-        let spares = replicas.split_off(usize::try_from(shape.replicas)?);
+        let spares = replicas.split_off(usize::try_from(config.replicas)?);
         let mut agents = Vec::new();
-        for id in 1..=shape.agents {
+        for id in 1..=config.agents {
             let name = add_agent_namespace(id, fabric)?;
-            shape.write(&format!("agent-{id}"), &shape.agent_config(id))?;
-            agents.push(shape.process(format!("agent-{id}"), &name, "agent", shape.earlier.is_some()));
+            config.write(&format!("agent-{id}"), &config.agent_config(id))?;
+            agents.push(config.process(format!("agent-{id}"), &name, "agent", config.earlier.is_some()));
         }
         let mut health_agent = None;
-        if shape.scenarios {
-            health_agent = Some(health_host::create(&shape, &add_agent_namespace(health_host::AGENT, fabric)?)?);
+        if config.scenarios {
+            health_agent = Some(health_host::create(&config, &add_agent_namespace(health_host::AGENT, fabric)?)?);
         }
         let mut lease_only_agent = None;
-        if shape.handover {
-            lease_only_agent = Some(resources::create(&shape, &add_agent_namespace(resources::AGENT, fabric)?)?);
+        if config.handover {
+            lease_only_agent = Some(resources::create(&config, &add_agent_namespace(resources::AGENT, fabric)?)?);
         }
         fabric.start();
-        let all = 1..=shape.replicas + shape.spares;
-        let client = shape.client((1..=shape.replicas).flat_map(|id| shape.endpoints(id))).build()?;
+        let all = 1..=config.replicas + config.spares;
+        let client = config.client((1..=config.replicas).flat_map(|id| config.endpoints(id))).build()?;
         let replica_clients =
-            all.map(|id| shape.client(shape.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
+            all.map(|id| config.client(config.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
         let places = Mutex::default();
         let restored = false;
         let inherited = BTreeSet::new();
@@ -189,12 +186,12 @@ impl Cluster {
             lease_only_agent,
             client,
             replica_clients,
-            shape,
+            config,
             places,
             restored,
             inherited,
         };
-        for id in 1..=cluster.shape.replicas {
+        for id in 1..=cluster.config.replicas {
             cluster.start_replica(id)?;
         }
         Ok(cluster)
@@ -213,8 +210,8 @@ impl Cluster {
         let replica = self.replica(id);
         let data = replica.data();
         let earlier = replica.settings.earlier;
-        let text = self.shape.replica_config(id, &data, &moved, earlier);
-        self.shape.write(&format!("replica-{id}"), &text)?;
+        let text = self.config.replica_config(id, &data, &moved, earlier);
+        self.config.write(&format!("replica-{id}"), &text)?;
         self.replica(id).process.start()
     }
 
@@ -225,34 +222,34 @@ impl Cluster {
 
     /// Returns the fabric nodes of the main pool's agents.
     pub(crate) fn agent_nodes(&self) -> impl Iterator<Item = Node> + use<> {
-        (1..=self.shape.agents).map(|id| AGENT_NODE_OFFSET + node(id))
+        (1..=self.config.agents).map(|id| AGENT_NODE_OFFSET + node(id))
     }
 
     /// Returns the path of a replica's settings file.
     pub(crate) fn settings_file(&self, id: u64) -> PathBuf {
-        self.shape.config(&format!("replica-{id}"))
+        self.config.settings_file(&format!("replica-{id}"))
     }
 
     /// Returns the replicas' client endpoints as a comma-separated list.
     pub(crate) fn endpoints(&self) -> String {
-        (1..=self.shape.replicas).flat_map(|id| self.shape.endpoints(id)).collect::<Vec<_>>().join(",")
+        (1..=self.config.replicas).flat_map(|id| self.config.endpoints(id)).collect::<Vec<_>>().join(",")
     }
 
     /// Returns a terminal for running operator commands on a replica's machine.
     pub(crate) fn terminal(&self, id: u64) -> Terminal {
-        let remuda = self.shape.remuda.clone();
-        let log = self.shape.logs.join("operator.log");
+        let remuda = self.config.remuda.clone();
+        let log = self.config.logs.join("operator.log");
         Terminal { remuda, namespace: format!("r{id}"), endpoints: self.endpoints(), log }
     }
 
     /// Creates the pools, starts the agents, and waits until every worker is Available.
     pub(crate) async fn ready(&mut self) -> Result<()> {
-        if let Some(security) = &self.shape.security {
+        if let Some(security) = &self.config.security {
             security.make_accounts(&self.replicas[0].data().join("admin.sock")).await?;
         }
-        self.make_pool(POOL, self.shape.pool()).await?;
+        self.make_pool(POOL, self.config.pool()).await?;
         self.make_pool(FAKE_AGENT_POOL, fake_agent_pool()).await?;
-        if self.shape.scenarios {
+        if self.config.scenarios {
             health_host::start_service().await?;
             for scenario in Scenario::all() {
                 self.make_pool(&scenario.pool(), health_host::pool(scenario)?).await?;
@@ -269,7 +266,7 @@ impl Cluster {
 
     /// Waits until all workers of the health scenarios are Available. Returns `false` after [`RECOVERY_TIMEOUT`].
     pub(crate) async fn await_scenario_workers(&self) -> bool {
-        if !self.shape.scenarios {
+        if !self.config.scenarios {
             return true;
         }
         let expected: usize = Scenario::all().map(|scenario| scenario.workers().len()).sum();
@@ -286,7 +283,7 @@ impl Cluster {
 
     /// Creates the pool for the `share` workload.
     pub(crate) async fn make_shared_pool(&self) -> Result<()> {
-        self.make_pool(SHARED_POOL, shape::shared()).await
+        self.make_pool(SHARED_POOL, config::shared()).await
     }
 
     /// Creates the pools for the `handover` workload and starts their agent.
@@ -315,15 +312,15 @@ impl Cluster {
 
     /// Creates a client for all replicas. `number` determines which replica it tries first.
     pub(crate) fn new_client(&self, number: u64) -> Result<Client> {
-        let count = self.shape.replicas;
-        let endpoints = (0..count).flat_map(|place| self.shape.endpoints((number + place) % count + 1));
-        Ok(self.shape.client(endpoints).build()?)
+        let count = self.config.replicas;
+        let endpoints = (0..count).flat_map(|place| self.config.endpoints((number + place) % count + 1));
+        Ok(self.config.client(endpoints).build()?)
     }
 
     /// Creates a client that calls only one replica, even if it is not the leader. This exposes what the replica says
     /// while partitioned.
     pub(crate) fn new_client_for_replica(&self, replica: u64) -> Result<Client> {
-        Ok(self.shape.client(self.shape.endpoints(replica)).fixed().build()?)
+        Ok(self.config.client(self.config.endpoints(replica)).fixed().build()?)
     }
 
     /// Waits for a leader other than `except`.
@@ -355,7 +352,7 @@ impl Cluster {
     /// workers.
     pub(crate) async fn wait_until_settled(&self) -> Result<Vec<v1::Worker>> {
         let began = Instant::now();
-        let wanted = usize::try_from(self.shape.agents * self.shape.workers)?;
+        let wanted = usize::try_from(self.config.agents * self.config.workers)?;
         let mut until = began + limits::SETTLE_TIMEOUT;
         let mut last = String::new();
         while Instant::now() < until {
@@ -408,7 +405,7 @@ impl Cluster {
 
     /// Fetches `path` from a replica's admin port.
     async fn admin_get(&self, replica: u64, path: &str, limit: Duration) -> Result<String> {
-        match &self.shape.security {
+        match &self.config.security {
             Some(security) => security.admin_get(&admin(replica), path, limit).await,
             None => http::get(&admin(replica), path, limit).await,
         }

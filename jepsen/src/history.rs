@@ -1,4 +1,7 @@
-//! Records and reads a run's history in Jepsen's format.
+//! Records what happens during a run, and reads it back for the checkers and the report.
+//!
+//! A run's files are in its [`store`]. This module writes the main one, the history of calls in Jepsen's format. The
+//! others hold each [`replica_log`], the clients' further [`observations`], and [`records`] of hosts, jobs and members.
 //!
 //! Each call has two lines: `invoke`, followed by `ok` (it took effect), `fail` (it never will) or `info` (unknown). A
 //! process whose call ended with `info` makes no more calls, and its client continues under a new process number.
@@ -14,7 +17,12 @@
 //! # Invariants
 //! * Indexes increase by one, timestamps never decrease, and a process has at most one call in flight.
 
+pub(crate) mod edn;
+pub(crate) mod observations;
 mod pairs;
+pub(crate) mod records;
+pub(crate) mod replica_log;
+pub(crate) mod store;
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
@@ -28,6 +36,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub(crate) use pairs::{name, ops};
+
+/// The history operation that records a failed call during planned maintenance.
+pub(crate) const FAILED_CALL: &str = "failed-call";
+/// The name prefix of the jobs whose leases the client library renews for a long time.
+pub(crate) const KEEPER_JOB_PREFIX: &str = "kept-";
 
 /// The type of a history line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

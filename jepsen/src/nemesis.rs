@@ -1,31 +1,31 @@
-//! The nemesis, which injects the scheduled faults and measures their effects.
+//! The nemesis, which injects the scheduled faults and measures their effects. [`crate::plan::faults`] lists them.
 //!
 //! Each fault adds two lines to the history: one when it starts and one with its effect. A fault counts only if its
 //! effect was measured, for example as a killed process, dropped packets, a failed write or a new leader.
 //!
 //! | Module | Faults |
 //! |---|---|
-//! | `process`, `point` | Killed and suspended replicas, and crashes at failpoints |
-//! | `links`, `clock` | Partitions, degraded links and wall clock changes |
+//! | `process`, `failpoint` | Killed and suspended replicas, and crashes at failpoints |
+//! | `network`, `clock` | Partitions, degraded links and wall clock changes |
 //! | `disk`, `damage` | Power cuts, full or slow disks, and corrupted files |
 //! | `gray` | Replicas that are faulty but not dead, and slow elections |
 //! | `consensus` | Power cuts and late messages, aimed at narrow windows in Raft |
 //! | `agent` | Failing agents and health checks |
 //! | `operator` | Drains, maintenance and leadership transfer |
-//! | `behind` | Replicas that need a snapshot |
+//! | `fall_behind` | Replicas that need a snapshot |
 //! | `members`, `upgrade`, `restore` | Membership changes, rolling upgrades and restores |
 
 mod agent;
-mod behind;
 mod clock;
 mod consensus;
 mod damage;
 mod disk;
+mod failpoint;
+mod fall_behind;
 mod gray;
-mod links;
 mod members;
+mod network;
 mod operator;
-mod point;
 mod process;
 mod restore;
 mod upgrade;
@@ -37,12 +37,12 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_tests::guarantees::history::Cut;
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, ProbeBehavior, Replica};
-use crate::fabric::Fabric;
-use crate::generator::{Family, Fault, PlannedFault};
+use crate::cluster::fabric::Fabric;
+use crate::cluster::{Cluster, ProbeBehavior, Replica, StuckError};
 use crate::history::Recorder;
-use crate::run::record_stuck;
-use crate::store::{Store, Succession};
+use crate::history::store::{Store, Succession};
+use crate::plan::faults::{Family, Fault};
+use crate::plan::schedule::PlannedFault;
 use damage::{Corruption, DamageTarget};
 
 /// How long to wait for a new leader after a fault removes the old one. Without one, the fault does not count as
@@ -271,6 +271,15 @@ impl Nemesis<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Records a failure to recover in the history, where it counts as a violation. Other errors are the harness's own and
+/// are not recorded.
+pub(crate) fn record_stuck(recorder: &Recorder, error: &anyhow::Error) -> Result<()> {
+    match error.downcast_ref::<StuckError>() {
+        Some(stuck) => recorder.nemesis("stuck", json!({ "what": stuck.to_string() })),
+        None => Ok(()),
     }
 }
 

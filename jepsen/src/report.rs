@@ -16,14 +16,14 @@ mod elle;
 mod evidence;
 mod faults;
 mod knossos;
-mod lives;
 mod page;
 mod series;
-mod stored;
+mod stored_run;
 mod tables;
 #[cfg(test)]
 mod tests;
-mod words;
+mod text;
+mod worker_timelines;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -32,13 +32,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, anyhow};
 
-use crate::store::Store;
+use crate::history::store::Store;
 use charts::{Drawing, LeaderTerm};
 use clock::Clock;
 use faults::Fault;
 use page::Page;
 use series::Series;
-use stored::StoredRun;
+use stored_run::StoredRun;
 
 /// The file name of the report page.
 const REPORT_FILE: &str = "report.html";
@@ -84,7 +84,7 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
     let (faults, remarks) = faults::of(&stored, &clock);
     let series = Series::of(&stored);
     let steps = series.steps.len();
-    let lives = lives::of(&stored.events, &clock, series.length, steps);
+    let lives = worker_timelines::of(&stored.events, &clock, series.length, steps);
     let drawing = Drawing { stored: &stored, faults: &faults, series: &series };
     let replicas = stored.test.as_ref().map_or(1, |test| test.replicas);
     let charts = [

@@ -21,7 +21,7 @@ impl Imports {
     /// Scans a source file and, recursively, the modules that it declares.
     pub(crate) fn read(&mut self, source: &str, module: &[String]) {
         let tokens = crate::read(source).parse().expect("a source file consists of valid Rust tokens");
-        let directory = ["/lib.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
+        let directory = ["/lib.rs", "/main.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
         self.walk(tokens, module, directory.expect("a source ends in .rs"));
     }
 

@@ -13,18 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use remuda_tests::guarantees::history::Condition::{Available, Busy, Cleaning, Maintenance, Ready, Retired};
 use remuda_tests::guarantees::history::{Call, Event, Op, Watch, WatchItem};
 
-use crate::details::Detail;
-use crate::generator::value_name;
-use crate::scenario::{Criterion, LEASE_MAX, Leftovers, Observation, QUARANTINE_STREAK, Scenario};
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::observations::{Detail, Leftovers, Observation};
+use crate::plan::scenarios::{Criterion, CriterionCounts, LEASE_MAX, QUARANTINE_STREAK, Scenario};
+use crate::plan::value_name;
 
 /// The causes with which a worker goes to Maintenance when it misses a threshold.
 const THRESHOLD_CAUSES: [&str; 3] = ["LoadHigh", "MemoryLow", "DiskLow"];
 const PROBE_FAILED: &str = "ProbeFailed";
 const JOBS_FAILED: &str = "JobsFailed";
-
-/// How often each criterion was exercised.
-pub(crate) type CriterionCounts = BTreeMap<Criterion, u64>;
 
 /// The parts of a stored run that this checker reads.
 pub(super) struct Input<'a> {
@@ -213,7 +210,7 @@ impl<'a> Checker<'a> {
     fn check_failing_jobs(&mut self) {
         let mut streaks = Vec::new();
         for worker in Scenario::FailingJobs.worker_names() {
-            let worker = crate::dump::short_name(&worker);
+            let worker = crate::plan::pools::short_name(&worker);
             let transitions = self.transitions.get(worker.as_str()).map_or(&[][..], Vec::as_slice);
             if let Some(event) = transitions.iter().find(|event| is_rejection(event, JOBS_FAILED)) {
                 self.violations.push(format!(

@@ -1,8 +1,8 @@
 //! Checks what the faults of the `consensus` family observed at single replicas.
 
-use crate::generator::Fault;
+use super::verdict::Finding;
 use crate::history::Line;
-use crate::verdict::Finding;
+use crate::plan::faults::Fault;
 
 /// Checks that votes survive a power cut, that a replaced leader serves no stale read, and that a follower applies only what is
 /// committed. Returns `None` if the run observed none of these.
@@ -52,7 +52,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::verdict::Validity::{self, Invalid, Valid};
+    use crate::checker::verdict::Validity::{self, Invalid, Valid};
 
     fn validity(fault: &str, value: Value) -> Option<Validity> {
         let line = json!({ "index": 0, "time": 0, "type": "info", "process": "nemesis", "f": fault, "value": value });

@@ -11,11 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::RunStats;
-use crate::client::FAILED_CALL;
-use crate::dump::{Dump, Logs};
-use crate::history::{Kind, Line, Process};
-use crate::store::{Endings, Test};
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::replica_log::{Dump, Logs};
+use crate::history::store::{Endings, Test};
+use crate::history::{FAILED_CALL, Kind, Line, Process};
 
 /// Counts the changes, failovers and effective faults of a run.
 pub(super) fn collect_stats(lines: &[Line], logs: &Logs) -> RunStats {

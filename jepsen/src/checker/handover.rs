@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Event, Op};
 
-use crate::details::Detail;
-use crate::generator::value_name;
-use crate::handover::{Access, AccessKind, Revocation};
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::observations::{Access, AccessKind, Detail};
+use crate::plan::handover::Revocation;
+use crate::plan::value_name;
 
 /// One millisecond on the history's clock.
 const MILLISECOND: u64 = 1_000_000;

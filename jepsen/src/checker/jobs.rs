@@ -10,23 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event, Op};
-use serde::{Deserialize, Serialize};
 
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::records::ListedJob;
 
 /// The number of returns that the cluster retains. In a longer run, old jobs may be missing from the list.
 const RETAINED_RETURNS: usize = 100_000;
-
-/// An entry in the cluster's list of ended jobs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ListedJob {
-    pub(crate) job: String,
-    pub(crate) worker: String,
-    pub(crate) epoch: u64,
-    /// The job's final state, such as `Succeeded`.
-    pub(crate) state: String,
-    pub(crate) return_id: u64,
-}
 
 /// Checks the job list, which was read at `revision`.
 pub(super) fn run_checker((revision, listed): &(u64, Vec<ListedJob>), events: &[Event], ops: &[Op]) -> Finding {
@@ -74,7 +63,7 @@ pub(super) fn run_checker((revision, listed): &(u64, Vec<ListedJob>), events: &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::Validity;
+    use crate::checker::verdict::Validity;
 
     #[test]
     fn rejects_missing_invented_or_misreported_jobs() {

@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Event, Op};
 
-use crate::client::KEEPER_JOB_PREFIX;
-use crate::dump::Logs;
-use crate::store::{InheritedWorker, Succession};
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::KEEPER_JOB_PREFIX;
+use crate::history::replica_log::Logs;
+use crate::history::store::{InheritedWorker, Succession};
 
 /// The event cause of a lease that ended because its time to live ran out.
 const EXPIRED: &str = "LeaseExpired";

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::{Member, Sample};
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::records::{Member, Sample};
 
 /// The number of log entries by which a replica may lag when it is promoted to voter.
 const MAX_VOTER_LAG: u64 = 1_000;
@@ -125,7 +125,7 @@ fn at(sample: &Sample) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::Validity;
+    use crate::checker::verdict::Validity;
 
     const SECOND: u64 = 1_000_000_000;
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use clap::ValueEnum as _;
 
-use crate::generator::{Family, Fault};
+use super::verdict::Finding;
 use crate::history::{Kind, Line, Process};
-use crate::verdict::Finding;
+use crate::plan::faults::{Family, Fault};
 
 /// The longest gap allowed. A failover should take about a second, but this leaves room for Raft's own election
 /// timeout to expire twice on a busy machine.

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use remuda_tests::guarantees::history::Event;
 
-use crate::dump::AcceptedRun;
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::replica_log::AcceptedRun;
 
 /// Checks the accepted receipts, ignoring the failures of suspended probes.
 pub(super) fn run_checker(accepted: &[AcceptedRun], events: &[Event]) -> Finding {
@@ -38,7 +38,7 @@ pub(super) fn run_checker(accepted: &[AcceptedRun], events: &[Event]) -> Finding
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::Validity;
+    use crate::checker::verdict::Validity;
 
     fn accepted(revision: u64, unobserved_steps: &[&str], failed: &[&str]) -> AcceptedRun {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use remuda_tests::guarantees::history::Condition::{Available, Maintenance, Ready, Retired};
 use remuda_tests::guarantees::history::{Ending, Event, Op};
 
-use crate::cluster::RECOVERY_TIMEOUT;
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::plan::RECOVERY_TIMEOUT;
 
 /// The causes with which an operator, a job's declaration or a limit of reuse takes a worker out of service.
 const DELIBERATE_CAUSES: [&str; 5] = ["Operator", "Held", "DeclaredBroken", "DoNotReuse", "Spent"];
@@ -52,7 +52,7 @@ mod tests {
     use remuda_tests::guarantees::history::{Answer, Call, Effect};
 
     use super::*;
-    use crate::model::sample::{SampleLog, lost};
+    use crate::checker::model::sample::{SampleLog, lost};
 
     const WORKER: &str = "p/w";
 

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_tests::guarantees::history::{Condition, Event};
 
-use crate::client::Work;
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::records::Work;
 
 /// Checks the requests that the hosts received, in order.
 pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
@@ -64,7 +64,7 @@ pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::Validity;
+    use crate::checker::verdict::Validity;
 
     fn lease(revision: u64, epoch: u64, job: &str) -> Event {
         let worker = "p/w".to_owned();

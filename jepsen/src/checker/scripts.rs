@@ -1,9 +1,9 @@
 //! Reports the violations that the lifecycle scripts found, and the scripts that never reached their end.
 
-use crate::details::Detail;
-use crate::generator::value_name;
-use crate::lifecycle::{Outcome, Script};
-use crate::verdict::Finding;
+use super::verdict::Finding;
+use crate::history::observations::{Detail, Outcome};
+use crate::plan::scripts::Script;
+use crate::plan::value_name;
 
 /// Checks the recorded outcomes. Returns `None` if the run had no scripts.
 pub(super) fn run_checker(details: &[Detail], required: &[Script]) -> Option<Finding> {
@@ -31,7 +31,7 @@ pub(super) fn run_checker(details: &[Detail], required: &[Script]) -> Option<Fin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::Validity::{Invalid, Unknown, Valid};
+    use crate::checker::verdict::Validity::{Invalid, Unknown, Valid};
 
     #[test]
     fn a_required_script_must_pass_once_and_never_fail() {

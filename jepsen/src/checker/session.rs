@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use remuda_tests::guarantees::history::{Call, Op};
 
-use crate::verdict::Finding;
+use super::verdict::Finding;
 
 /// Checks all stale reads. Returns `None` if the run has none.
 pub(super) fn run_checker(ops: &[Op]) -> Option<Finding> {
@@ -33,7 +33,7 @@ mod tests {
     use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 
     use super::*;
-    use crate::verdict::Validity;
+    use crate::checker::verdict::Validity;
 
     fn read(id: u64, process: &str, revision: u64, stale: bool) -> Op {
         Op {

@@ -5,15 +5,14 @@ use std::path::Path;
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Cut, Ending, Event, Op, WatchItem};
 use serde_json::{Value, json};
 
-use super::check;
-use crate::details::Detail;
+use super::synthetic::{Shape, SyntheticHistory, make};
+use super::verdict::Validity;
+use super::{check, mutations};
+use crate::history::observations::Detail;
+use crate::history::store::{Endings, Store, Test};
 use crate::history::{Recorder, RequestInfo};
-use crate::lies;
-use crate::scenario::Criterion;
-use crate::seed::Seed;
-use crate::store::{Endings, Store, Test};
-use crate::synthetic::{Shape, SyntheticHistory, make};
-use crate::verdict::Validity;
+use crate::plan::scenarios::Criterion;
+use crate::plan::seed::Seed;
 
 /// A history shape with one client and one agent.
 const SHAPE: Shape = Shape { workers: 4, clients: 1, calls: 400, stale: 100, lost: 0 };
@@ -78,7 +77,7 @@ fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
         let events: Vec<Value> = entry.iter().map(public).collect();
         lines +=
             &format!("{}\n", json!({ "revision": entry[0].revision.to_string(), "events": events, "digest": "d" }));
-        items.push(WatchItem::Batch(events.iter().map(crate::dump::event_from).collect()));
+        items.push(WatchItem::Batch(events.iter().map(crate::history::replica_log::event_from).collect()));
     }
     let step = json!({ "name": "files", "observed": true, "outcome": "OUTCOME_DONE" });
     let cleaned =
@@ -156,9 +155,9 @@ fn valid_run_stores_its_results() {
 
 #[test]
 fn detects_mutation_in_stored_run() {
-    let lie = lies::ALL.iter().find(|(name, _)| *name == "a read shows another token").unwrap().1;
+    let mutate = mutations::ALL.iter().find(|(name, _)| *name == "a read shows another token").unwrap().1;
     let mut history = sequential_history();
-    assert!(lie(&mut history, &mut Seed(1).stream("lie")));
+    assert!(mutate(&mut history, &mut Seed(1).stream("lie")));
     let directory = tempfile::tempdir().unwrap();
     assert_eq!(check(&stored(directory.path(), &history, 10)).unwrap().validity, Validity::Invalid);
 }

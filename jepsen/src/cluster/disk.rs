@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use rustix::fs::FallocateFlags;
 
-use crate::kernel;
-use crate::sandbox::{run_tool, scratch_directory, undo_at_the_end};
+use super::kernel;
+use super::sandbox::{run_tool, scratch_directory, undo_at_the_end};
 
 /// The size of each disk, which is enough for several minutes of log and state.
 const DISK_SIZE_MIB: u64 = 512;

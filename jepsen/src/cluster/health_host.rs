@@ -15,11 +15,12 @@ use remuda_wire::v1;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::shape::{agent_state, millis, seconds, worker_directory};
+use super::config::{agent_state, millis, seconds, worker_directory};
+use super::fabric::{CLIENTS, address};
+use super::sandbox::{run_tool, scratch_directory};
 use super::{ClusterConfig, Process};
-use crate::fabric::{CLIENTS, address};
-use crate::sandbox::{run_tool, scratch_directory};
-use crate::scenario::{LEASE_MAX, Leftovers, QUARANTINE_STREAK, Scenario};
+use crate::history::observations::Leftovers;
+use crate::plan::scenarios::{LEASE_MAX, QUARANTINE_STREAK, Scenario};
 
 /// The number of the host's agent. It is higher than that of any agent of the main pool.
 pub(super) const AGENT: u64 = 9;
@@ -66,7 +67,7 @@ fn control_file(name: &str) -> PathBuf {
 }
 
 /// Creates the healthy host and returns its agent, which is not started yet.
-pub(super) fn create(shape: &ClusterConfig, namespace: &str) -> Result<Process> {
+pub(super) fn create(config: &ClusterConfig, namespace: &str) -> Result<Process> {
     let state = agent_state(AGENT);
     fs::create_dir_all(&state)?;
     fs::create_dir_all(control_directory())?;
@@ -76,21 +77,21 @@ pub(super) fn create(shape: &ClusterConfig, namespace: &str) -> Result<Process> 
     }
 
     let name = "agent-health".to_owned();
-    let mut config = shape.agent_settings(AGENT);
+    let mut settings = config.agent_settings(AGENT);
     for scenario in Scenario::all() {
         for worker in scenario.workers() {
-            config.push_str(&format!("[[workers]]\npool = {:?}\nname = {worker:?}\n", scenario.pool()));
+            settings.push_str(&format!("[[workers]]\npool = {:?}\nname = {worker:?}\n", scenario.pool()));
         }
     }
-    shape.write(&name, &config)?;
+    config.write(&name, &settings)?;
 
     let mut arguments = ["--mount", "sh", "-c", LAUNCH, "launch"].map(str::to_owned).to_vec();
     arguments.extend(
-        [control_directory(), scratch_directory(), shape.remuda.clone()].map(|path| path.display().to_string()),
+        [control_directory(), scratch_directory(), config.remuda.clone()].map(|path| path.display().to_string()),
     );
-    let config = shape.config(&name).display().to_string();
-    arguments.extend(["agent", "--config", &config, "--exit-with-parent"].map(str::to_owned));
-    Ok(Process::new(name, namespace, Path::new("unshare"), arguments, &shape.logs))
+    let settings_file = config.settings_file(&name).display().to_string();
+    arguments.extend(["agent", "--config", &settings_file, "--exit-with-parent"].map(str::to_owned));
+    Ok(Process::new(name, namespace, Path::new("unshare"), arguments, &config.logs))
 }
 
 /// Introduces the scenario's defect, or repairs it. The change is in effect when this function returns.

@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use remuda_client::{Call, CallOptions, Client};
 use remuda_wire::v1;
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use super::fabric::address;
 use super::replica::identity;
 use super::{Cluster, StuckError, limits, node};
-use crate::fabric::address;
 use crate::history::Recorder;
+use crate::history::records::{Member, Sample};
 
 /// The interval between two membership samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -33,43 +33,6 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Logs retain no more than this (see `ClusterConfig::replica_config`). A replica that lags further needs a snapshot, and until
 /// it has one the cluster cannot afford to lose another replica.
 const MAX_LAG: u64 = 50;
-
-/// A cluster member, as reported by the leader.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Member {
-    /// The replica id that the cluster assigned.
-    pub(crate) id: u64,
-    /// The member's role: LEADER, FOLLOWER, CANDIDATE, LEARNER or UNREACHABLE.
-    pub(crate) role: String,
-    /// The index of the last entry in the member's log, as the member reports it.
-    pub(crate) last: u64,
-    /// The store id in the data directory that has this replica id, if there is one.
-    pub(crate) store: Option<String>,
-}
-
-impl Member {
-    /// Returns `true` if the member is a reachable voter.
-    pub(crate) fn votes(&self) -> bool {
-        matches!(self.role.as_str(), "LEADER" | "FOLLOWER" | "CANDIDATE")
-    }
-}
-
-/// A snapshot of the membership, as stored in `members.jsonl`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Sample {
-    /// The time of the sample, on the history's clock.
-    pub(crate) time: u64,
-    /// The leader's term.
-    pub(crate) term: u64,
-    /// All members known to the leader, including learners.
-    pub(crate) members: Vec<Member>,
-    /// The ids of the replicas that responded to clients, including the leader.
-    pub(crate) serving: Vec<u64>,
-    /// The ids of the learners that were promoted since the previous sample.
-    pub(crate) promoted: Vec<u64>,
-}
 
 /// Sends a request to every replica, and returns the responses that arrive in time.
 async fn query_all_replicas<R: Call + 'static>(clients: &[Client], request: R) -> Vec<R::Answer> {
@@ -136,7 +99,7 @@ impl Cluster {
                 places.insert(id, replica.id);
             }
         }
-        places.get(&id).copied().or_else(|| Some(id).filter(|id| *id <= self.shape.replicas))
+        places.get(&id).copied().or_else(|| Some(id).filter(|id| *id <= self.config.replicas))
     }
 
     /// Returns the replica id stored on the disk in the given slot.
@@ -207,7 +170,7 @@ impl Cluster {
     /// Creates a sampler that records the membership for the rest of the run.
     pub(crate) fn membership_sampler(&self) -> MembershipSampler {
         let all = || self.replicas.iter().chain(&self.spares);
-        let logs = all().map(|replica| (self.shape.logs.join(format!("{}.log", replica.process.name)), 0)).collect();
+        let logs = all().map(|replica| (self.config.logs.join(format!("{}.log", replica.process.name)), 0)).collect();
         MembershipSampler {
             clients: self.replica_clients.clone(),
             data_directories: all().map(super::Replica::data).collect(),

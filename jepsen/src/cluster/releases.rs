@@ -13,7 +13,7 @@ impl Cluster {
 
     /// Gracefully restarts a replica with the earlier release or the release under test.
     pub(crate) async fn switch_replica_release(&mut self, id: u64, earlier: bool) -> Result<()> {
-        let program = self.shape.program(earlier).to_owned();
+        let program = self.config.program(earlier).to_owned();
         let replica = self.replica(id);
         replica.process.stop().await?;
         replica.process.replace_program(&program);
@@ -25,9 +25,9 @@ impl Cluster {
     /// `None`. Returns `true` if it now runs the earlier release.
     pub(crate) async fn switch_agent_release(&mut self, index: usize, earlier: Option<bool>) -> Result<bool> {
         let agent = self.agents.get_mut(index).context("there is no such agent")?;
-        let earlier = earlier.unwrap_or_else(|| agent.program() == self.shape.program(false));
+        let earlier = earlier.unwrap_or_else(|| agent.program() == self.config.program(false));
         agent.stop().await?;
-        agent.replace_program(self.shape.program(earlier));
+        agent.replace_program(self.config.program(earlier));
         agent.start()?;
         Ok(earlier)
     }

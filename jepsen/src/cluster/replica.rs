@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use remuda_tests::wall::{self, WallClock};
 
-use super::shape::{ClusterConfig, Failpoints, Settings};
+use super::config::{ClusterConfig, Failpoints, Settings};
+use super::fabric::Fabric;
+use super::sandbox::scratch_directory;
 use super::{Disk, Process, add_admin_link, add_namespace, node};
-use crate::fabric::Fabric;
-use crate::sandbox::scratch_directory;
 
 /// A replica or spare, together with its simulated machine.
 pub(crate) struct Replica {
@@ -36,20 +36,20 @@ pub(crate) struct Replica {
 
 impl Replica {
     /// Creates a machine with an empty disk, without starting the replica.
-    pub(super) fn make(id: u64, shape: &ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
+    pub(super) fn make(id: u64, config: &ClusterConfig, fabric: &mut Fabric) -> Result<Self> {
         let name = format!("r{id}");
         add_namespace(&name)?;
         fabric.attach(node(id), Some(&name))?;
         add_admin_link(id, &name)?;
         let disk = Disk::make(id)?;
-        let settings = Settings { earlier: shape.earlier.is_some(), ..Settings::default() };
-        let mut process = shape.process(format!("replica-{id}"), &name, "server", settings.earlier);
-        let library = wall::library().filter(|_| shape.full);
+        let settings = Settings { earlier: config.earlier.is_some(), ..Settings::default() };
+        let mut process = config.process(format!("replica-{id}"), &name, "server", settings.earlier);
+        let library = wall::library().filter(|_| config.full);
         let clock = library.as_ref().map(|_| WallClock::new(&scratch_directory(), &name)).transpose()?;
         if let (Some(library), Some(clock)) = (library, &clock) {
             process.environment = clock.environment(&library);
         }
-        let gates = shape.failpoints.then(|| Failpoints::new(&name)).transpose()?;
+        let gates = config.failpoints.then(|| Failpoints::new(&name)).transpose()?;
         process.environment.extend(gates.iter().flat_map(Failpoints::environment));
         Ok(Self { id, process, disk, clock, gates, settings, damaged: false, lost: false })
     }

@@ -14,13 +14,13 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 
-use super::shape::seconds;
+use super::config::seconds;
+use super::sandbox::{run_tool, scratch_directory};
 use super::{Cluster, ClusterConfig, Process};
-use crate::details::{Detail, Details};
-use crate::generator::value_name;
-use crate::handover::{Access, AccessKind, Revocation};
 use crate::history::Recorder;
-use crate::sandbox::{run_tool, scratch_directory};
+use crate::history::observations::{Access, AccessKind, Detail, Details};
+use crate::plan::handover::Revocation;
+use crate::plan::value_name;
 
 /// The number of the lease-only agent. It is higher than that of any agent of the main pool.
 pub(super) const AGENT: u64 = 8;
@@ -59,16 +59,16 @@ fn shell_command(script: &str, resource: Revocation) -> Vec<String> {
 }
 
 /// Creates the FIFO and returns the lease-only agent, which is not started yet.
-pub(super) fn create(shape: &ClusterConfig, namespace: &str) -> Result<Process> {
+pub(super) fn create(config: &ClusterConfig, namespace: &str) -> Result<Process> {
     fs::create_dir_all(directory())?;
     run_tool(&format!("mkfifo {}", fifo().display()))?;
     let name = "agent-lease-only".to_owned();
-    let mut config = format!("commands = false\n{}", shape.agent_settings(AGENT));
+    let mut settings = format!("commands = false\n{}", config.agent_settings(AGENT));
     for pool in Revocation::all().map(Revocation::pool) {
-        config.push_str(&format!("[[workers]]\npool = {pool:?}\nname = {pool:?}\n"));
+        settings.push_str(&format!("[[workers]]\npool = {pool:?}\nname = {pool:?}\n"));
     }
-    shape.write(&name, &config)?;
-    Ok(shape.process(name, namespace, "agent", false))
+    config.write(&name, &settings)?;
+    Ok(config.process(name, namespace, "agent", false))
 }
 
 /// Returns the settings of a resource's pool.
@@ -127,7 +127,7 @@ pub(crate) struct HolderLauncher {
 impl HolderLauncher {
     /// Creates a launcher for the executable that `cluster` runs.
     pub(crate) fn new(cluster: &Cluster) -> Self {
-        let ClusterConfig { remuda, logs, .. } = &cluster.shape;
+        let ClusterConfig { remuda, logs, .. } = &cluster.config;
         Self { remuda: remuda.clone(), endpoints: cluster.endpoints(), log: logs.join("holders.log") }
     }
 

@@ -11,9 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_client::{AccessToken, CallOptions, Client, ClientBuilder, Secret};
 use remuda_wire::v1;
 
+use super::fabric::address;
+use super::sandbox::{run_tool, scratch_directory};
 use super::{admin_link_address, limits, node};
-use crate::fabric::address;
-use crate::sandbox::{run_tool, scratch_directory};
 
 /// Returns the path of a file in the certificate directory, which all processes of a run share.
 fn file(name: &str) -> PathBuf {

@@ -11,11 +11,12 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::links::DROP_ALL;
+use super::network::DROP_ALL;
 use super::{FAILOVER_TIMEOUT, HEALTH_TIMEOUT, Nemesis, skipped};
-use crate::cluster::{Failpoints, PEER_PORT, POOL, node};
-use crate::fabric::Policy;
-use crate::generator::Fault;
+use crate::cluster::fabric::Policy;
+use crate::cluster::{Failpoints, PEER_PORT, node};
+use crate::plan::faults::Fault;
+use crate::plan::pools::POOL;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long calls that are in flight get to finish, and a late request gets to arrive.

@@ -19,9 +19,9 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
 use super::{Nemesis, skipped};
-use crate::generator::PlannedFault;
-use crate::sandbox::run_tool;
-use crate::seed::RandomStream;
+use crate::cluster::sandbox::run_tool;
+use crate::plan::schedule::PlannedFault;
+use crate::plan::seed::RandomStream;
 
 /// The way in which a file is corrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -277,7 +277,7 @@ fn revert_region(part: &FileRegion) -> Result<Option<Value>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seed::Seed;
+    use crate::plan::seed::Seed;
 
     fn directory() -> tempfile::TempDir {
         let directory = tempfile::tempdir().unwrap();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{FAILOVER_TIMEOUT, Nemesis, skipped};
 use crate::cluster::Failpoints;
-use crate::generator::Fault;
+use crate::plan::faults::Fault;
 
 /// How long to wait for a process to exit after it has run out of disk space.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);

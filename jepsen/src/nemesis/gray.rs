@@ -9,9 +9,9 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
 use super::{Nemesis, skipped};
+use crate::cluster::fabric::Policy;
 use crate::cluster::{CLIENT_PORT, Failpoints, PEER_PORT, node};
-use crate::fabric::Policy;
-use crate::generator::Fault;
+use crate::plan::faults::Fault;
 
 /// The size of the largest packet that passes an MTU black hole. Heartbeats fit, but a batch of entries does not.
 const BLACK_HOLE_MTU: usize = 1_000;

@@ -18,9 +18,10 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
 use super::{FAILOVER_TIMEOUT, Nemesis};
+use crate::cluster::sandbox::run_tool;
 use crate::cluster::{Failpoints, Terminal};
-use crate::generator::{Fault, PlannedFault};
-use crate::sandbox::run_tool;
+use crate::plan::faults::Fault;
+use crate::plan::schedule::PlannedFault;
 
 /// The delay before retrying a command, which may have been refused because another change is in progress.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

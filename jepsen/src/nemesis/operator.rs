@@ -6,7 +6,8 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::{FAILOVER_TIMEOUT, Nemesis};
-use crate::generator::{Fault, PlannedFault};
+use crate::plan::faults::Fault;
+use crate::plan::schedule::PlannedFault;
 
 /// The delay before retrying a refused leadership transfer.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

@@ -6,7 +6,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::{FAILOVER_TIMEOUT, Nemesis};
-use crate::generator::Fault;
+use crate::plan::faults::Fault;
 
 /// How many times to try catching an isolated leader that still claims to lead. It steps down in about the time that an
 /// election takes, so it may do so first.

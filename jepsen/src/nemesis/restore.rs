@@ -19,15 +19,15 @@ use remuda_wire::v1;
 use serde_json::{Value, json};
 
 use super::Nemesis;
-use super::links::DROP_ALL;
 use super::members::run_with_retries;
-use crate::client::KEEPER_JOB_PREFIX;
-use crate::cluster::{POOL, node};
-use crate::dump::{condition, number, short_name};
-use crate::fabric::{CLIENTS, Node};
-use crate::history::RequestInfo;
-use crate::sandbox::scratch_directory;
-use crate::store::{InheritedWorker, Succession};
+use super::network::DROP_ALL;
+use crate::cluster::fabric::{CLIENTS, Node};
+use crate::cluster::node;
+use crate::cluster::sandbox::scratch_directory;
+use crate::history::replica_log::{condition, number};
+use crate::history::store::{InheritedWorker, Succession};
+use crate::history::{KEEPER_JOB_PREFIX, RequestInfo};
+use crate::plan::pools::{POOL, short_name};
 
 /// How long to keep clients cut off. This slightly exceeds the longest client call, including its retries.
 const CLIENT_CALL_DRAIN_TIME: Duration = Duration::from_secs(9);

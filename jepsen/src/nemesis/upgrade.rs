@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::Nemesis;
 use super::members::run_with_retries;
-use crate::generator::PlannedFault;
+use crate::plan::schedule::PlannedFault;
 
 impl Nemesis<'_> {
     /// Switches a random replica to the other release and leaves it there.

@@ -9,10 +9,10 @@ use plotters::coord::types::RangedCoordi64;
 use plotters::prelude::*;
 
 use super::faults::{Fault, gaps};
-use super::lives::{STATES, Timeline};
 use super::series::{Series, Step};
-use super::stored::{StoredRun, call_end, waits};
-use super::words::{count, duration, state};
+use super::stored_run::{StoredRun, call_end, waits};
+use super::text::{count, duration, state};
+use super::worker_timelines::{STATES, Timeline};
 
 /// The maximum number of workers to draw. Those that were out of service the longest are chosen.
 pub(super) const MAX_DRAWN_WORKERS: usize = 48;

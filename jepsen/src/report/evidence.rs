@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect, Event, Op};
 
-use super::stored::StoredRun;
-use crate::verdict::Validity;
+use super::stored_run::StoredRun;
+use crate::checker::verdict::Validity;
 
 /// The maximum number of violations that are shown with evidence.
 const MAX_VIOLATIONS: usize = 5;
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn valid_histories_have_no_contradictions() {
-        use crate::synthetic::{Shape, make};
+        use crate::checker::synthetic::{Shape, make};
         for seed in 0..50 {
             let made = make(seed, Shape { workers: 3, clients: 6, calls: 1_000, stale: 100, lost: 20 });
             let found = contradictions(&made.ops);

@@ -9,8 +9,8 @@ use std::fmt::Write as _;
 use serde_json::Value;
 
 use super::clock::Clock;
-use super::stored::{CallEnd, Remark, StoredRun, call_end};
-use super::words::{count, duration, spaced};
+use super::stored_run::{CallEnd, Remark, StoredRun, call_end};
+use super::text::{count, duration, spaced};
 
 /// The outcome of injecting a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]

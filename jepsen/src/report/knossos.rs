@@ -97,8 +97,8 @@ mod tests {
     use porcupine_rs::Model;
 
     use super::*;
-    use crate::synthetic::{Shape, make};
-    use crate::wgl::operation;
+    use crate::checker::synthetic::{Shape, make};
+    use crate::checker::wgl::operation;
 
     /// The same mutex model that Knossos uses.
     #[derive(Debug, Clone)]

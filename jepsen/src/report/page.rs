@@ -8,11 +8,11 @@ use std::fmt::Write as _;
 use super::charts::{Drawing, MAX_DRAWN_WORKERS};
 use super::evidence::Evidence;
 use super::faults::{Fault, Gap, Outcome, describe, failovers, percentile};
-use super::lives::{STATES, Timeline};
-use super::stored::{CallEnd, Remark, call_end};
+use super::stored_run::{CallEnd, Remark, call_end};
 use super::tables::{calls, checkers_table, log, required};
-use super::words::{self, count, counted, duration, escape_html, format_time};
-use crate::verdict::Validity;
+use super::text::{self, count, counted, duration, escape_html, format_time};
+use super::worker_timelines::{STATES, Timeline};
+use crate::checker::verdict::Validity;
 
 /// The maximum number of rows in the fault and worker tables. A soak run can have thousands.
 const ROWS: usize = 300;
@@ -122,7 +122,7 @@ impl Page<'_> {
                 }
                 Validity::Invalid => {
                     let times = finding.violations.len() as u64 + finding.more;
-                    let promise = escape_html(words::promise(&finding.checker));
+                    let promise = escape_html(text::promise(&finding.checker));
                     items.push(format!(
                         "<b>Broken:</b> {promise} <span class=\"dim\">{}</span>",
                         counted(times, "violation")
@@ -165,7 +165,7 @@ impl Page<'_> {
             let title = if evidence.judge.is_empty() {
                 "Clients contradict each other"
             } else {
-                words::promise(&evidence.judge)
+                text::promise(&evidence.judge)
             };
             let _ = writeln!(
                 text,
@@ -256,7 +256,7 @@ impl Page<'_> {
         let known: Vec<usize> = (0..STATES.len())
             .filter(|place| self.lives.iter().any(|life| life.steps.iter().any(|step| step[*place] > 0)))
             .collect();
-        let heads: String = known.iter().map(|place| format!("<th>{}</th>", words::state(STATES[*place]))).collect();
+        let heads: String = known.iter().map(|place| format!("<th>{}</th>", text::state(STATES[*place]))).collect();
         let mut rows = String::new();
         for life in self.lives.iter().take(ROWS) {
             let whole: u64 = life.steps.iter().flatten().sum::<u64>().max(1);
@@ -273,7 +273,7 @@ impl Page<'_> {
                 escape_html(&life.worker),
                 count(life.leases),
                 known.iter().map(share).collect::<String>(),
-                life.last.map_or("gone", words::state)
+                life.last.map_or("gone", text::state)
             );
         }
         let more = match self.lives.len().saturating_sub(ROWS) as u64 {
@@ -329,7 +329,7 @@ fn row(place: usize, fault: &Fault) -> String {
         "<tr><td>{place}</td><th scope=\"row\">{}<small>{}{lasts}</small></th><td>{}</td><td>{} – {}</td><td class=\"{class}\">{outcome}</td>\
          <td>{}</td><td>{}</td></tr>",
         escape_html(&fault.name),
-        escape_html(words::fault(&fault.name)),
+        escape_html(text::fault(&fault.name)),
         escape_html(&fault.target),
         format_time(fault.begun),
         format_time(fault.ended),

@@ -5,7 +5,7 @@
 //! client's timeout or the pool's load.
 
 use super::faults::percentile;
-use super::stored::{CallEnd, StoredRun, call_end, waits};
+use super::stored_run::{CallEnd, StoredRun, call_end, waits};
 
 /// The maximum number of steps in a chart.
 const MAX_STEPS: u64 = 300;

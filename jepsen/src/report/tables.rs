@@ -7,10 +7,11 @@ use remuda_tests::guarantees::history::{Answer, Call, Effect, Event, Op};
 
 use super::evidence::{Evidence, revision};
 use super::faults::{Fault, Outcome};
-use super::stored::{CallEnd, StoredRun, call_end};
-use super::words::{self, count, escape_html, format_time};
-use crate::verdict::Validity;
-use crate::{generator, history};
+use super::stored_run::{CallEnd, StoredRun, call_end};
+use super::text::{self, count, escape_html, format_time};
+use crate::checker::verdict::Validity;
+use crate::history;
+use crate::plan::value_name;
 
 /// The maximum number of violations listed per checker. `results.json` has more.
 const MAX_LISTED_VIOLATIONS: usize = 10;
@@ -34,7 +35,7 @@ fn describe_response(answer: &Answer) -> String {
             Effect::Done => "yes".into(),
             Effect::Granted { worker, epoch } => format!("{worker} with epoch {epoch}"),
             Effect::Returned { return_id } => format!("yes; it is cleaned as run {return_id}"),
-            Effect::Seen { state, token } => format!("it is {}, its newest token {token}", words::state(*state)),
+            Effect::Seen { state, token } => format!("it is {}, its newest token {token}", text::state(*state)),
             Effect::Missing => "there is no such worker".into(),
             other => format!("{other:?}"),
         },
@@ -123,7 +124,7 @@ pub(super) fn log(evidence: &Evidence<'_>) -> String {
 }
 
 fn moved(event: &Event) -> String {
-    let name = |state: Option<_>| state.map_or("–", words::state);
+    let name = |state: Option<_>| state.map_or("–", text::state);
     if event.moves() { format!("{} → {}", name(event.from), name(event.to)) } else { String::new() }
 }
 
@@ -168,7 +169,7 @@ pub(super) fn checkers_table(stored: &StoredRun) -> String {
         let _ = write!(
             rows,
             "<tr><td class=\"{class}\">{word}</td><th scope=\"row\">{}<small>{}</small>{said}</th><td>{}</td></tr>",
-            escape_html(words::promise(&finding.checker)),
+            escape_html(text::promise(&finding.checker)),
             escape_html(&finding.checker),
             count(finding.judged)
         );
@@ -206,7 +207,7 @@ pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
     lines.extend(ok.into_iter().map(|(f, actual)| (format!("successes of {f}"), actual, 0)));
     for (criterion, actual) in stored.results.iter().flat_map(|results| &results.criteria) {
         let minimum = test.required_criteria.get(criterion).copied().unwrap_or(0);
-        lines.push((format!("criterion {}", generator::value_name(*criterion)), *actual, minimum));
+        lines.push((format!("criterion {}", value_name(*criterion)), *actual, minimum));
     }
     let mut rows = String::new();
     for (what, actual, minimum) in lines {

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::{REPORT_FILE, regenerate, write_best_effort};
-use crate::store::Store;
+use crate::history::store::Store;
 
 /// A worker name that contains HTML markup, to test escaping.
 const WORKER: &str = "p/<b>w&\"1";

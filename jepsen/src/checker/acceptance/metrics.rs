@@ -6,8 +6,8 @@ use remuda_tests::guarantees::history::Condition::{Busy, Cleaning, Maintenance, 
 use remuda_tests::guarantees::history::Event;
 
 use super::{PROBE_FAILED, THRESHOLD_CAUSES};
-use crate::scenario::ReturnMetrics;
-use crate::trial::pool_of;
+use crate::history::observations::ReturnMetrics;
+use crate::plan::pools::pool_of;
 
 /// Returns the metrics that `pool` must report at `revision`, given the transitions of each worker.
 ///

@@ -3,9 +3,9 @@
 use remuda_tests::guarantees::history::{Answer, Condition, Effect};
 
 use super::*;
-use crate::model::sample::{SampleLog, lost};
-use crate::scenario::ReturnMetrics;
-use crate::verdict::Validity;
+use crate::checker::model::sample::{SampleLog, lost};
+use crate::checker::verdict::Validity;
+use crate::history::observations::ReturnMetrics;
 
 const MEMORY: &str = "health-memory/memory-1";
 const RULES: &str = "health-lease-rules/lease-rules-1";

@@ -5,9 +5,9 @@ use std::ops::Range;
 use remuda_tests::guarantees::history::Effect;
 
 use super::*;
-use crate::dump::short_name;
-use crate::model::sample::lost;
-use crate::verdict::Validity::{self, Invalid, Unknown, Valid};
+use crate::checker::model::sample::lost;
+use crate::checker::verdict::Validity::{self, Invalid, Unknown, Valid};
+use crate::plan::pools::short_name;
 
 const EPOCH: u64 = 7;
 /// The time at which the leases end. The log has one revision per millisecond.

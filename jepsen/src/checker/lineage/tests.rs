@@ -1,7 +1,7 @@
 //! Tests of the lineage checker, each of which violates one rule.
 
 use super::*;
-use crate::verdict::Validity;
+use crate::checker::verdict::Validity;
 
 /// A number large enough to serve as a revision or token of the second cluster.
 const LATER: u64 = 1 << 32;

@@ -4,7 +4,7 @@ use remuda_tests::guarantees::history::Call;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::verdict::Validity::{self, Invalid, Unknown, Valid};
+use crate::checker::verdict::Validity::{self, Invalid, Unknown, Valid};
 
 /// The duration of each call in these histories.
 const CALL_MS: u64 = 250;
