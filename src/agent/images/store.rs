@@ -23,6 +23,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use remuda_daemon::locked_file::LockedFile;
 use serde::{Deserialize, Serialize};
 
 use crate::directories::aside::set_aside_for_deletion;
@@ -142,7 +143,7 @@ impl Layer {
 
     /// Sets the layer aside for deletion unless it is pinned. Returns `true` if it did.
     fn evict(&self, worker: &WorkerPaths) -> io::Result<bool> {
-        let Ok(used) = File::open(self.0.join(REFERENCE_COUNT_FILE)) else { return Ok(false) };
+        let Ok(used) = File::open(self.0.join(REFERENCE_COUNT_FILE)).map(LockedFile) else { return Ok(false) };
         if used.try_lock().is_err() || used.metadata()?.nlink() > 1 {
             return Ok(false);
         }
@@ -156,7 +157,7 @@ impl Layer {
 /// Keeps a layer and all layers beneath it from being evicted for as long as the file `link` exists.
 pub(crate) fn pin_layer(layer: &Path, link: &Path) -> io::Result<()> {
     let path = layer.join(REFERENCE_COUNT_FILE);
-    let used = File::open(&path)?;
+    let used = LockedFile(File::open(&path)?);
     // Eviction holds this lock from counting the links until the layer has been renamed.
     used.lock_shared()?;
     used.set_modified(SystemTime::now())?;
