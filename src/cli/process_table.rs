@@ -103,7 +103,7 @@ mod tests {
         root.wait().unwrap();
         assert_eq!(found[0], expected);
         if Command::new("ps").output().is_err() && std::env::var_os("CI").is_none() {
-            return crate::output::streams::print_note("skipped: there is no ps on this machine");
+            return eprintln!("skipped: there is no ps on this machine");
         }
         assert_eq!(found[1], expected);
     }

@@ -233,7 +233,9 @@ fn overwrites_a_file_in_place_if_it_cannot_be_replaced() {
 
 #[test]
 fn other_file_systems_are_written_to() {
-    let (temp_dir, Ok(memory)) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm")) else { return };
+    let (temp_dir, Ok(memory)) = (tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm")) else {
+        return eprintln!("skipped: /dev/shm is not writable");
+    };
     let source = source(temp_dir.path());
     fs::create_dir(temp_dir.path().join("to")).unwrap();
     // One directory of the destination is on another file system.

@@ -373,9 +373,8 @@ mod tests {
 
     #[test]
     fn root_creates_no_files_in_another_users_directory() {
-        // Only root can change the owner of a file.
         if !rustix::process::geteuid().is_root() {
-            return;
+            return eprintln!("skipped: only root can give a directory to another user");
         }
         let temporary = tempfile::tempdir().unwrap();
         let set_owner = |name: &str, to| std::os::unix::fs::chown(temporary.path().join(name), Some(to), None).unwrap();
@@ -394,7 +393,7 @@ mod tests {
     fn reports_inaccessible_files_created_by_root() {
         use std::os::unix::fs::PermissionsExt as _;
         if !rustix::process::geteuid().is_root() {
-            return;
+            return eprintln!("skipped: only root can give a directory to another user");
         }
         let temporary = tempfile::tempdir().unwrap();
         drop(DataDir::open(temporary.path(), None).unwrap());
