@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use remuda_measure::{Arrival, Load, Tally};
+use remuda_testbed::Ports;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Request, Response, Status};
@@ -18,7 +19,7 @@ use self::api::echo_service_client::EchoServiceClient;
 use self::api::echo_service_server::{EchoService, EchoServiceServer};
 use self::api::{EchoRequest, EchoResponse};
 use crate::figure::{Benchmark, CONNECTIONS, ROW_BYTES, System, measured};
-use crate::process::{Process, free_port, until};
+use crate::process::{Process, until};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;
 
@@ -60,7 +61,8 @@ pub(crate) fn serve(address: &str) -> Result<()> {
 impl Echo {
     /// Starts the server.
     pub(crate) fn start(directory: &Path, runtime: Arc<Runtime>) -> Result<Self> {
-        let address = format!("127.0.0.1:{}", free_port()?);
+        let ports = Ports::take()?;
+        let address = ports.client(1);
         let mut command = Command::new(std::env::current_exe()?);
         command.args([SERVER_COMMAND, &address]);
         let mut server = Process::start("echo", &mut command, &directory.join("echo.log"))?;

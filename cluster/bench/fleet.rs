@@ -116,9 +116,7 @@ impl Setup<'_> {
                 })
                 .collect(),
             Scenario::Restart => self.with_replicas(clients::busiest_share_after_restart),
-            Scenario::Connections => {
-                self.with_replicas(|replicas| clients::connections_per_job(replicas, self.program))
-            }
+            Scenario::Connections => self.with_replicas(clients::connections_per_job),
         }
     }
 
@@ -126,10 +124,7 @@ impl Setup<'_> {
     fn with_replicas<T>(&self, measure: impl FnOnce(&mut Replicas) -> Result<T>) -> Result<T> {
         let directory = tempfile::tempdir_in(self.directory)?;
         let mut replicas = Replicas::start(self.program, directory.path(), false)?;
-        let result = measure(&mut replicas);
-        // Their data is disposable, and one of them may be frozen.
-        (0..3).for_each(|replica| replicas.kill(replica));
-        result
+        measure(&mut replicas)
     }
 
     /// Runs `remuda bench` with one worker on each of `hosts` simulated agents, and returns its report. Calls `on_stderr`

@@ -1,24 +1,23 @@
-//! Starts the benchmark's child processes and makes sure that they are stopped when it exits.
+//! Keeps track of the benchmark's child processes, so that they are stopped when it exits or is interrupted.
 //!
 //! # Invariants
 //! * No child outlives its [`Process`] value or this program, unless this program is killed with SIGKILL.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use remuda_testbed::{child, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// How long a process has to exit after a signal before it is killed.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The bit for SIGINT in the kernel's mask of ignored signals.
 const SIGINT_MASK: u64 = 1 << 1;
@@ -31,6 +30,22 @@ fn spawn(command: &mut Command) -> std::io::Result<Child> {
     let child = command.spawn()?;
     running.push(Pid::from_child(&child));
     Ok(child)
+}
+
+/// Starts a replica or agent with additional environment variables. It must be ended with [`kill_daemon`].
+pub(crate) fn start_daemon(daemon: &mut remuda_testbed::Process, variables: &[(&str, &str)]) -> Result<()> {
+    let mut running = RUNNING.lock().expect("the lock is never poisoned");
+    let pid = daemon.start_with(|command| command.envs(variables.iter().copied()))?;
+    running.extend(Pid::from_raw(pid.cast_signed()));
+    Ok(())
+}
+
+/// Kills a replica or agent with SIGKILL, unless it has already exited.
+pub(crate) fn kill_daemon(daemon: &mut remuda_testbed::Process) {
+    let _ = daemon.kill();
+    if let Some(pid) = daemon.pids().last().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+        unregister(pid);
+    }
 }
 
 fn unregister(pid: Pid) {
@@ -59,10 +74,7 @@ fn stop_all_and_exit(directory: &Path) {
     // Hold the lock until exit, so that other threads can neither start a process nor exit first.
     let running = RUNNING.lock().expect("the lock is never poisoned");
     running.iter().for_each(|pid| interrupt(*pid));
-    let until = Instant::now() + SHUTDOWN_TIMEOUT;
-    while Instant::now() < until && running.iter().any(|pid| !ended(*pid)) {
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let _ = wait::until("children to exit", SHUTDOWN_TIMEOUT, || Ok(running.iter().copied().all(ended).then_some(())));
     for pid in running.iter().filter(|pid| !ended(**pid)) {
         let _ = kill_process(*pid, Signal::KILL);
     }
@@ -117,7 +129,7 @@ pub(crate) fn run_with_stderr_callback(command: &mut Command, mut on_stderr: imp
     Ok(printed)
 }
 
-/// A running process.
+/// A running process outside the replica set, such as etcd or a client. It is interrupted when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Process {
     name: String,
@@ -144,13 +156,6 @@ impl Process {
         let _ = self.child.kill();
     }
 
-    /// Returns the process's current and peak resident memory, in bytes.
-    pub(crate) fn memory(&self) -> Result<(u64, u64)> {
-        let status = procfs::process::Process::new(self.child.id().try_into()?)?.status()?;
-        let bytes = |kibibytes: Option<u64>| kibibytes.map(|count| count << 10).context("the process has exited");
-        Ok((bytes(status.vmrss)?, bytes(status.vmhwm)?))
-    }
-
     /// Fails if the process has exited.
     pub(crate) fn ensure_running(&mut self) -> Result<()> {
         match self.child.try_wait()? {
@@ -164,31 +169,22 @@ impl Drop for Process {
     fn drop(&mut self) {
         let pid = Pid::from_child(&self.child);
         interrupt(pid);
-        let until = Instant::now() + SHUTDOWN_TIMEOUT;
-        while matches!(self.child.try_wait(), Ok(None)) {
-            if Instant::now() > until {
-                let _ = self.child.kill();
-                let _ = self.child.wait();
-                break;
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let _ = child::wait_at_most(&mut self.child, SHUTDOWN_TIMEOUT);
+        let _ = self.child.kill();
+        let _ = self.child.wait();
         unregister(pid);
     }
 }
 
-/// Returns a TCP port that is currently free.
-pub(crate) fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
-}
-
 /// Retries `attempt` until it succeeds or `limit` has elapsed.
 pub(crate) fn until<T>(what: &str, limit: Duration, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    remuda_testbed::wait::until(what, limit, || attempt().map(Some))
+    wait::until_precisely(what, limit, || attempt().map(Some))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use super::*;
 
     #[test]

@@ -167,7 +167,7 @@ fn failover_under_load(replicas: &mut Replicas, signal: Signal) -> Result<Measur
 /// Measures the memory per additional connection, using fresh replicas under a constant load.
 fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measurement> {
     let directory = tempfile::tempdir_in(template.directory())?;
-    let mut replicas = template.start_another(directory.path())?;
+    let replicas = template.start_another(directory.path())?;
     let clients = clients.to_string();
     let duration = format!("{}ms", time.as_millis());
     let under_load = |connections: &str| {
@@ -194,8 +194,6 @@ fn connection(template: &Replicas, clients: u32, time: Duration) -> Result<Measu
     };
     let (_, few) = under_load("1")?;
     let (measured, many) = under_load(&clients)?;
-    // Their data is disposable, so skip the graceful shutdown.
-    (0..replicas.processes().len()).for_each(|replica| replicas.kill(replica));
     let costs = Costs { connection_bytes: Some(bytes_per_connection(few, many)?), ..Costs::default() };
     Ok(Measurement { costs, ..measured })
 }

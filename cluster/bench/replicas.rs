@@ -8,10 +8,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_testbed::Ports;
+use remuda_testbed::{Ports, Process, ReplicaOptions, ReplicaSet, settings};
 use serde_json::Value;
 
-use crate::process::{Process, run_checked, run_with_stderr_callback, until};
+use crate::process::{SHUTDOWN_TIMEOUT, kill_daemon, run_checked, run_with_stderr_callback, start_daemon, until};
 
 /// How long to wait for a leader after a start or restart. With a million workers, each replica has to load a gigabyte.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,11 +25,7 @@ pub(crate) struct Replicas {
     program: PathBuf,
     /// The executable that runs client commands. It is `program` unless [`use_client`](Self::use_client) replaced it.
     client: PathBuf,
-    directory: PathBuf,
-    running: Vec<Option<Process>>,
-    /// The replicas' client addresses, in the format of `--endpoints`.
-    endpoints: String,
-    ports: Ports,
+    pub(crate) set: ReplicaSet<PathBuf>,
     /// The flags that pass the CA and the access token. Empty for a plain-text cluster.
     access: Vec<String>,
 }
@@ -39,22 +35,10 @@ impl Replicas {
     pub(crate) fn start(program: &Path, directory: &Path, secure: bool) -> Result<Self> {
         std::fs::create_dir_all(directory)?;
         let protection = if secure { certificates(program, directory)? } else { String::new() };
-        let ports = Ports::take()?;
-        for (replica, id) in (1..=3).enumerate() {
-            std::fs::write(
-                settings(directory, replica),
-                ports.settings(id, 3, &data(directory, replica)) + &protection,
-            )?;
-        }
-        let mut replicas = Self {
-            program: program.to_owned(),
-            client: program.to_owned(),
-            directory: directory.to_owned(),
-            running: vec![None, None, None],
-            endpoints: [1, 2, 3].map(|id| ports.client(id)).join(","),
-            ports,
-            access: Vec::new(),
-        };
+        let options = ReplicaOptions { elections: settings::PRODUCTION, tables: &protection, ..Default::default() };
+        let set = ReplicaSet::new(program, directory.to_owned(), Ports::take()?, options)?;
+
+        let mut replicas = Self { program: program.to_owned(), client: program.to_owned(), set, access: Vec::new() };
         (0..3).try_for_each(|replica| replicas.begin(replica, &[]))?;
         if secure {
             replicas.access = replicas.first_account()?;
@@ -70,36 +54,33 @@ impl Replicas {
 
     /// Creates an admin account through a replica's admin socket, and returns the flags for calling as that account.
     fn first_account(&mut self) -> Result<Vec<String>> {
-        let socket = format!("unix:{}", data(&self.directory, 0).join("admin.sock").display());
-        let token = self.directory.join("admin.token").display().to_string();
+        let socket = format!("unix:{}", self.set.data_dir(0).join("admin.sock").display());
+        let token = self.set.directory.join("admin.token").display().to_string();
         let args = ["account", "create", "admin", "--role", "admin", "--out", &token, "--endpoints", &socket];
         until("the first account", STARTUP_TIMEOUT, || {
             self.ensure_running()?;
             run_checked(command(&self.program).args(args))
         })?;
-        let ca = self.directory.join("certs/ca.pem").display().to_string();
+        let ca = self.set.directory.join("certs/ca.pem").display().to_string();
         Ok(["--ca", &ca, "--token-file", &token].map(str::to_owned).to_vec())
     }
 
     /// Starts a stopped replica, overriding its settings with the given environment variables.
     pub(crate) fn begin(&mut self, replica: usize, overrides: &[(&str, &str)]) -> Result<()> {
-        let mut command = Command::new(&self.program);
-        command.args(["server", "--config"]).arg(settings(&self.directory, replica)).envs(overrides.iter().copied());
-        let name = format!("replica-{}", replica + 1);
-        self.running[replica] = Some(Process::start(&name, &mut command, &self.directory.join(format!("{name}.log")))?);
-        Ok(())
+        start_daemon(&mut self.set.replicas[replica], overrides)
     }
 
     /// Kills a replica with SIGKILL.
     pub(crate) fn kill(&mut self, replica: usize) {
-        if let Some(process) = self.running[replica].take() {
-            process.kill();
-        }
+        kill_daemon(&mut self.set.replicas[replica]);
     }
 
     /// Fails if a replica has exited unexpectedly.
     pub(crate) fn ensure_running(&mut self) -> Result<()> {
-        self.running.iter_mut().flatten().try_for_each(Process::ensure_running)
+        for replica in self.set.replicas.iter_mut().filter(|replica| replica.pid().is_some()) {
+            ensure!(replica.is_alive(), "{} has exited. Its log:\n{}", replica.name, replica.tail());
+        }
+        Ok(())
     }
 
     /// Waits until a leader serves linearizable reads, and returns its index.
@@ -141,7 +122,7 @@ impl Replicas {
     /// Returns a `remuda` command that calls this cluster. The caller adds the subcommand.
     pub(crate) fn client_command(&self) -> Command {
         let mut command = command(&self.client);
-        command.args(["--endpoints", &self.endpoints]).args(&self.access);
+        command.args(["--endpoints", &self.set.endpoints.join(",")]).args(&self.access);
         command
     }
 
@@ -150,52 +131,64 @@ impl Replicas {
         client.clone_into(&mut self.client);
     }
 
-    /// Returns the replicas' block of ports.
-    pub(crate) fn ports(&self) -> &Ports {
-        &self.ports
-    }
-
     /// Stops a replica gracefully, starts it again and waits until it has caught up.
     pub(crate) fn restart(&mut self, replica: usize) -> Result<()> {
-        self.running[replica] = None;
+        // A replica that takes too long is killed, as by a service manager.
+        let _ = self.set.replicas[replica].stop_blocking(SHUTDOWN_TIMEOUT);
+        self.kill(replica);
         self.begin(replica, &[])?;
         self.wait_until_caught_up().map(drop)
     }
 
     /// Returns the directory that holds the replicas' files.
     pub(crate) fn directory(&self) -> &Path {
-        &self.directory
+        &self.set.directory
     }
 
     /// Returns the URL of a replica's client port in a plain-text cluster.
     pub(crate) fn client_url(&self, replica: usize) -> Result<String> {
-        Ok(format!("http://{}", self.ports.client(u16::try_from(replica)? + 1)))
+        Ok(format!("http://{}", self.set.ports.client(u16::try_from(replica)? + 1)))
     }
 
     /// Returns the process ids of the running replicas.
     pub(crate) fn processes(&self) -> Vec<u32> {
-        self.running.iter().flatten().map(Process::id).collect()
+        self.set.replicas.iter().filter_map(Process::pid).collect()
     }
 
     /// Returns the highest current and the highest peak memory use among the replicas, in bytes.
     pub(crate) fn memory(&self) -> Result<(u64, u64)> {
-        let each: Result<Vec<_>> = self.running.iter().flatten().map(Process::memory).collect();
-        let most = |of: fn(&(u64, u64)) -> u64, each: &[(u64, u64)]| each.iter().map(of).max().unwrap_or(0);
-        let each = each?;
-        Ok((most(|it| it.0, &each), most(|it| it.1, &each)))
+        let mut current = 0;
+        let mut peak = 0;
+        for pid in self.processes() {
+            let status = procfs::process::Process::new(pid.try_into()?)?.status()?;
+            current = current.max(status.vmrss.context("a replica has exited")? << 10);
+            peak = peak.max(status.vmhwm.context("a replica has exited")? << 10);
+        }
+        Ok((current, peak))
     }
 
     /// Returns the size of a replica's data directory, in bytes.
     pub(crate) fn disk(&self, replica: usize) -> Result<u64> {
-        size(&data(&self.directory, replica))
+        size(&self.set.data_dir(replica))
     }
 
     /// Returns the value of one of a replica's metrics.
     pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
-        let address = self.ports.admin(u16::try_from(replica)? + 1);
+        let address = self.set.ports.admin(u16::try_from(replica)? + 1);
         let (_, text) = remuda_testbed::http::get_within(&address, "/metrics", Duration::from_secs(5))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.with_context(|| format!("replica {} has no metric {name}", replica + 1))
+    }
+}
+
+impl Drop for Replicas {
+    fn drop(&mut self) {
+        // Killing an agent would leave its jobs running.
+        for agent in &mut self.set.agents {
+            agent.hang_up();
+            let _ = agent.ended_blocking(SHUTDOWN_TIMEOUT);
+        }
+        self.set.processes().for_each(kill_daemon);
     }
 }
 
@@ -221,14 +214,6 @@ fn certificates(program: &Path, directory: &Path) -> Result<String> {
     let [cert, key, ca] =
         [format!("{HOST}.pem"), format!("{HOST}.key"), "ca.pem".to_owned()].map(|name| directory.join(name));
     Ok(format!("[tls]\ncert = {cert:?}\nkey = {key:?}\nca = {ca:?}\n[access]\nrequired = true\n"))
-}
-
-fn data(directory: &Path, replica: usize) -> PathBuf {
-    directory.join(format!("replica-{}", replica + 1))
-}
-
-fn settings(directory: &Path, replica: usize) -> PathBuf {
-    directory.join(format!("replica-{}.toml", replica + 1))
 }
 
 /// Returns the total size of the files below `directory`, ignoring files that disappear during the scan.

@@ -2,22 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::mpsc;
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-pub(crate) use remuda_testbed::wait::until as wait_for;
+use remuda_testbed::Dev;
+pub(crate) use remuda_testbed::wait::until_precisely as wait_for;
+use rustix::process::Signal;
 use serde::Deserialize;
 use serde_json::Value;
-
-/// The time allowed for three replicas to elect a leader and four workers to finish their first cleaning on a loaded
-/// machine.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time allowed for shutdown. `remuda dev` stops its agents and then its replicas, each within 15 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// A child process of `remuda dev`, as listed in `dev.json`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -41,7 +35,7 @@ struct DevFile {
 pub(crate) struct Cluster {
     /// The command-line client for this cluster.
     pub(crate) cli: Cli,
-    dev: Child,
+    dev: Dev,
     data: PathBuf,
     /// The time from starting `remuda dev` until it printed `ready`.
     pub(crate) ready_after: Duration,
@@ -88,59 +82,26 @@ impl Cli {
 }
 
 impl Cluster {
-    /// Starts a cluster with the data directory `data` and the given environment variables, and waits until it is
-    /// ready.
-    pub(crate) fn start(data: &Path, workers: u32, variables: &[(&str, &str)]) -> Result<Self> {
-        Self::start_executable(beside_me("remuda")?, data, workers, variables)
+    /// Starts a cluster with the given environment variables, and waits until it is ready. Its data goes to `dev` in
+    /// `directory`.
+    pub(crate) fn start(directory: &Path, workers: u32, variables: &[(&str, &str)]) -> Result<Self> {
+        Self::start_executable(beside_me("remuda")?, directory, workers, variables)
     }
 
     /// Starts the cluster like [`Cluster::start`], from the given `remuda` executable.
     pub(crate) fn start_executable(
         remuda: PathBuf,
-        data: &Path,
+        directory: &Path,
         workers: u32,
         variables: &[(&str, &str)],
     ) -> Result<Self> {
-        let began = Instant::now();
-        let mut dev = Command::new(&remuda)
-            .args(["dev", "--replicas", "3", "--base-port", "0", "--workers", &workers.to_string(), "--data-dir"])
-            .arg(data)
-            .envs(variables.iter().copied())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(File::create(data.with_extension("stderr"))?)
-            .spawn()
-            .with_context(|| format!("cannot start {}", remuda.display()))?;
-        let stdout = dev.stdout.take().context("stdout was piped")?;
-        let (line_sender, lines) = mpsc::channel();
-        std::thread::spawn(move || {
-            for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                if line_sender.send(line).is_err() {
-                    break;
-                }
-            }
-        });
-        let cli = Cli { remuda, endpoints: String::new() };
-        let mut cluster = Self { cli, dev, data: data.to_owned(), ready_after: began.elapsed() };
-        let mut endpoints = Vec::new();
-        loop {
-            let left = READY_TIMEOUT.saturating_sub(began.elapsed());
-            match lines.recv_timeout(left) {
-                Ok(line) if line == "ready" => break,
-                Ok(line) => endpoints.push(line),
-                Err(_) => bail!("remuda dev was not ready within {READY_TIMEOUT:?}:\n{}", cluster.stderr_tail()),
-            }
-        }
-        cluster.cli.endpoints = endpoints.join(",");
-        cluster.ready_after = began.elapsed();
-        Ok(cluster)
-    }
+        let mut command = Command::new(&remuda);
+        command.envs(variables.iter().copied());
 
-    /// Returns the last 20 lines that `remuda dev` wrote to stderr, for use in error messages.
-    fn stderr_tail(&self) -> String {
-        let text = std::fs::read_to_string(self.data.with_extension("stderr")).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(20)..].join("\n")
+        let began = Instant::now();
+        let dev = Dev::start(command, directory, &["--replicas", "3", "--workers", &workers.to_string()])?;
+        let cli = Cli { remuda, endpoints: dev.endpoints.join(",") };
+        Ok(Self { cli, dev, data: directory.join("dev"), ready_after: began.elapsed() })
     }
 
     /// Returns the child processes currently listed in `dev.json`.
@@ -164,31 +125,9 @@ impl Cluster {
         })
     }
 
-    /// Stops the cluster with SIGTERM and returns how long it took to exit.
-    pub(crate) fn stop(mut self) -> Result<Duration> {
-        let began = Instant::now();
-        let pid = rustix::process::Pid::from_child(&self.dev);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        while began.elapsed() < STOP_TIMEOUT {
-            if let Some(status) = self.dev.try_wait()? {
-                if !status.success() {
-                    bail!("remuda dev ended with {status}:\n{}", self.stderr_tail());
-                }
-                return Ok(began.elapsed());
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        bail!("remuda dev did not stop within {STOP_TIMEOUT:?}")
-    }
-}
-
-impl Drop for Cluster {
-    /// Kills `remuda dev` so that a failed demo leaves no cluster behind. Its children exit with it.
-    fn drop(&mut self) {
-        if matches!(self.dev.try_wait(), Ok(None)) {
-            let _ = self.dev.kill();
-            let _ = self.dev.wait();
-        }
+    /// Stops the cluster, and checks that it exits successfully.
+    pub(crate) fn stop(self) -> Result<()> {
+        self.dev.stop_with(Signal::TERM)
     }
 }
 

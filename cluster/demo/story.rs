@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use remuda_testbed::Directory;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize as _;
 
@@ -55,11 +56,11 @@ struct Demo {
 
 /// Runs the demo, and returns `true` if every check passed. With `verbose` it also prints each return and check.
 pub(crate) fn run(verbose: bool) -> Result<bool> {
-    let temp = tempfile::Builder::new().prefix("remuda-demo-").tempdir()?;
+    let mut temp = Directory::new("remuda-demo-")?;
     let directories = Directories::create(temp.path())?;
     let before = HostSnapshot::now(&[&directories.shared])?;
 
-    let mut demo = Demo::start(&directories)?;
+    let mut demo = Demo::start(temp.path(), &directories)?;
     let (stats, measured) = demo.run_measured_jobs()?;
     demo.fail_health_check(&directories.services)?;
     demo.kill_leader_during_return()?;
@@ -81,6 +82,9 @@ pub(crate) fn run(verbose: bool) -> Result<bool> {
         details::print(&workers, &returns, &events);
     }
     metrics::print(&stats, &returns[..measured_count], &mut verdict)?;
+    if verdict.all_passed() {
+        temp.discard_logs();
+    }
     if verbose || !verdict.all_passed() {
         return Ok(verdict.print());
     }
@@ -92,8 +96,7 @@ pub(crate) fn run(verbose: bool) -> Result<bool> {
 impl Directories {
     fn create(parent: &Path) -> Result<Self> {
         let directories =
-            Self { data: parent.join("data"), shared: parent.join("shared"), services: parent.join("services") };
-        fs::create_dir(&directories.data)?;
+            Self { data: parent.join("dev"), shared: parent.join("shared"), services: parent.join("services") };
         fs::create_dir(&directories.services)?;
         for worker in (1..=WORKERS).map(|number| format!("w-{number}")) {
             fs::create_dir_all(directories.shared.join(&worker))?;
@@ -104,13 +107,13 @@ impl Directories {
 }
 
 impl Demo {
-    fn start(directories: &Directories) -> Result<Self> {
+    fn start(parent: &Path, directories: &Directories) -> Result<Self> {
         println!("1. Start a cluster");
-        let cluster = Cluster::start(&directories.data, WORKERS, &[])?;
+        let cluster = Cluster::start(parent, WORKERS, &[])?;
         let settings = include_str!("pools.toml")
             .replace("@SHARED@", &directories.shared.display().to_string())
             .replace("@SERVICES@", &directories.services.display().to_string());
-        let file = directories.data.with_extension("pools.toml");
+        let file = parent.join("pools.toml");
         fs::write(&file, settings)?;
         cluster.cli.run(&["pool", "apply", "-f", &file.display().to_string()])?;
         println!(

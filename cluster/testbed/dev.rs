@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -27,19 +27,25 @@ pub struct Dev {
     pub process: Background,
     /// The client endpoint of each replica.
     pub endpoints: Vec<String>,
+    log: PathBuf,
 }
 
 impl Dev {
     /// Runs the `remuda` command with `dev` and `arguments`, and waits until the cluster is ready. The cluster's data
     /// goes to `dev` in `directory`, and its log to `dev.log`.
-    pub fn start(mut remuda: Command, directory: &Path, arguments: &[&str]) -> Result<Self> {
-        remuda.args(["dev", "--data-dir"]).arg(directory.join("dev")).args(arguments);
+    pub fn start(remuda: Command, directory: &Path, arguments: &[&str]) -> Result<Self> {
+        let mut arguments = arguments.to_vec();
         for (flag, value) in DEFAULT_FLAGS {
             if !arguments.contains(&flag) {
-                remuda.args([flag, value]);
+                arguments.extend([flag, value]);
             }
         }
+        Self::start_exactly(remuda, directory, &arguments)
+    }
 
+    /// Starts a cluster like [`Self::start`], but adds no flag except `--data-dir`, so the product's defaults apply.
+    pub fn start_exactly(mut remuda: Command, directory: &Path, arguments: &[&str]) -> Result<Self> {
+        remuda.args(["dev", "--data-dir"]).arg(directory.join("dev")).args(arguments);
         let log = directory.join("dev.log");
         remuda.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
         let mut process = Background::spawn(&mut remuda)?;
@@ -61,18 +67,23 @@ impl Dev {
                 .recv_timeout(deadline.saturating_duration_since(Instant::now()))
                 .with_context(|| format!("`remuda dev` did not become ready. Its log:\n{}", log_tail(&log)))?;
             if line == "ready" {
-                return Ok(Self { process, endpoints });
+                return Ok(Self { process, endpoints, log });
             }
             endpoints.push(line);
         }
     }
 
     /// Stops the cluster with SIGINT, as Ctrl-C would, and checks that it exits successfully.
-    pub fn stop(mut self) -> Result<()> {
-        child::signal(&self.process, Signal::INT)?;
+    pub fn stop(self) -> Result<()> {
+        self.stop_with(Signal::INT)
+    }
+
+    /// Stops the cluster with `signal`, and checks that it exits successfully.
+    pub fn stop_with(mut self, signal: Signal) -> Result<()> {
+        child::signal(&self.process, signal)?;
         let status = child::wait_or_stop(&mut self.process, TIMEOUT)?;
 
-        ensure!(status.success(), "`remuda dev` ended with {status}");
+        ensure!(status.success(), "`remuda dev` ended with {status}. Its log:\n{}", log_tail(&self.log));
         Ok(())
     }
 }

@@ -51,6 +51,12 @@ impl Directory {
     }
 }
 
+impl AsRef<Path> for Directory {
+    fn as_ref(&self) -> &Path {
+        self.path()
+    }
+}
+
 impl Drop for Directory {
     fn drop(&mut self) {
         if self.prints_logs {

@@ -1,22 +1,26 @@
-//! Ports, settings files and processes for running a cluster on the local machine.
+//! Runs clusters on the local machine for tests, demos, benchmarks and the chaos harness.
 //!
-//! Tests, demos, benchmarks and the chaos harness use this crate when they need more control than `remuda dev` offers,
-//! such as stopping, moving or upgrading a single replica.
+//! Use [`Dev`] if any working cluster will do. Use [`ReplicaSet`] to stop, partition, move or upgrade single replicas.
 //!
 //! The crate does not depend on the product's code. It writes settings as text, so it can start earlier releases too.
 
 pub mod child;
 mod dev;
 mod directory;
+mod failpoints;
 pub mod http;
+mod links;
 mod ports;
 mod process;
 mod random;
+mod replica_set;
 pub mod settings;
 pub mod wait;
 
 pub use dev::Dev;
 pub use directory::{Directory, log_tail};
+pub use links::{Flow, Links};
 pub use ports::Ports;
 pub use process::Process;
 pub use random::split_mix;
+pub use replica_set::{ReplicaOptions, ReplicaSet};

@@ -9,13 +9,15 @@ use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How often to check whether a process has exited.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of log lines shown after a failure.
 const TAIL_LINES: usize = 60;
 
@@ -29,17 +31,29 @@ pub struct Process {
     subcommand: &'static str,
     directory: PathBuf,
     environment: Vec<(&'static str, OsString)>,
+    /// The `--set` arguments that override the settings file.
+    overrides: Vec<String>,
     running: Option<Child>,
+    pids: Vec<u32>,
+    /// The id of the latest start, by which the proxies recognize this process's connections.
+    pub(crate) latest_pid: Arc<AtomicU32>,
 }
 
 impl Process {
     /// Writes the settings file for a process that will run `{program} {subcommand}` with its files in `directory`.
     /// Does not start it.
     pub fn new(program: &Path, subcommand: &'static str, name: &str, directory: &Path, settings: &str) -> Result<Self> {
-        let name = name.to_owned();
-        let program = program.to_owned();
-        let directory = directory.to_owned();
-        let process = Self { name, program, subcommand, directory, environment: Vec::new(), running: None };
+        let process = Self {
+            name: name.to_owned(),
+            program: program.to_owned(),
+            subcommand,
+            directory: directory.to_owned(),
+            environment: Vec::new(),
+            overrides: Vec::new(),
+            running: None,
+            pids: Vec::new(),
+            latest_pid: Arc::default(),
+        };
         std::fs::write(process.file("toml"), settings)?;
         Ok(process)
     }
@@ -54,23 +68,48 @@ impl Process {
         self.environment.extend(variables);
     }
 
+    /// Replaces the `key=value` overrides of the settings file, which take effect at the next start.
+    pub fn settings(&mut self, settings: &[&str]) {
+        self.overrides = settings.iter().flat_map(|&setting| ["--set", setting]).map(str::to_owned).collect();
+    }
+
     /// Starts the process and returns its id. `prepare` may modify the command before the variables from
     /// [`set`](Self::set) are applied.
     pub fn start_with(&mut self, prepare: impl FnOnce(&mut Command) -> &mut Command) -> Result<u32> {
+        self.start_through(Command::new(&self.program), prepare)
+    }
+
+    /// Starts the process like [`Self::start_with`], through a command that executes `remuda`, such as `setsid remuda`.
+    pub fn start_through(
+        &mut self,
+        remuda: Command,
+        prepare: impl FnOnce(&mut Command) -> &mut Command,
+    ) -> Result<u32> {
         ensure!(self.running.is_none(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(self.file("log"))?;
-        let mut command = self.command();
+        let mut command = self.with_arguments(remuda);
         prepare(command.stdout(log.try_clone()?).stderr(log)).envs(self.environment.iter().cloned());
-        let child = command.spawn().with_context(|| format!("cannot start {}", self.program.display()))?;
+
+        let child = command.spawn().with_context(|| format!("cannot start {}", command.get_program().display()))?;
+        self.latest_pid.store(child.id(), Ordering::Relaxed);
+        self.pids.push(child.id());
         Ok(self.running.insert(child).id())
     }
 
     /// Builds the command that starts the process.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(&self.program);
-        command.args([self.subcommand, "--exit-with-parent", "--config"]).arg(self.file("toml"));
-        command.env("NO_COLOR", "1").stdin(Stdio::piped());
-        command
+        self.with_arguments(Command::new(&self.program))
+    }
+
+    fn with_arguments(&self, mut remuda: Command) -> Command {
+        remuda.args([self.subcommand, "--exit-with-parent", "--config"]).arg(self.file("toml")).args(&self.overrides);
+        remuda.env("NO_COLOR", "1").stdin(Stdio::piped());
+        remuda
+    }
+
+    /// Returns the process id of each start, oldest first.
+    pub fn pids(&self) -> &[u32] {
+        &self.pids
     }
 
     /// Returns the process id, or `None` if the process has not been started or has been reaped.
@@ -92,6 +131,23 @@ impl Process {
     /// Closes the child's stdin, as if its parent had died. An agent then stops its jobs and exits.
     pub fn hang_up(&mut self) {
         drop(self.running.as_mut().map(|child| child.stdin.take()));
+    }
+
+    /// Sends SIGTERM, and checks that the process exits successfully within `limit`.
+    pub async fn stop(&mut self, limit: Duration) -> Result<()> {
+        self.signal(Signal::TERM)?;
+        self.ended(limit).await.and_then(|status| self.check_success(status))
+    }
+
+    /// Stops the process like [`Self::stop`], but blocks.
+    pub fn stop_blocking(&mut self, limit: Duration) -> Result<()> {
+        self.signal(Signal::TERM)?;
+        self.ended_blocking(limit).and_then(|status| self.check_success(status))
+    }
+
+    fn check_success(&self, status: ExitStatus) -> Result<()> {
+        ensure!(status.success(), "{} ended with {status}. Its log:\n{}", self.name, self.tail());
+        Ok(())
     }
 
     /// Waits up to `limit` for the process to exit.
@@ -121,7 +177,7 @@ impl Process {
         if status.is_some() {
             self.running = None;
         } else if began.elapsed() > limit {
-            bail!("{} had not ended after {limit:?}", self.name);
+            bail!("{} had not ended after {limit:?}. Its log:\n{}", self.name, self.tail());
         }
         Ok(status)
     }

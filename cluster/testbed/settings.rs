@@ -7,6 +7,8 @@ use std::path::Path;
 /// Settings with long election timeouts, so that a cluster keeps its leader when the machine stalls for a moment.
 /// Followers replace a silent leader after half of `election_min_ms`, so these tolerate a stall of two seconds.
 pub const PATIENT: &str = "[raft]\nelection_min_ms = 4400\nelection_max_ms = 4800\n";
+/// The alternative to [`PATIENT`] that keeps the default election timeouts.
+pub const PRODUCTION: &str = "";
 
 /// Formats a founding replica as an entry of the `cluster` setting.
 pub fn founder(id: impl Display, peer: &str, client: &str) -> String {
@@ -28,4 +30,9 @@ pub fn agent(endpoints: &[String], state: &Path, listen: &str) -> String {
 /// Returns the settings table for an agent's worker `w-NUMBER`.
 pub fn worker(pool: &str, number: impl Display) -> String {
     format!("[[workers]]\npool = {pool:?}\nname = \"w-{number}\"\n")
+}
+
+/// Returns the settings tables for an agent's workers with these numbers.
+pub fn workers(pool: &str, numbers: impl Iterator<Item = impl Display>) -> String {
+    numbers.map(|number| worker(pool, number)).collect()
 }

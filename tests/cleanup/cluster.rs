@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use remuda_client::Client;
-use remuda_testbed::{Process, settings};
+use remuda_testbed::{Directory, Ports, Process, ReplicaOptions, ReplicaSet};
 use remuda_tests::wall::{self, WallClock};
 use remuda_wire::v1;
 use rustix::process::Signal;
@@ -42,14 +42,14 @@ pub(crate) mod limits {
 
 /// The uid of the unprivileged agents, which is that of `nobody`.
 const UNPRIVILEGED_UID: u32 = 65_534;
-/// The number of replicas. A single replica would not exercise the leader's quorum communication.
-const REPLICAS: u16 = 3;
+/// The first port of the replicas. Fixed ports are safe, because the test has its own network namespace.
+const FIRST_PORT: u16 = 20_000;
 
 /// The running replicas and agents, and a client connected to them.
 pub(crate) struct TestCluster {
     pub(crate) client: Client,
-    replicas: Vec<Process>,
     agents: Vec<(AgentSetup, Process)>,
+    set: ReplicaSet,
     /// The number of times that an agent setup has been created. It gives each new worker a unique name.
     setups_created: u32,
     /// The containment that each setup's jobs were found to have.
@@ -101,13 +101,17 @@ impl TestCluster {
         std::fs::create_dir_all(status_dir())?;
         std::fs::create_dir_all(clocks())?;
         isolation::run_shell(&format!("chmod 1777 {}", status_dir().display()))?;
-        let mut replicas = (1..=REPLICAS).map(replica).collect::<Result<Vec<_>>>()?;
-        for replica in &mut replicas {
+
+        let directory = Directory::new_in(Path::new(TEST_ROOT), "cluster-")?;
+        let ports = Ports::block(FIRST_PORT).context("the replicas' ports are in use")?;
+        let options = ReplicaOptions { tables: "[storage]\ndisk_reserve_bytes = 0\n", ..ReplicaOptions::default() };
+        let mut set = ReplicaSet::new(&isolation::program(), directory, ports, options)?;
+        for replica in &mut set.replicas {
             start(replica, None)?;
         }
-        let client = Client::new((1..=REPLICAS).map(|id| address(id, CLIENT_PORT_OFFSET)))?;
-        let mut farm =
-            Self { client, replicas, agents: Vec::new(), setups_created: 0, contained: Vec::new(), fake_clock };
+
+        let client = Client::new(&set.endpoints)?;
+        let mut farm = Self { client, set, agents: Vec::new(), setups_created: 0, contained: Vec::new(), fake_clock };
         let mut wanted: Vec<AgentSetup> = Vec::new();
         for agent_setup in setups {
             if !wanted.contains(&agent_setup) {
@@ -210,14 +214,14 @@ impl TestCluster {
         let mut text = format!(
             "endpoints = {:?}\nstate_dir = \"{}\"\n[[workers]]\npool = \"{}\"\nname = \"{name}\"\n\
              labels = {{ made = \"{name}\" }}\n",
-            (1..=REPLICAS).map(|id| address(id, CLIENT_PORT_OFFSET)).collect::<Vec<_>>(),
+            self.set.endpoints,
             directory.join("state").display(),
             setup.name(),
         );
         if setup.is_bare() {
             text.insert_str(0, "cgroup = \"off\"\ncontainment = \"off\"\n");
         }
-        let mut agent = Process::new(&isolation::program(), "agent", &name, Path::new(TEST_ROOT), &text)?;
+        let mut agent = Process::new(&isolation::program(), "agent", &name, self.set.directory(), &text)?;
         if self.fake_clock.contains(&setup) {
             agent.set(fake_clock_env(setup)?);
         }
@@ -263,7 +267,7 @@ impl TestCluster {
     /// Returns the pids of the agents, the replicas, this process and process 1.
     fn processes(&self) -> Vec<u32> {
         let agents = self.agents.iter().filter_map(|(_, agent)| agent.pid());
-        let replicas = self.replicas.iter().filter_map(Process::pid);
+        let replicas = self.set.replicas.iter().filter_map(Process::pid);
         agents.chain(replicas).chain([1, std::process::id()]).collect()
     }
 
@@ -319,11 +323,10 @@ impl TestCluster {
     /// Stops all agents and replicas.
     pub(crate) async fn close(mut self) -> Result<()> {
         for (_, agent) in &mut self.agents {
-            agent.signal(Signal::TERM)?;
-            let status = agent.ended(limits::AGENT_STOP_TIMEOUT).await?;
-            ensure!(status.success(), "{} ended with {status}", agent.name);
+            agent.stop(limits::AGENT_STOP_TIMEOUT).await?;
         }
-        self.replicas.iter_mut().try_for_each(Process::kill)
+        self.set.directory.discard_logs();
+        Ok(())
     }
 }
 
@@ -335,27 +338,6 @@ fn fake_clock_env(setup: AgentSetup) -> Result<Vec<(&'static str, OsString)>> {
         return Ok(Vec::new());
     };
     Ok(WallClock::new(&clocks(), setup.name())?.environment(&library))
-}
-
-/// The offset of the client port within each replica's port range. Fixed ports are safe, because the test has its own
-/// network namespace.
-const CLIENT_PORT_OFFSET: u16 = 1;
-const PEER_PORT_OFFSET: u16 = 2;
-const ADMIN_PORT_OFFSET: u16 = 3;
-
-fn address(replica: u16, port: u16) -> String {
-    format!("127.0.0.1:{}", 20_000 + 10 * replica + port)
-}
-
-/// Writes a replica's configuration and returns its process, which is not started yet.
-fn replica(id: u16) -> Result<Process> {
-    let founder = |id| settings::founder(id, &address(id, PEER_PORT_OFFSET), &address(id, CLIENT_PORT_OFFSET));
-    let founders: Vec<_> = (1..=REPLICAS).map(founder).collect();
-    let name = format!("replica-{id}");
-    let listen = [CLIENT_PORT_OFFSET, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET].map(|port| address(id, port));
-    let text = settings::replica(Some(id.into()), &Path::new(TEST_ROOT).join(&name), &founders, listen);
-    let text = text + "[storage]\ndisk_reserve_bytes = 0\n";
-    Process::new(&isolation::program(), "server", &name, Path::new(TEST_ROOT), &text)
 }
 
 /// Starts a process as `user`, or as the current user if that is `None`.

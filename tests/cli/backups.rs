@@ -5,22 +5,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_testbed::child::signal;
+use remuda_tests::support::machine::{Machine, TIMEOUT, end, until};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use remuda_tests::support::machine::{Machine, end, signal, until};
 use crate::fixture::manual_cluster::{Cluster, figure};
 
-/// Returns a command prefix that makes a replica write its backups to `directory`.
-fn backup_env_prefix(directory: &Path, extra_env: &[&str]) -> Vec<String> {
-    let directory = format!("REMUDA_SERVER__BACKUP__DIR={}", directory.display());
-    ["env".to_owned(), directory].into_iter().chain(extra_env.iter().map(|&variable| variable.to_owned())).collect()
-}
-
-fn start(replicas: u16, prefix: &[String]) -> Result<Cluster> {
-    let prefix: Vec<&str> = prefix.iter().map(String::as_str).collect();
-    Cluster::start(replicas, &prefix, || Ok(Stdio::null()))
+/// Returns the variable assignment that makes a replica write its backups to `directory`.
+fn backup_variable(directory: &Path) -> String {
+    format!("REMUDA_SERVER__BACKUP__DIR={}", directory.display())
 }
 
 /// Returns the finished backups in a directory, oldest first by modification time.
@@ -76,34 +71,25 @@ fn check_reports_a_full_disk(cluster: &Cluster) -> Result<()> {
 #[test]
 fn newest_backup_contains_the_latest_state() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let prefix = backup_env_prefix(directory.path(), &[]);
-    let mut cluster = start(3, &prefix)?;
+    let variable = backup_variable(directory.path());
+    let mut cluster = Cluster::start_with(3, &[&variable], || Ok(None))?;
     until("a backup of each replica", || Ok(backup_files(directory.path())?.len() == 3))?;
     cluster.types("remuda pool create before")?;
     save_closes_the_file_before_verifying_it(&cluster)?;
     check_reports_a_full_disk(&cluster)?;
-    let restart = |cluster: &mut Cluster, id: usize| -> Result<()> {
-        let file = cluster.machine.path(&format!("server-{}.toml", id - 1));
-        let prefix: Vec<&str> = prefix.iter().map(String::as_str).collect();
-        cluster.run(&prefix, "server", &std::fs::read_to_string(file)?, Stdio::null())
-    };
-    let stop = |cluster: &mut Cluster, at: usize| -> Result<()> {
-        let mut replica = cluster.processes.remove(at);
-        signal(&replica, Signal::TERM)?;
-        end(&mut replica, "remuda server").map(drop)
-    };
-    let applied = |replica| figure(&cluster.ports.admin(replica), "remuda_raft_applied_index");
+
+    let applied = |replica| figure(&cluster.set.ports.admin(replica), "remuda_raft_applied_index");
     let newest = applied(1)?.max(applied(2)?);
     until("the third replica to have the first pool", || Ok(applied(3)? >= newest))?;
-    stop(&mut cluster, 2)?;
+    cluster.set.replicas[2].stop_blocking(TIMEOUT)?;
     cluster.types("remuda pool create after; remuda pool create last")?;
     // Make the backups a day old, so that any replica that starts writes a new one.
     cluster.machine.ok(&format!("touch -d yesterday {}/*", directory.path().display()))?;
-    stop(&mut cluster, 1)?;
-    restart(&mut cluster, 2)?;
+    cluster.set.replicas[1].stop_blocking(TIMEOUT)?;
+    cluster.start_replica(1, &[&variable])?;
     until("a backup with all pools", || Ok(backup_files(directory.path())?.len() == 4))?;
-    (0..2).try_for_each(|_| stop(&mut cluster, 0))?;
-    restart(&mut cluster, 3)?;
+    cluster.set.replicas[..2].iter_mut().try_for_each(|replica| replica.stop_blocking(TIMEOUT))?;
+    cluster.start_replica(2, &[&variable])?;
     until("a backup of the replica that is alone", || Ok(backup_files(directory.path())?.len() == 5))?;
     let said = cluster.machine.ok(&format!("remuda backup check {} -o json", directory.path().display()))?;
     let found: Value = serde_json::from_str(&said)?;
@@ -115,9 +101,9 @@ fn newest_backup_contains_the_latest_state() -> Result<()> {
         "the latest date has {last:?}, and the newest state is in {said}"
     );
     let restored = format!(
-        "remuda backup restore {} --config server-0.toml --set data_dir=restored --set replica_id=1 --set 'cluster=1={}'",
+        "remuda backup restore {} --config replica-1.toml --set data_dir=restored --set replica_id=1 --set 'cluster=1={}'",
         directory.path().display(),
-        cluster.ports.peer(1)
+        cluster.set.ports.peer(1)
     );
     let restored = cluster.machine.types(&restored)?;
     ensure!(restored.status.success() && restored.err.contains(&last.display().to_string()), "{restored:?}");
@@ -128,12 +114,10 @@ fn newest_backup_contains_the_latest_state() -> Result<()> {
 #[test]
 fn clusters_with_the_same_addresses_can_share_a_backup_directory() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let prefix = backup_env_prefix(
-        directory.path(),
-        &["REMUDA_SERVER__ADVERTISE__PEER=replica-1:7401", "REMUDA_SERVER__BACKUP__KEEP=1"],
-    );
+    let variable = backup_variable(directory.path());
+    let prefix = [variable.as_str(), "REMUDA_SERVER__ADVERTISE__PEER=replica-1:7401", "REMUDA_SERVER__BACKUP__KEEP=1"];
     for clusters in 1..=2 {
-        let _cluster = start(1, &prefix)?;
+        let _cluster = Cluster::start_with(1, &prefix, || Ok(None))?;
         until("its backup", || Ok(backup_files(directory.path())?.len() == clusters))?;
     }
     let machine = Machine::bare()?;

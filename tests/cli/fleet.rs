@@ -7,27 +7,29 @@ use std::fs::File;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_testbed::child::{Background, signal};
+use remuda_tests::support::machine::{Machine, end, until};
+use remuda_tests::support::tools;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use remuda_tests::support::machine::{Machine, end, signal, until};
-use crate::fixture::manual_cluster::{Cluster, Running, page};
+use crate::fixture::manual_cluster::{Cluster, page};
 
 /// Starts a replica, and writes the settings file of all hosts.
 fn start_cluster(settings: &str) -> Result<Cluster> {
-    let cluster = Cluster::start(1, &[], || Ok(Stdio::null()))?;
+    let cluster = Cluster::start(1)?;
     cluster.types("remuda pool create ci")?;
     write_settings(&cluster, settings)?;
     Ok(cluster)
 }
 
 fn write_settings(cluster: &Cluster, settings: &str) -> Result<()> {
-    let text = format!("endpoints = [{:?}]\non_stop = \"finish\"\n{settings}", cluster.ports.client(1));
+    let text = format!("endpoints = [{:?}]\non_stop = \"finish\"\n{settings}", cluster.set.ports.client(1));
     Ok(std::fs::write(cluster.machine.path("agent.toml"), text)?)
 }
 
 struct Host {
-    agent: Running,
+    agent: Background,
     number: u16,
 }
 
@@ -36,9 +38,9 @@ impl Host {
         let mut command = cluster.machine.command("remuda");
         command.args(["agent", "--config", "agent.toml"]);
         command.env("REMUDA_AGENT__STATE_DIR", cluster.machine.path(&format!("host-{number}")));
-        command.env("REMUDA_AGENT__ADMIN", cluster.ports.executions(number));
+        command.env("REMUDA_AGENT__ADMIN", cluster.set.ports.executions(number));
         let log = File::create(cluster.machine.path(&format!("host-{number}.log")))?;
-        Ok(Self { agent: Running(command.stdin(Stdio::null()).stderr(log).spawn()?), number })
+        Ok(Self { agent: Background::spawn(command.stdin(Stdio::null()).stderr(log))?, number })
     }
 
     /// Stops the agent as a service manager does when the host shuts down.
@@ -66,7 +68,7 @@ impl Host {
     fn until_readiness(&self, cluster: &Cluster, status: u16, text: &str) -> Result<()> {
         let mut response = None;
         let waited = until("/readyz", || {
-            response = remuda_testbed::http::get(&cluster.ports.executions(self.number), "/readyz").ok();
+            response = remuda_testbed::http::get(&cluster.set.ports.executions(self.number), "/readyz").ok();
             Ok(response.as_ref().is_some_and(|(code, body)| *code == status && body.contains(text)))
         });
         waited.with_context(|| format!("expected {status} and {text:?} in {response:?}"))
@@ -111,7 +113,7 @@ fn follow_advice(cluster: &Cluster, text: &str) -> Result<()> {
 
 /// Returns the value that the alert `RemudaWorkersLost` watches.
 fn lost_workers(cluster: &Cluster) -> Result<u64> {
-    let metrics = page(&cluster.ports.admin(1), "/metrics")?;
+    let metrics = page(&cluster.set.ports.admin(1), "/metrics")?;
     let value = metrics.lines().find_map(|line| line.strip_prefix(r#"remuda_workers{pool="ci",state="LOST"} "#));
     Ok(value.context("no such metric")?.parse()?)
 }
@@ -252,8 +254,7 @@ fn wildcard_listener_advertises_the_address_that_reaches_the_replicas() -> Resul
     let machine = Machine::bare()?;
     let unshare = if rustix::process::geteuid().is_root() { "unshare -n" } else { "unshare -Urn" };
     if !machine.types(&format!("{unshare} ip link set lo up"))?.status.success() {
-        ensure!(std::env::var_os("CI").is_none(), "this test needs iproute2 and network namespaces");
-        eprintln!("skipped: this machine lacks iproute2 or cannot create network namespaces");
+        tools::skip("this machine lacks iproute2 or cannot create network namespaces");
         return Ok(());
     }
     std::fs::write(machine.path("script"), WILDCARD_SCRIPT)?;

@@ -1,30 +1,23 @@
 //! Tests workers whose agent has `commands = false`, which can be leased but run nothing for their holders.
 
-use std::process::Stdio;
-
 use anyhow::{Result, ensure};
+use remuda_tests::support::machine::until;
 use rustix::process::Signal;
 
-use remuda_tests::support::machine::until;
 use crate::fixture::manual_cluster::Cluster;
 
 #[test]
 fn lease_only_workers_are_leased_but_run_nothing() -> Result<()> {
-    let mut cluster = Cluster::start(1, &[], || Ok(Stdio::null()))?;
+    let mut cluster = Cluster::start(1)?;
     // Nothing listens at the address that the agent of pool `far` advertises, as if it were on another machine.
-    let unreachable = format!("advertise = {:?}", cluster.ports.executions(1));
+    let unreachable = format!("advertise = {:?}", cluster.set.ports.executions(3));
     for (pool, more) in [("near", ""), ("far", unreachable.as_str())] {
         let cleaned = cluster.machine.path(&format!("{pool}.cleaned"));
         cluster.types(&format!(
             "remuda pool create {pool} --set 'cleaning.hooks.clean.command=[\"touch\", {cleaned:?}]'"
         ))?;
-        let settings = format!(
-            "endpoints = [{:?}]\nstate_dir = {:?}\ncommands = false\n{more}\n\
-             [[workers]]\npool = {pool:?}\nname = {pool:?}\ncount = 2\n",
-            cluster.ports.client(1),
-            cluster.machine.path(pool),
-        );
-        cluster.run(&[], "agent", &settings, Stdio::null())?;
+        let settings = format!("commands = false\n{more}\n[[workers]]\npool = {pool:?}\nname = {pool:?}\ncount = 2\n");
+        cluster.start_agent(&settings, None)?;
     }
     until("the workers", || Ok(cluster.types("remuda worker list")?.matches("Available").count() == 4))?;
     for pool in ["near", "far"] {

@@ -7,10 +7,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use remuda_testbed::settings;
+use remuda_tests::support::machine::until;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::Signal;
 
-use remuda_tests::support::machine::{signal, until};
 use crate::fixture::manual_cluster::{Cluster, figure};
 
 /// The number of bytes after which to give up reading. It exceeds what a process buffers of its log.
@@ -43,10 +44,10 @@ fn read_slowly(mut reader: PipeReader) -> Result<PipeReader> {
 #[test]
 fn replicas_serve_whether_their_logs_are_read_or_not() -> Result<()> {
     let mut readers = Vec::new();
-    let mut cluster = Cluster::start(3, &[], || {
+    let mut cluster = Cluster::start_with(3, &[], || {
         let (reader, writer) = std::io::pipe()?;
         readers.push(reader);
-        Ok(writer.into())
+        Ok(Some(writer.into()))
     })?;
     let lost = |cluster: &Cluster| (1..=3).map(|id| cluster.lost(id)).collect::<Result<Vec<_>>>();
     // Nothing reads the logs yet.
@@ -72,24 +73,17 @@ fn replicas_serve_whether_their_logs_are_read_or_not() -> Result<()> {
 
 #[test]
 fn replicas_and_agents_serve_while_the_disk_of_their_logs_is_full() -> Result<()> {
-    let full = || Ok(File::options().write(true).open("/dev/full")?.into());
-    let mut cluster = Cluster::start(3, &[], full)?;
+    let full = || Ok(Some(File::options().write(true).open("/dev/full")?.into()));
+    let mut cluster = Cluster::start_with(3, &[], full)?;
     cluster.serves()?;
     ensure!((1..=3).all(|id| cluster.lost(id).is_ok_and(|lost| lost > 0)), "lines are counted");
     cluster.types("printf '[[pool]]\\nname = \"default\"\\n' > pools.toml && remuda pool apply -f pools.toml")?;
     // The second agent logs to a pipe whose reader has exited, as with `| head -1`.
     let (reader, writer) = std::io::pipe()?;
     drop(reader);
-    for (id, log) in [(1, full()?), (2, Stdio::from(writer))] {
-        let executions = cluster.ports.executions(id);
-        let admin = cluster.ports.executions(id + 10);
-        let settings = format!(
-            "endpoints = [{:?}]\nstate_dir = {:?}\nlisten = {executions:?}\nadmin = {admin:?}\n\
-             [[workers]]\npool = \"default\"\nname = \"w-{id}\"\n",
-            cluster.ports.client(1),
-            cluster.machine.path(&format!("agent-{id}")),
-        );
-        cluster.run(&[], "agent", &settings, log)?;
+    for (id, log) in [(1, full()?), (2, Some(Stdio::from(writer)))] {
+        let admin = cluster.set.ports.executions(id + 10);
+        cluster.start_agent(&format!("admin = {admin:?}\n{}", settings::worker("default", id)), log)?;
         let said = cluster.types(&format!("remuda run --pool default/w-{id} --wait 30s -- echo served"))?;
         ensure!(said == "served\n", "{said}");
         ensure!(figure(&admin, "remuda_agent_log_lines_lost_total")? > 0, "an agent counts them as well");
@@ -103,11 +97,11 @@ fn truncated_log_restarts_without_a_hole() -> Result<()> {
     let path = directory.path().join("server.log");
     let log = || std::fs::read_to_string(&path);
     // Redirect stderr to a file without append mode, like `2> server.log`.
-    let mut cluster = Cluster::start(1, &["setsid"], || Ok(File::create(&path)?.into()))?;
+    let mut cluster = Cluster::start_with(1, &["setsid"], || Ok(Some(File::create(&path)?.into())))?;
     until("the first lines", || Ok(log()?.contains("serving")))?;
     // Truncate the file like logrotate's `copytruncate`, then send the SIGHUP of a typical `postrotate` script.
     File::options().write(true).open(&path)?.set_len(0)?;
-    signal(&cluster.processes[0], Signal::HUP)?;
+    cluster.set.replicas[0].signal(Signal::HUP)?;
     until("a line about that", || Ok(log()?.contains("SIGHUP")))?;
     ensure!(log()?.starts_with('{'), "there is a hole before {:?}", log()?.trim_start_matches('\0'));
     cluster.types("remuda cluster status --check")?;
@@ -121,7 +115,7 @@ fn logging_works_with_a_non_blocking_stderr() -> Result<()> {
     fcntl_setfl(&writer, OFlags::NONBLOCK)?;
     // Fill the pipe so that the first log line does not fit.
     while writer.write(&[b'\n'; 4096]).is_ok() {}
-    let mut cluster = Cluster::start(1, &[], || Ok(writer.try_clone()?.into()))?;
+    let mut cluster = Cluster::start_with(1, &[], || Ok(Some(writer.try_clone()?.into())))?;
     drop(writer);
     cluster.serves()?;
     read_until(&mut reader, "serving")?;

@@ -6,16 +6,14 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_testbed::Ports;
+use remuda_testbed::child::{Background, signal};
 use remuda_testbed::settings::{agent, worker};
-use remuda_tests::support::permit::Permit;
+use remuda_tests::support::machine::{Machine, end, until};
 use rustix::process::Signal;
-
-use remuda_tests::support::machine::{Machine, end, signal, until};
-use crate::fixture::manual_cluster::Running;
 
 /// Runs the `ExecStart` command of a role's systemd unit with the given settings. Sends it SIGHUP repeatedly until
 /// `is_up` returns `true`, and then other common reload signals.
-fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Result<bool>) -> Result<Running> {
+fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Result<bool>) -> Result<Background> {
     let file = machine.path(&format!("{role}.toml"));
     std::fs::write(&file, settings)?;
     let package = std::env::var("CARGO_MANIFEST_DIR")?;
@@ -25,7 +23,7 @@ fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Resu
     let mut command = machine.command("bash");
     command.args(["-c", &format!("exec {line}")]).stdin(Stdio::null()).stdout(Stdio::null());
     let log = File::create(machine.path(&format!("{role}.log")))?;
-    let mut service = Running(command.stderr(log).spawn()?);
+    let mut service = Background::spawn(command.stderr(log))?;
     // Wait until SIGHUP is ignored. Under systemd, starting the unit takes longer than this first shell command.
     let status = format!("/proc/{}/status", service.id());
     until("the first moment", || {
@@ -46,7 +44,6 @@ fn start(machine: &Machine, role: &str, settings: &str, is_up: impl Fn() -> Resu
 
 #[test]
 fn reload_right_after_a_restart_is_harmless() -> Result<()> {
-    let _permit = Permit::take();
     let machine = Machine::bare()?;
     let ports = Ports::take()?;
     let client = ports.client(1);

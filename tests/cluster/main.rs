@@ -1,11 +1,7 @@
 //! Integration tests on real clusters of three `remuda server` processes and real agents, which the tests kill, pause
 //! and resume.
 //!
-//! ```text
-//!   a test ── fixture/cluster.rs ──┬─ options.rs  cluster options and configuration files
-//!                                  ├─ links.rs    proxies between the replicas, for network partitions
-//!                                  └─ process.rs  one process: its configuration, log, failpoints and signals
-//! ```
+//! `fixture/cluster.rs` adds a client and a pool to the test bed's `ReplicaSet`, which owns the processes and proxies.
 //!
 //! After each test, every worker must be Available, all replicas must have the same state, and every transition must
 //! have been logged (`transition_log.rs`). `history.rs` then passes the recorded calls and events to the guarantee

@@ -1,8 +1,6 @@
 //! Measures how the agents and clients of a release spread their connections over the replicas.
 
 use std::collections::HashSet;
-use std::path::Path;
-use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -11,7 +9,7 @@ use procfs::process::FDTarget;
 use remuda_testbed::settings;
 
 use super::Figures;
-use crate::process::{Process, until};
+use crate::process::{Process, start_daemon, until};
 use crate::replicas::Replicas;
 
 /// The number of agents during the rolling restart.
@@ -58,17 +56,12 @@ fn count_agents(replicas: &Replicas) -> Result<[f64; 3]> {
 }
 
 /// Runs jobs with `remuda run` on a real agent, and measures how many connections to replicas each keeps.
-pub(super) fn connections_per_job(replicas: &mut Replicas, program: &Path) -> Result<Figures> {
-    let directory = replicas.directory();
-    let endpoints = [1, 2, 3].map(|id| replicas.ports().client(id));
-    let mut config = settings::agent(&endpoints, &directory.join("agent"), &replicas.ports().executions(1));
-    config.push_str("cgroup = \"off\"\ncontainment = \"off\"\n");
-    config.extend((1..=JOBS).map(|number| settings::worker("jobs", number)));
-    std::fs::write(directory.join("agent.toml"), config)?;
+pub(super) fn connections_per_job(replicas: &mut Replicas) -> Result<Figures> {
     replicas.run_cli(&["pool", "create", "jobs"])?;
-    let mut agent = Command::new(program);
-    agent.args(["agent", "--config"]).arg(directory.join("agent.toml"));
-    let _agent = Process::start("the agent", &mut agent, &directory.join("agent.log"))?;
+    let config = format!("cgroup = \"off\"\ncontainment = \"off\"\n{}", settings::workers("jobs", 1..=JOBS));
+    start_daemon(replicas.set.add_agent(&config)?, &[])?;
+
+    let directory = replicas.directory();
     let start_job = |number| {
         let mut command = replicas.client_command();
         command.current_dir(directory).args(["run", "--pool", "jobs", "--wait", "1m", "--", "sleep", "60"]);
@@ -78,7 +71,7 @@ pub(super) fn connections_per_job(replicas: &mut Replicas, program: &Path) -> Re
     sleep(JOB_AGE);
     let sockets = procfs::net::tcp()?.into_iter();
     let to_replicas: HashSet<u64> = sockets
-        .filter(|socket| endpoints.contains(&socket.remote_address.to_string()))
+        .filter(|socket| replicas.set.endpoints.contains(&socket.remote_address.to_string()))
         .map(|socket| socket.inode)
         .collect();
     let mut connections = 0;

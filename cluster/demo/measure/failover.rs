@@ -129,7 +129,7 @@ pub(crate) fn measure(arguments: &[&str]) -> Result<bool> {
         }
         passed &= samples[0].iter().all(|sample| sample.jobs.failed == 0);
     }
-    subjects.into_iter().try_for_each(|subject| subject.cluster.stop().map(drop))?;
+    subjects.into_iter().try_for_each(|subject| subject.cluster.stop())?;
     Ok(passed)
 }
 

@@ -56,9 +56,7 @@ pub(crate) fn start_cluster_with(
     directory: &Path,
     workers: u32,
 ) -> Result<(Cluster, Runtime, Client)> {
-    let data = directory.join("data");
-    std::fs::create_dir_all(&data)?;
-    let cluster = Cluster::start_executable(remuda, &data, workers, &[])?;
+    let cluster = Cluster::start_executable(remuda, directory, workers, &[])?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let client = {
         let _entered = runtime.enter();

@@ -187,15 +187,14 @@ struct Latency {
 /// Runs the load on a new cluster and adds the results to `row`.
 fn run_round(row: &mut Row) -> Result<()> {
     let temp = super::figures::temp_dir()?;
-    let data = temp.path().join("data");
-    let logs = data.join("logs");
+    let logs = temp.path().join("dev/logs");
     std::fs::create_dir_all(&logs)?;
     let full = row.log == LogReader::FullDisk;
     let _disk = full.then(|| SmallDisk::mount(&logs)).transpose()?;
     // `remuda dev` appends to existing log files, so they can be replaced by named pipes.
     let piped = (1..=3).filter(|_| !full).map(|id| pipe(&logs.join(format!("replica-{id}.log"))));
     let pipes: Vec<File> = piped.collect::<Result<_>>()?;
-    let cluster = Cluster::start(&data, 0, &[("REMUDA_LOG", LOG_FILTER)])?;
+    let cluster = Cluster::start(temp.path(), 0, &[("REMUDA_LOG", LOG_FILTER)])?;
     let replicas = cluster.children()?;
     pipes.iter().try_for_each(|pipe| fcntl_setfl(pipe, OFlags::empty()))?;
     let unread: Vec<File> = pipes.into_iter().filter_map(|pipe| row.log.read(pipe)).collect();

@@ -5,10 +5,9 @@
 use std::fmt::Write as _;
 use std::iter::once;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use procfs::process::Process;
 
 use crate::answers::{Worker, list};
@@ -20,8 +19,8 @@ const IDLE_WORKERS: u32 = 16;
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 /// The delay between the last cleaning and the measurement, which lets background work finish.
 const SETTLE_DELAY: Duration = Duration::from_secs(5);
-/// The time allowed for the workers' first cleaning on a loaded machine.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time allowed for the workers' first cleaning, and for the agent's shutdown, on a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The resource limits for an idle agent.
 mod limits {
@@ -34,9 +33,7 @@ mod limits {
 /// Measures idle usage on a new cluster and prints it. Returns `true` if the agent stays within its limits.
 pub(crate) fn measure() -> Result<bool> {
     let temp = super::figures::temp_dir()?;
-    let data = temp.path().join("data");
-    std::fs::create_dir_all(&data)?;
-    let cluster = Cluster::start(&data, 0, &[])?;
+    let cluster = Cluster::start(temp.path(), 0, &[])?;
     let rest = watch(&cluster, temp.path())?;
     cluster.stop()?;
     println!("at rest: {rest}");
@@ -107,33 +104,23 @@ pub(crate) fn watch(cluster: &Cluster, directory: &Path) -> Result<IdleUsage> {
     for worker in 1..=IDLE_WORKERS {
         let _ = write!(text, "[[workers]]\npool = \"default\"\nname = \"resting-{worker}\"\n");
     }
-    let file = directory.join("resting.toml");
-    std::fs::write(&file, text)?;
-    let log = std::fs::File::create(directory.join("resting.log"))?;
-    let mut agent = IdleAgent(
-        Command::new(beside_me("remuda")?)
-            .args(["agent", "--exit-with-parent", "--config"])
-            .arg(&file)
-            .stdin(Stdio::piped())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?,
-    );
-    wait_for("an agent's workers", READY_TIMEOUT, || {
+    let mut agent = remuda_testbed::Process::new(&beside_me("remuda")?, "agent", "resting", directory, &text)?;
+    let agent_pid = agent.start_with(|command| command)?;
+    wait_for("an agent's workers", TIMEOUT, || {
         let workers: Vec<Worker> = list(&cluster.cli.ask(&["worker", "list"])?, "workers")?;
         let free = workers.iter().filter(|w| w.name.contains("/resting-") && w.state == "STATE_AVAILABLE").count();
         Ok((free == IDLE_WORKERS as usize).then_some(()))
     })?;
     std::thread::sleep(SETTLE_DELAY);
-    let leader = cluster.leader(READY_TIMEOUT)?;
+    let leader = cluster.leader(TIMEOUT)?;
     let mut replicas = cluster.children()?;
     replicas.retain(|child| child.role == "replica");
     replicas.sort_by_key(|replica| replica.id != leader);
-    let pids = once(agent.0.id()).chain(replicas.iter().map(|replica| replica.pid));
+    let pids = once(agent_pid).chain(replicas.iter().map(|replica| replica.pid));
     let watched: Vec<(Process, Duration)> = pids.map(start_measurement).collect::<Result<_>>()?;
     std::thread::sleep(MEASUREMENT_DURATION);
     let mut replicas: Vec<Usage> = watched.iter().map(finish_measurement).collect::<Result<_>>()?;
-    agent.stop()?;
+    agent.stop_blocking(TIMEOUT)?;
     Ok(IdleUsage { agent: replicas.remove(0), replicas })
 }
 
@@ -155,27 +142,4 @@ fn finish_measurement((process, before): &(Process, Duration)) -> Result<Usage> 
 fn ran(process: &Process) -> Result<Duration> {
     let stat = process.stat()?;
     Ok(Duration::from_millis((stat.utime + stat.stime) * 1_000 / procfs::ticks_per_second()))
-}
-
-/// An agent process that is killed on drop.
-struct IdleAgent(Child);
-
-impl IdleAgent {
-    fn stop(&mut self) -> Result<()> {
-        rustix::process::kill_process(rustix::process::Pid::from_child(&self.0), rustix::process::Signal::TERM)?;
-        let status = self.0.wait()?;
-        if !status.success() {
-            bail!("the agent at rest ended with {status}");
-        }
-        Ok(())
-    }
-}
-
-impl Drop for IdleAgent {
-    fn drop(&mut self) {
-        if matches!(self.0.try_wait(), Ok(None)) {
-            let _ = self.0.kill();
-            let _ = self.0.wait();
-        }
-    }
 }

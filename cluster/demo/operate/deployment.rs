@@ -10,9 +10,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use remuda_testbed::{Ports, Process, settings};
-use rustix::process::Signal;
+use anyhow::Result;
+use remuda_testbed::{Ports, Process, ReplicaOptions, ReplicaSet, settings};
 
 /// The number of replicas that bootstrap the cluster.
 pub(crate) const FOUNDERS: u16 = 3;
@@ -36,64 +35,52 @@ impl Release {
     }
 }
 
-/// A replica process and the ports that it uses.
-struct Replica {
-    process: Process,
-    /// The index of the replica's ports: its own number at first, and an otherwise unused number after a move.
-    port_slot: u16,
-}
-
 /// All replica and agent processes of the rehearsal.
 pub(crate) struct Deployment {
-    directory: PathBuf,
-    replicas: Vec<Replica>,
-    agents: Vec<Process>,
-    ports: Ports,
+    set: ReplicaSet<PathBuf>,
+    /// The replicas that have moved to their second address.
+    moved: Vec<u16>,
 }
 
 impl Deployment {
     /// Prepares the deployment in `directory` without starting any process.
     pub(crate) fn new(directory: &Path) -> Result<Self> {
-        let mut all = Self { directory: directory.to_owned(), replicas: vec![], agents: vec![], ports: Ports::take()? };
-        // The executable is left empty, because each start chooses a release.
-        let process =
-            |role, number, text: &str| Process::new("".as_ref(), role, &format!("{role}{number}"), directory, text);
-        for number in 1..=REPLICAS {
-            all.replicas.push(Replica { process: process("server", number, "")?, port_slot: number });
+        let options = ReplicaOptions { founders: FOUNDERS, elections: settings::PRODUCTION, ..Default::default() };
+        // Each start chooses the executable, and the founders that a replica's settings list.
+        let mut set = ReplicaSet::new(Path::new(""), directory.to_owned(), Ports::take()?, options)?;
+        for _ in FOUNDERS..REPLICAS {
+            set.add_replica(&[])?;
         }
-        for number in 1..=AGENTS {
-            let state = directory.join(format!("agent-{number}"));
-            let mut text = settings::agent(&all.endpoints(), &state, &all.ports.executions(number));
-            text.extend((1..=WORKERS).map(|worker| settings::worker("default", (number - 1) * WORKERS + worker)));
-            all.agents.push(process("agent", number, &text)?);
+
+        let port_slots = (1..=FOUNDERS).flat_map(|number| [number, REPLICAS + number]);
+        set.endpoints = port_slots.map(|port_slot| set.ports.client(port_slot)).collect();
+        for index in 0..AGENTS {
+            set.add_agent(&settings::workers("default", index * WORKERS + 1..=(index + 1) * WORKERS))?;
         }
-        Ok(all)
+        Ok(Self { set, moved: Vec::new() })
     }
 
     fn replica(&mut self, number: u16) -> &mut Process {
-        &mut self.replicas[usize::from(number - 1)].process
+        &mut self.set.replicas[usize::from(number - 1)]
     }
 
     fn port_slot(&self, number: u16) -> u16 {
-        self.replicas[usize::from(number - 1)].port_slot
+        if self.moved.contains(&number) { REPLICAS + number } else { number }
     }
 
     /// Returns a replica's client address.
     pub(crate) fn client(&self, number: u16) -> String {
-        self.ports.client(self.port_slot(number))
+        self.set.ports.client(self.port_slot(number))
     }
 
     /// Returns the address at which the other replicas reach a replica.
     pub(crate) fn peer(&self, number: u16) -> String {
-        self.ports.peer(self.port_slot(number))
+        self.set.ports.peer(self.port_slot(number))
     }
 
     /// Returns the client addresses of the founding replicas, both before and after their move.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        (1..=FOUNDERS)
-            .flat_map(|number| [number, REPLICAS + number])
-            .map(|port_slot| self.ports.client(port_slot))
-            .collect()
+        self.set.endpoints.clone()
     }
 
     /// Returns the number of the replica with the given client address.
@@ -103,20 +90,14 @@ impl Deployment {
 
     /// Returns the path of a replica's settings file.
     pub(crate) fn settings(&self, number: u16) -> PathBuf {
-        self.replicas[usize::from(number - 1)].process.file("toml")
-    }
-
-    fn data(&self, number: u16) -> PathBuf {
-        self.directory.join(format!("replica-{number}"))
+        self.set.replicas[usize::from(number - 1)].file("toml")
     }
 
     /// Writes a replica's settings file with the current addresses of the founding replicas.
     pub(crate) fn write_settings(&self, number: u16) -> Result<()> {
         let founders: Vec<_> =
             (1..=FOUNDERS).map(|id| settings::founder(id, &self.peer(id), &self.client(id))).collect();
-        let id = (number <= FOUNDERS).then_some(number.into());
-        let text = settings::replica(id, &self.data(number), &founders, self.ports.listen(self.port_slot(number)));
-        Ok(std::fs::write(self.settings(number), text)?)
+        self.set.configure_replica(usize::from(number - 1), &founders, self.port_slot(number))
     }
 
     /// Starts a replica using the given release.
@@ -139,31 +120,31 @@ impl Deployment {
     /// Kills a replica and deletes its data directory.
     pub(crate) fn destroy(&mut self, number: u16) -> Result<()> {
         self.replica(number).kill()?;
-        Ok(std::fs::remove_dir_all(self.data(number))?)
+        Ok(std::fs::remove_dir_all(self.set.data_dir(usize::from(number - 1)))?)
     }
 
     /// Assigns a replica new addresses, which take effect at its next start.
     pub(crate) fn change_address(&mut self, number: u16) {
-        self.replicas[usize::from(number - 1)].port_slot = REPLICAS + number;
+        self.moved.push(number);
     }
 
     /// Stops an agent if it is running, and starts it using the given release. Its jobs keep running.
     pub(crate) fn restart_agent(&mut self, number: u16, release: &Release) -> Result<()> {
-        let agent = &mut self.agents[usize::from(number - 1)];
+        let agent = &mut self.set.agents[usize::from(number - 1)];
         stop(agent)?;
         start(agent, release)
     }
 
     /// Stops all agents and then all replicas.
     pub(crate) fn shut_down(&mut self) -> Result<()> {
-        self.agents.iter_mut().chain(self.replicas.iter_mut().map(|replica| &mut replica.process)).try_for_each(stop)
+        self.set.agents.iter_mut().chain(&mut self.set.replicas).try_for_each(stop)
     }
 }
 
 impl Drop for Deployment {
     /// Lets the agents stop their jobs after a failure. Killing the agents would leave the jobs running.
     fn drop(&mut self) {
-        for agent in &mut self.agents {
+        for agent in &mut self.set.agents {
             agent.hang_up();
             drop(agent.ended_blocking(STOP_TIMEOUT));
         }
@@ -178,10 +159,9 @@ fn start(process: &mut Process, release: &Release) -> Result<()> {
 /// Stops a process with SIGTERM if it is running, and checks that it exits successfully.
 fn stop(process: &mut Process) -> Result<()> {
     if process.pid().is_some() {
-        process.signal(Signal::TERM)?;
-        let ended = process.ended_blocking(STOP_TIMEOUT);
+        let stopped = process.stop_blocking(STOP_TIMEOUT);
         process.kill()?;
-        ensure!(ended.as_ref().is_ok_and(|status| status.success()), "{}: {ended:?}\n{}", process.name, process.tail());
+        stopped?;
     }
     Ok(())
 }

@@ -11,9 +11,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{AccessToken, CallOptions, Client, WatchOptions, with_access_token};
+use remuda_testbed::settings;
 use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
-use rustix::process::Signal;
 
 use crate::access::tls::{restart_with_settings, rolling_restart};
 use crate::api::third_party_clients;
@@ -22,7 +22,6 @@ use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster, with_unchecked_cluster};
 use crate::fixture::fake_agent::{FakeAgent, pool_spec, wait_for_state, worker};
 use crate::fixture::metrics::counter;
-use crate::fixture::options;
 
 /// The setting that makes a replica reject callers without an account.
 const REQUIRE_ACCOUNTS: &str = "access.required=true";
@@ -143,9 +142,7 @@ async fn check_account_rotation(cluster: &Cluster, terminal: &Terminal, file: &s
     fs::rename(&new, file)?;
     terminal.ok(&with_token_file(file, &["account", "remove", "admin"])).await?;
     for _ in 0..3 {
-        let key = cluster.acquire().await?;
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.acquire_and_return().await?;
     }
     Ok(())
 }
@@ -265,15 +262,14 @@ fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
         let args = ["account", "create", "hosts", "--role", "join", "--uses", "1", "--out", &join];
         terminal.ok(&with_token_file(&admin, &args)).await?;
 
-        let mut agent = options::agent(cluster.directory(), &cluster.ports, 1, 1..=1)?;
+        let agent = cluster.add_agent(&settings::worker("default", 1))?;
         agent.set([("REMUDA_TOKEN_FILE", admin.clone().into())]);
         agent.start("")?;
         until("the agent to be refused", limits::WAIT, async || {
             Ok(agent.log().contains("AGENT_NOT_ENROLLED").then_some(()))
         })
         .await?;
-        restart_with_settings(&mut agent, &[format!("join_file={join}"), "on_stop=finish".to_owned()]).await?;
-        cluster.agents.push(agent);
+        restart_with_settings(agent, &[format!("join_file={join}"), "on_stop=finish".to_owned()]).await?;
         let job = with_token_file(&admin, &["run", "--pool", "default", "--wait", "20s", "--", "env"]);
         let environment = terminal.ok(&job).await?;
         ensure!(!environment.contains("REMUDA_TOKEN"), "{environment}");
@@ -294,8 +290,6 @@ fn bootstraps_accounts_and_enrolls_an_agent_without_leaking_tokens() {
 /// Checks that an agent that is shut down for good retires its own workers, using its own account.
 async fn check_agent_retires_its_workers(cluster: &mut Cluster) -> Result<()> {
     let agent = cluster.agents.last_mut().context("an agent")?;
-    agent.signal(Signal::TERM)?;
-    let status = agent.ended(limits::WAIT).await?;
-    ensure!(status.success(), "it ended with {status}: {}", agent.tail());
+    agent.stop(limits::WAIT).await?;
     wait_for_state(&cluster.client, "pools/default/workers/w-1", v1::worker::State::Retired).await.map(drop)
 }

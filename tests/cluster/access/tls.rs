@@ -11,16 +11,14 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail, ensure};
 use remuda_client::Client;
 use remuda_client::execution::Output;
+use remuda_testbed::Process;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
-use rustix::process::Signal;
 
 use crate::api::third_party_clients;
-use crate::failover::retried_writes::get;
 use crate::failover::stopped_leader::load;
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster};
-use crate::fixture::process::Process;
 
 /// The message that a replica or client logs after reloading its certificate files.
 const RELOAD_MESSAGE: &str = "changed certificates are in use";
@@ -73,9 +71,7 @@ impl Certificates {
 }
 
 pub(crate) async fn restart_with_settings(process: &mut Process, settings: &[String]) -> Result<()> {
-    process.signal(Signal::TERM)?;
-    let status = process.ended(limits::STOP).await?;
-    ensure!(status.success(), "{} ended with {status}", process.name);
+    process.stop(limits::STOP).await?;
     process.settings(&settings.iter().map(String::as_str).collect::<Vec<_>>());
     process.start("")
 }
@@ -90,17 +86,15 @@ pub(crate) async fn rolling_restart(cluster: &mut Cluster, settings: impl Fn(usi
         let starting = async {
             let started = async {
                 restart_with_settings(&mut process, &settings(replica)).await?;
-                let ready = async || Ok((get(there, replica, "/readyz")?.0 == 200).then_some(()));
-                until("it to be ready", limits::WAIT, ready).await
+                there.wait_for_readiness(replica, 200).await
             }
             .await;
             done_there.set(true);
             started
         };
         let (started, calls) = tokio::join!(starting, load(there, &done));
-        let tail = process.tail();
         cluster.replicas.insert(replica, process);
-        started.context(tail)?;
+        started?;
         calls.context("a client's call")?;
     }
     Ok(())
@@ -131,8 +125,7 @@ fn enabling_tls_on_a_running_cluster_fails_no_calls() {
         let lease = cluster.client.request(request).await?.lease.context("a lease")?;
         let endpoint = ExecutionEndpoint::parse(&lease.execution_endpoint).context("an endpoint")?;
         ensure!(endpoint.certificate.is_some(), "{endpoint}");
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&key).await?;
         let status = terminal.ok(&["cluster", "status"]).await?;
         ensure!(status.contains("PLAIN_TEXT"), "{status}");
 
@@ -162,8 +155,7 @@ async fn wait_for_reload(cluster: &Cluster, lengths: &[usize]) -> Result<()> {
             let lines = log[*length..].lines().filter(|line| line.contains(RELOAD_MESSAGE) && line.contains("ca.pem"));
             Ok((lines.count() >= 2).then_some(()))
         })
-        .await
-        .with_context(|| replica.tail())?;
+        .await?;
     }
     Ok(())
 }

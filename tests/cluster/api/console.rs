@@ -226,7 +226,7 @@ fn console_reports_stuck_jobs_checks_epochs_and_shows_history() {
         cluster.replicas[0].settings(&["console.write=true"]);
         cluster.replicas[0].kill()?;
         cluster.replicas[0].start("")?;
-        until("the replica", limits::WAIT, async || Ok((get(cluster, 0, "/readyz")?.0 == 200).then_some(()))).await?;
+        cluster.wait_for_readiness(0, 200).await?;
         let first = cluster.acquire().await?;
         let second = cluster.acquire().await?;
         check_stuck_waiter(cluster).await?;

@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
+use remuda_testbed::{Dev, Directory};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
-use tokio::process::{Child, ChildStdout, Command};
+use tokio::process::Command;
 
 use crate::fixture::cluster::{leftovers, limits, processes_with, until};
-use remuda_tests::support::permit::Permit;
 use remuda_tests::support::program;
 
 /// A delay longer than the one after which `remuda dev` restarts a dead child.
@@ -20,7 +19,7 @@ const BEYOND_RESTART_DELAY: Duration = Duration::from_millis(1_500);
 
 /// Returns the name (`role-id`), PID and client endpoint of each child process listed in `dev.json`.
 fn children(directory: &Path) -> Result<Vec<(String, i32, String)>> {
-    let file: Value = serde_json::from_slice(&std::fs::read(directory.join("dev.json"))?)?;
+    let file: Value = serde_json::from_slice(&std::fs::read(directory.join("dev/dev.json"))?)?;
     let children = file["children"].as_array().context("children")?.iter().map(|child| {
         let name = format!("{}-{}", child["role"].as_str()?, child["id"].as_str()?);
         let pid = i32::try_from(child["pid"].as_i64()?).ok()?;
@@ -35,44 +34,14 @@ fn kill(pid: i32, signal: Signal) -> Result<()> {
 }
 
 /// Starts `remuda dev` with two workers and waits until it prints `ready`.
-async fn start(directory: &Path, extra_args: &[&str]) -> Result<Started> {
-    start_with_command(Command::new(program::path()), directory, extra_args).await
-}
-
-/// A running `remuda dev`: its process, a reader for further output, and the lines that it printed before `ready`.
-pub(crate) type Started = (Child, Lines<BufReader<ChildStdout>>, Vec<String>);
-
-/// Starts `remuda dev` with two workers, using the given `command`, and waits until it prints `ready`.
-pub(crate) async fn start_with_command(mut command: Command, directory: &Path, extra_args: &[&str]) -> Result<Started> {
-    let directory = directory.display().to_string();
-    command
-        .args(["dev", "--base-port", "0", "--workers", "2", "--data-dir", &directory])
-        .args(extra_args)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .kill_on_drop(true);
-    let mut child = command.spawn()?;
-    let mut lines = BufReader::new(child.stdout.take().context("stdout was piped")?).lines();
-    let mut output = Vec::new();
-    let reading = async {
-        while let Some(line) = lines.next_line().await? {
-            if line == "ready" {
-                return Ok(());
-            }
-            output.push(line);
-        }
-        bail!("it ended: {output:?}")
-    };
-    tokio::time::timeout(limits::TEST, reading).await.context("it does not become ready")??;
-    Ok((child, lines, output))
+fn start(directory: &Path, extra_args: &[&str]) -> Result<Dev> {
+    let arguments = [&["--base-port", "0", "--workers", "2"], extra_args].concat();
+    Dev::start_exactly(std::process::Command::new(program::path()), directory, &arguments)
 }
 
 /// Stops `remuda dev` with SIGTERM and checks that it leaves no process behind.
-pub(crate) async fn stop(mut child: Child, directory: &Path) -> Result<()> {
-    kill(i32::try_from(child.id().context("it runs")?)?, Signal::TERM)?;
-    let status = tokio::time::timeout(limits::WAIT, child.wait()).await.context("it does not end")??;
-    ensure!(status.success(), "it ended with {status}");
+pub(crate) fn stop(dev: Dev, directory: &Path) -> Result<()> {
+    dev.stop_with(Signal::TERM)?;
     ensure!(leftovers(directory).is_empty(), "left behind: {:?}", leftovers(directory));
     ensure!(children(directory)?.is_empty(), "dev.json names processes");
     Ok(())
@@ -110,17 +79,18 @@ async fn check_credentials_from_stdin(endpoints: &[String], ca: &Path, token: &P
 
 /// Kills `remuda dev` with SIGKILL while a job runs without its holder. The child processes must notice that their
 /// standard input has closed, stop the job and exit.
-async fn check_no_process_survives_a_kill(mut child: Child, directory: &Path, endpoints: &[String]) -> Result<()> {
+async fn check_no_process_survives_a_kill(mut dev: Dev, directory: &Path) -> Result<()> {
     let word = format!("44.{}", std::process::id());
     let mut command = Command::new(program::path());
     command.args(["run", "--pool", "default", "--wait", "20s", "--", "sleep", &word]);
-    command.env("REMUDA_ENDPOINTS", endpoints.join(",")).stdin(Stdio::null()).stdout(Stdio::null());
+    command.env("REMUDA_ENDPOINTS", dev.endpoints.join(",")).stdin(Stdio::null()).stdout(Stdio::null());
     let mut holder = command.kill_on_drop(true).spawn()?;
     // The holder's command line also contains the marker, so wait for a second match.
     until("the job", limits::WAIT, async || Ok((processes_with(&word).len() > 1).then_some(()))).await?;
     holder.kill().await?;
     ensure!(!processes_with(&word).is_empty(), "the job went with its holder");
-    child.kill().await?;
+    dev.process.kill()?;
+    dev.process.wait()?;
     until("everything to end", limits::WAIT, async || {
         let left = [leftovers(directory), processes_with(&word)];
         ensure!(left.iter().all(Vec::is_empty), "left behind: {left:?}");
@@ -130,8 +100,7 @@ async fn check_no_process_survives_a_kill(mut child: Child, directory: &Path, en
 }
 
 pub(crate) async fn with_temp_directory(test: impl AsyncFnOnce(&Path) -> Result<()>) -> Result<()> {
-    let _permit = tokio::task::block_in_place(Permit::take);
-    let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
+    let directory = Directory::new("remuda-cluster-")?;
     let done = test(directory.path()).await;
     for pid in leftovers(directory.path()) {
         let _ = kill(pid, Signal::KILL);
@@ -142,12 +111,12 @@ pub(crate) async fn with_temp_directory(test: impl AsyncFnOnce(&Path) -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarts_a_dead_child_process() -> Result<()> {
     with_temp_directory(async |directory| {
-        let (child, _lines, output) = start(directory, &[]).await?;
+        let dev = start(directory, &[])?;
         let before = children(directory)?;
         let names: Vec<_> = before.iter().map(|(name, ..)| name.as_str()).collect();
         ensure!(names == ["replica-1", "replica-2", "replica-3", "agent-1", "agent-2"], "{names:?}");
         let endpoints: Vec<_> = before.iter().take(3).map(|(.., endpoint)| endpoint.clone()).collect();
-        ensure!(output == endpoints, "it said {output:?}, dev.json {endpoints:?}");
+        ensure!(dev.endpoints == endpoints, "it printed {:?}, dev.json has {endpoints:?}", dev.endpoints);
         for dead in [0, 4] {
             let (name, pid, _) = before[dead].clone();
             kill(pid, Signal::KILL)?;
@@ -158,7 +127,7 @@ async fn restarts_a_dead_child_process() -> Result<()> {
             .await?;
         }
         run(&endpoints).await?;
-        stop(child, directory).await
+        stop(dev, directory)
     })
     .await
 }
@@ -166,16 +135,16 @@ async fn restarts_a_dead_child_process() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secure_mode_requires_the_ca_and_a_token() -> Result<()> {
     with_temp_directory(async |directory| {
-        let (child, _lines, output) = start(directory, &["--secure", "--replicas", "1"]).await?;
-        let ca = ("REMUDA_CACERT", directory.join("certs/ca.pem"));
-        let token = directory.join("admin.token");
-        check_credentials_from_stdin(&output, &ca.1, &token).await?;
-        run_with(&output, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
-        let refused = run_with(&output, &[ca]).await.err().context("a command without a token got through")?;
+        let dev = start(directory, &["--secure", "--replicas", "1"])?;
+        let ca = ("REMUDA_CACERT", directory.join("dev/certs/ca.pem"));
+        let token = directory.join("dev/admin.token");
+        check_credentials_from_stdin(&dev.endpoints, &ca.1, &token).await?;
+        run_with(&dev.endpoints, &[ca.clone(), ("REMUDA_TOKEN_FILE", token)]).await?;
+        let refused = run_with(&dev.endpoints, &[ca]).await.err().context("a command without a token got through")?;
         ensure!(refused.to_string().contains("TOKEN_NEEDED"), "{refused}");
-        let refused = run(&output).await.err().context("a command without the CA got through")?;
+        let refused = run(&dev.endpoints).await.err().context("a command without the CA got through")?;
         ensure!(refused.to_string().contains("this port takes TLS only"), "{refused}");
-        stop(child, directory).await
+        stop(dev, directory)
     })
     .await
 }
@@ -183,7 +152,7 @@ async fn secure_mode_requires_the_ca_and_a_token() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_restart_flag_leaves_a_dead_child_stopped() -> Result<()> {
     with_temp_directory(async |directory| {
-        let (child, _lines, output) = start(directory, &["--no-restart"]).await?;
+        let dev = start(directory, &["--no-restart"])?;
         let before = children(directory)?;
         kill(before[1].1, Signal::KILL)?;
         let gone = async || Ok((children(directory)?.len() < before.len()).then_some(()));
@@ -193,8 +162,8 @@ async fn no_restart_flag_leaves_a_dead_child_stopped() -> Result<()> {
         let mut left = before;
         left.remove(1);
         ensure!(children(directory)? == left, "{:?}", children(directory)?);
-        run(&output).await?;
-        check_no_process_survives_a_kill(child, directory, &output).await
+        run(&dev.endpoints).await?;
+        check_no_process_survives_a_kill(dev, directory).await
     })
     .await
 }

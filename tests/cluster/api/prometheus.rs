@@ -155,9 +155,7 @@ async fn check_metrics_increase(cluster: &Cluster) -> Result<bool> {
         before.push(metrics);
     }
     for _ in 0..3 {
-        let key = cluster.acquire().await?;
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.acquire_and_return().await?;
     }
     // Metrics are updated shortly after an entry is applied, and followers apply entries shortly after the leader.
     until("every replica to have counted it", limits::WAIT, async || {
@@ -276,9 +274,7 @@ fn records_snapshot_build_and_install_metrics() {
         let follower = (leader + 1) % 3;
         cluster.replicas[follower].kill()?;
         let built = until("a snapshot", limits::WAIT, async || {
-            let key = cluster.acquire().await?;
-            let answer = cluster.begin_return(&key).await?;
-            cluster.wait_for_return(&answer.return_name).await?;
+            cluster.acquire_and_return().await?;
             let leader = cluster.leader(None).await?;
             let metrics = Metrics::of(cluster, leader).await?;
             Ok((metrics.value("remuda_raft_snapshot_build_seconds_count")? >= 3.0).then_some(metrics))

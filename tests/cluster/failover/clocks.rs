@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{Acquire, LeaseKey, Secret};
+use remuda_tests::support::tools;
 use remuda_tests::wall;
 use remuda_wire::v1;
 use remuda_wire::v1::lease_service_client::LeaseServiceClient;
@@ -20,7 +21,6 @@ use tonic_types::StatusExt as _;
 
 use crate::failover::stopped_leader::{direct_channel, leader_seen_by, read};
 use crate::fixture::cluster::{Cluster, ClusterOptions, REPLICAS, limits, until, with_cluster};
-use crate::fixture::links::Links;
 use crate::fixture::metrics::counter;
 
 /// The TTL of every lease in these tests.
@@ -47,8 +47,7 @@ fn check_renewed_lease_survives(options: ClusterOptions, fault: impl AsyncFnOnce
         ensure!(ended.is_err(), "{ended:?}");
         let ended = cluster.events_of("WORKER_RETURNING", &key).await?;
         ensure!(ended.is_empty(), "{ended:?}");
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&key).await?;
         Ok(())
     });
 }
@@ -64,7 +63,6 @@ fn renewed_lease_survives_a_paused_leader() {
 }
 
 #[test]
-#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_survives_a_paused_cluster() {
     check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
         for replica in &cluster.replicas {
@@ -79,7 +77,6 @@ fn renewed_lease_survives_a_paused_cluster() {
 }
 
 #[test]
-#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_survives_repeated_leader_changes() {
     /// The minimum number of leader changes that the test causes.
     const MIN_LEADER_CHANGES: u32 = 6;
@@ -119,11 +116,6 @@ async fn term_of_leader(cluster: &Cluster, min_term: u64) -> Result<u64> {
     .await
 }
 
-/// Returns the cluster's proxies. Fails if it was started without them.
-fn links(cluster: &Cluster) -> Result<&Links> {
-    cluster.links.as_ref().context("the shape has links")
-}
-
 /// Returns each replica's current term from its metrics, which works even without a leader.
 fn terms(cluster: &Cluster) -> Result<Vec<f64>> {
     (0..usize::from(REPLICAS)).map(|replica| counter(cluster, replica, "remuda_raft_term")).collect()
@@ -151,28 +143,29 @@ fn wall_ms(event: &v1::Event) -> Result<i64> {
 }
 
 #[test]
-#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_and_leader_survive_a_total_partition() {
     check_renewed_lease_survives(
         ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
         async |cluster| {
-            let unrenewed = cluster.acquire_for(TTL).await?;
             let leader = cluster.leader(None).await?;
             let before = terms(cluster)?;
+            // Acquire right before the cut, so that most of the lease is left for afterward.
+            let unrenewed = cluster.acquire_for(TTL).await?;
             let began = Instant::now();
-            links(cluster)?.cut(|_| true);
+            cluster.links()?.cut(|_| true);
             tokio::time::sleep(FAULT_DURATION).await;
+            until("each replica to call both others", limits::WAIT, async || {
+                let held = cluster.links()?.held();
+                ensure!(held.len() == 6 && held.values().all(|bytes| *bytes > 0), "{held:?}");
+                Ok(Some(()))
+            })
+            .await?;
             let isolated = began.elapsed();
             // With pre-vote, a candidate that gets no responses does not increase its term.
             ensure!(terms(cluster)? == before, "before {before:?}, isolated {:?}", terms(cluster)?);
-            let held = links(cluster)?.held();
-            ensure!(
-                held.len() == 6 && held.values().all(|bytes| *bytes > 0),
-                "not every replica was cut off: {held:?}"
-            );
 
             // Heal the leader's connections first, since a replica that hears from the leader does not start an election.
-            links(cluster)?.heal(|flow| flow.dialer == leader);
+            cluster.links()?.heal(|flow| flow.dialer == leader);
             until("the leader to be acknowledged", limits::WAIT, async || {
                 let answer = read(direct_channel(cluster, leader)?, unrenewed.worker.to_string(), limits::STOP).await?;
                 Ok(answer.worker)
@@ -180,10 +173,10 @@ fn renewed_lease_and_leader_survive_a_total_partition() {
             .await?;
             // The followers remember that the leader was unreachable and could not commit, and would replace it if they could
             // talk to each other. They have seen it work by the time that the lease expires.
-            links(cluster)?.heal(|flow| flow.touches(leader));
+            cluster.links()?.heal(|flow| flow.touches(leader));
             let granted = granted(cluster, &unrenewed).await?;
             let expired = expired(cluster, &unrenewed).await?;
-            links(cluster)?.heal(|_| true);
+            cluster.links()?.heal(|_| true);
 
             let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
             let wall = Duration::from_millis(u64::try_from(wall_ms(&expired)? - wall_ms(&granted)?)?);
@@ -289,22 +282,21 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
         let kept = cluster.acquire().await?;
         let old = cluster.leader(None).await?;
         let cluster = &*cluster;
-        links(cluster)?.cut(|flow| flow.touches(old));
+        cluster.links()?.cut(|flow| flow.touches(old));
         let others = async {
             cluster.leader(Some(old)).await?;
             let key = cluster.acquire().await?;
-            let answer = cluster.begin_return(&key).await?;
-            cluster.wait_for_return(&answer.return_name).await
+            cluster.return_and_wait(&key).await
         };
         let asked = call_partitioned_replica(cluster, old, &kept, FAULT_DURATION);
         let (replies, others) = tokio::join!(asked, others);
         let (replies, _) = (replies?, others.context("the others have a quorum")?);
         ensure!(replies.unexpected.is_empty(), "the replica that was cut off said {:?}", replies.unexpected);
         ensure!(replies.unavailable >= 8, "only {} answers", replies.unavailable);
-        let held = links(cluster)?.held();
+        let held = cluster.links()?.held();
         ensure!(held.keys().all(|(from, to)| *from == old || *to == old) && held.len() == 4, "{held:?}");
 
-        links(cluster)?.heal(|_| true);
+        cluster.links()?.heal(|_| true);
         until("the old leader to follow", limits::WAIT, async || {
             let seen = leader_seen_by(cluster, old).await?;
             Ok((seen != 0 && seen != old as u64 + 1).then_some(()))
@@ -313,14 +305,12 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
         let events = cluster.events().await?;
         ensure!(!events.iter().any(|event| event.job_id == "nobody"), "an acquire that failed had its effect");
         ensure!(cluster.events_of("WORKER_RETURNING", &kept).await?.is_empty(), "a return that failed had its effect");
-        let answer = cluster.begin_return(&kept).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&kept).await?;
         Ok(())
     });
 }
 
 #[test]
-#[ignore = "slow; `make test-clusters` runs it"]
 fn renewed_lease_survives_a_leader_that_can_only_send() {
     check_renewed_lease_survives(
         ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
@@ -328,13 +318,13 @@ fn renewed_lease_survives_a_leader_that_can_only_send() {
             let old = cluster.leader(None).await?;
             let before = terms(cluster)?;
             let began = Instant::now();
-            links(cluster)?.cut(|flow| flow.to == old);
+            cluster.links()?.cut(|flow| flow.to == old);
             // The old leader must stop sending heartbeats on its own, or the others would never start an election.
             ensure!(cluster.leader(Some(old)).await? != old);
             tokio::time::sleep(FAULT_DURATION.saturating_sub(began.elapsed())).await;
-            let held = links(cluster)?.held();
+            let held = cluster.links()?.held();
             ensure!(held.len() == 2 && held.keys().all(|(_, to)| *to == old), "{held:?}");
-            links(cluster)?.heal(|_| true);
+            cluster.links()?.heal(|_| true);
             until("the old leader to follow", limits::WAIT, async || {
                 let seen = leader_seen_by(cluster, old).await?;
                 Ok((seen != 0 && seen != old as u64 + 1).then_some(()))
@@ -384,9 +374,7 @@ async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
 fn renewed_lease_survives_wall_clock_jumps() {
     const HOUR: i64 = 3_600;
     if wall::library().is_none() {
-        assert!(std::env::var_os("CI").is_none(), "there is no libfaketime; `.ci/deps integration` installs it");
-        eprintln!("skipped: there is no libfaketime on this machine; `make test-integration` installs it");
-        return;
+        return tools::skip("there is no libfaketime on this machine; `make test-integration` installs it");
     }
     check_renewed_lease_survives(
         ClusterOptions { fake_clocks: true, ..ClusterOptions::fast_elections() },

@@ -164,8 +164,7 @@ fn report_counts_once_if_the_agent_dies_before_the_response() {
         ensure!(aborted == ["agent.report.after_answer abort"], "{aborted:?}");
         // The worker can be leased again, by the new session.
         let next = cluster.acquire().await?;
-        let answer = cluster.begin_return(&next).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&next).await?;
         Ok(())
     });
 }
@@ -269,8 +268,7 @@ fn new_leader_admits_a_worker_left_in_ready() {
         ensure!(admitted.0 < admitted.1, "uncordoned and admitted in the terms {admitted:?}");
         ensure!(marks(cluster) == ["propose.before_write abort"]);
         cluster.replicas[leader].start("")?;
-        let answer = cluster.begin_return(&held).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&held).await?;
         Ok(())
     });
 }

@@ -1,19 +1,13 @@
 //! Tests what users and operators see while a replica sends heartbeats but cannot be called, as behind a firewall, or while
 //! disks are slow.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use remuda_wire::v1;
 use remuda_wire::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::failover::retried_writes::get;
 use crate::failover::stopped_leader::direct_channel;
 use crate::fixture::cli::Terminal;
-use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
-
-async fn wait_for_readiness(cluster: &Cluster, replica: usize, expected: u16) -> Result<()> {
-    let has_status = async || Ok((get(cluster, replica, "/readyz")?.0 == expected).then_some(()));
-    until(&format!("/readyz to return {expected}"), limits::WAIT, has_status).await
-}
+use crate::fixture::cluster::{ClusterOptions, limits, until, with_cluster};
 
 /// Waits until `cluster status --check` and `needs` both exit with `status` and mention `problem`.
 async fn wait_for_checks(terminal: &Terminal, status: i32, problem: &str) -> Result<()> {
@@ -32,13 +26,13 @@ async fn wait_for_checks(terminal: &Terminal, status: i32, problem: &str) -> Res
 fn health_checks_report_a_follower_that_cannot_call_its_leader() {
     with_cluster(ClusterOptions { proxied: true, ..ClusterOptions::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let links = cluster.links.as_ref().context("the cluster has proxies")?;
+        let links = cluster.links()?;
         let follower = (cluster.leader(None).await? + 1) % 3;
         links.cut(|flow| flow.dialer == follower);
-        wait_for_readiness(cluster, follower, 503).await?;
+        cluster.wait_for_readiness(follower, 503).await?;
         wait_for_checks(&terminal, 10, "NO_SPARE").await?;
         links.heal(|_| true);
-        wait_for_readiness(cluster, follower, 200).await?;
+        cluster.wait_for_readiness(follower, 200).await?;
         wait_for_checks(&terminal, 0, "").await
     });
 }
@@ -48,12 +42,11 @@ fn a_leader_that_no_follower_can_call_is_replaced_and_leases_continue() {
     with_cluster(ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() }, async |cluster| {
         let held = cluster.acquire().await?;
         let leader = cluster.leader(None).await?;
-        let links = cluster.links.as_ref().context("the cluster has proxies")?;
+        let links = cluster.links()?;
         links.cut(|flow| flow.touches(leader) && flow.dialer != leader);
         cluster.leader(Some(leader)).await?;
-        wait_for_readiness(cluster, leader, 503).await?;
-        let returned = cluster.begin_return(&held).await?;
-        cluster.wait_for_return(&returned.return_name).await?;
+        cluster.wait_for_readiness(leader, 503).await?;
+        cluster.return_and_wait(&held).await?;
         links.heal(|_| true);
         cluster.wait_for_convergence().await
     });

@@ -9,7 +9,7 @@ mod failover;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_client::LeaseKey;
+use remuda_testbed::Process;
 use remuda_wire::v1;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 
@@ -40,8 +40,7 @@ fn acknowledged_writes_survive_killing_all_replicas() {
         ensure!((lease.epoch, lease.job_id.as_str()) == (kept.epoch, kept.job.as_str()), "{lease:?}");
         let renewed = cluster.client.renew(&kept, None).await?;
         ensure!(renewed.refused.is_empty(), "{renewed:?}");
-        let answer = cluster.begin_return(&kept).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&kept).await?;
         Ok(())
     });
 }
@@ -50,11 +49,16 @@ fn acknowledged_writes_survive_killing_all_replicas() {
 async fn keep_busy(cluster: &Cluster, time: Duration) -> Result<()> {
     let began = std::time::Instant::now();
     while began.elapsed() < time {
-        let key: LeaseKey = cluster.acquire().await?;
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.acquire_and_return().await?;
     }
     Ok(())
+}
+
+/// Returns the CPU time that a running process has used.
+fn cpu_time(process: &Process) -> Result<Duration> {
+    let pid = process.pid().with_context(|| format!("{} is not running", process.name))?;
+    let stat = procfs::process::Process::new(i32::try_from(pid)?)?.stat()?;
+    Ok(Duration::from_millis((stat.utime + stat.stime) * 1000 / procfs::ticks_per_second()))
 }
 
 #[test]
@@ -65,17 +69,16 @@ fn leader_does_not_spin_on_a_dead_follower() {
         let follower = (leader + 1) % cluster.replicas.len();
         cluster.replicas[follower].kill()?;
         let key = cluster.acquire().await?;
-        let before = cluster.replicas[leader].cpu_time()?;
+        let before = cpu_time(&cluster.replicas[leader])?;
         // Measure the leader's CPU time over this interval.
         tokio::time::sleep(MEASUREMENT_INTERVAL).await;
-        let cpu_time = cluster.replicas[leader].cpu_time()? - before;
+        let cpu_time = cpu_time(&cluster.replicas[leader])? - before;
         ensure!(
             cpu_time < MEASUREMENT_INTERVAL / 3,
             "the leader was busy for {cpu_time:?} of {MEASUREMENT_INTERVAL:?}"
         );
         cluster.replicas[follower].start("")?;
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&key).await?;
         Ok(())
     });
 }
@@ -103,8 +106,7 @@ fn watch_on_a_follower_survives_leader_failures() {
                     break;
                 }
             }
-            let returned = cluster.begin_return(&lease).await?;
-            cluster.wait_for_return(&returned.return_name).await?;
+            cluster.return_and_wait(&lease).await?;
             cluster.replicas[leader].start("")?;
         }
         Ok(())

@@ -131,8 +131,7 @@ fn retries_return_the_original_revision_on_every_replica_and_leader() {
         let events = cluster.events().await?;
         let by: Vec<_> = events.iter().filter(|event| event.kind == "POOL_UPDATED").map(|event| &event.actor).collect();
         ensure!(by == ["tester", ""], "the pool was updated by {by:?}");
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&key).await?;
         let over =
             call_replica(cluster, 0, async |channel| LeaseServiceClient::new(channel).acquire_worker(acquire(5)).await);
         let over = remuda_client::Error::from_status(&over.await?.expect_err("the lease was returned"));
@@ -191,8 +190,7 @@ fn log_endpoint_is_identical_on_every_replica_and_hides_secrets() {
         let again = v1::CreatePoolRequest { pool_id: "default".into(), ..Default::default() };
         let refused = cluster.client.write(again).await.expect_err("the pool exists");
         ensure!(refused.is("POOL_EXISTS"), "{refused:?}");
-        let answer = cluster.begin_return(&key).await?;
-        let ended = cluster.wait_for_return(&answer.return_name).await?;
+        let ended = cluster.return_and_wait(&key).await?;
         ensure!(ended.receipt_digest.len() == 16, "{ended:?}");
         let mut all = Vec::new();
         for replica in 0..3 {
@@ -237,8 +235,7 @@ fn check_digests(cluster: &Cluster, log: &[Value]) -> Result<()> {
 fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let key = cluster.acquire().await?;
-        let answer = cluster.begin_return(&key).await?;
-        let ended = cluster.wait_for_return(&answer.return_name).await?;
+        let ended = cluster.return_and_wait(&key).await?;
         let reaches = async |cluster: &Cluster, revision| {
             until("a revision in the log", limits::WAIT, async || {
                 let log = entries(cluster, 0)?;
@@ -271,8 +268,7 @@ fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
         ensure!(after[known..].iter().all(|entry| entry["commandsUnknown"] != true), "a second gap");
         let granted = after.iter().find(|entry| number(&entry["revision"]) == next.granted_revision);
         ensure!(granted.is_some_and(|entry| entry["commands"][0]["kind"] == "ACQUIRE_WORKER"), "{granted:?}");
-        let answer = cluster.begin_return(&next).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&next).await?;
         Ok(())
     });
 }

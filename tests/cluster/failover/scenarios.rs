@@ -113,7 +113,7 @@ async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<(
         played = played => { played?; }
     }
     ensure!(deaths > 1, "{deaths} leaders died meanwhile");
-    for replica in cluster.replicas.iter_mut().filter(|replica| !replica.runs()) {
+    for replica in cluster.replicas.iter_mut().filter(|replica| replica.pid().is_none()) {
         replica.start("")?;
     }
     Ok(())

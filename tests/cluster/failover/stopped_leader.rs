@@ -96,11 +96,11 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
                     answered += 1;
                 }
             }
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
 
         // When the paused leader continues, it must not respond from its outdated state.
-        let answer = cluster.begin_return(&first).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&first).await?;
         let second = cluster.acquire().await?;
         let old = direct_channel(cluster, leader)?;
         let asked: Vec<_> =
@@ -114,8 +114,7 @@ fn reads_are_never_stale_even_when_the_leader_is_paused() {
                 Err(status) => ensure!(status.code() == tonic::Code::Unavailable, "{status:?}"),
             }
         }
-        let answer = cluster.begin_return(&second).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&second).await?;
         Ok(())
     });
 }
@@ -161,9 +160,7 @@ pub(crate) async fn load(cluster: &Cluster, done: &Cell<bool>) -> Result<u32> {
     let mut rounds = 0;
     loop {
         let last = done.get();
-        let key = cluster.acquire().await?;
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.acquire_and_return().await?;
         rounds += 1;
         if last {
             return Ok(rounds);

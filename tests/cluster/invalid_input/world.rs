@@ -90,13 +90,11 @@ impl Fixture {
         retire(&cluster.client, &fake_agent).await?;
 
         // Create an extra ended job, since listing them needs at least two to produce a second page.
-        let answer = cluster.begin_return(&cluster.acquire_for(TTL).await?).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&cluster.acquire_for(TTL).await?).await?;
         cluster.all_available().await?;
 
         let (acquire, ended) = grant(&channel, now).await?;
-        let answer = cluster.begin_return(&ended).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&ended).await?;
         cluster.all_available().await?;
         let mut held = cluster.acquire_for(TTL).await?;
         let mut idle = cluster.acquire_for(TTL).await?;
@@ -191,8 +189,7 @@ impl Fixture {
     /// Returns the remaining leases and deletes the fixture's pool.
     pub(super) async fn tear_down(self, cluster: &Cluster) -> Result<()> {
         for key in [&self.held, &self.idle] {
-            let answer = cluster.begin_return(key).await?;
-            cluster.wait_for_return(&answer.return_name).await?;
+            cluster.return_and_wait(key).await?;
         }
         let client = &cluster.client;
         client.write(v1::RetireWorkerRequest { name: CLEANING.into(), ..Default::default() }).await?;

@@ -13,8 +13,8 @@ use remuda_tests::support::program;
 use remuda_wire::v1;
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::fixture::cli::copy_program;
 use crate::fixture::cluster::{Cluster, ClusterOptions, leftovers, limits, processes_with, until, with_cluster};
-use crate::fixture::process::copy_program;
 
 #[test]
 fn job_survives_an_agent_upgrade_and_is_interrupted_by_a_reboot() {
@@ -55,11 +55,9 @@ async fn check_agent_upgrade(cluster: &mut Cluster) -> Result<()> {
     std::fs::create_dir(next.parent().context("a file has a folder")?)?;
     copy_program(&next)?;
     let agent = &mut cluster.agents[0];
-    agent.signal(Signal::TERM)?;
-    let status = agent.ended(limits::STOP).await?;
-    ensure!(status.success(), "the old agent ended with {status}");
+    agent.stop(limits::STOP).await?;
     ensure!(processes_with(&marker) == job, "the job did not outlive its agent");
-    agent.upgrade(next.clone());
+    agent.program = next.clone();
     agent.start("")?;
     let running = *agent.pids().last().context("it was started")?;
     ensure!(std::fs::read_link(format!("/proc/{running}/exe"))? == next);
@@ -139,8 +137,7 @@ async fn next_line(attachment: &mut Attachment<'_>) -> Result<String> {
 
 /// Returns the worker, and waits until it has been cleaned successfully.
 async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Return> {
-    let answer = cluster.begin_return(key).await?;
-    let ended = cluster.wait_for_return(&answer.return_name).await?;
+    let ended = cluster.return_and_wait(key).await?;
     ensure!(ended.result() == v1::r#return::Result::Accepted, "{ended:?}");
     Ok(ended)
 }

@@ -5,23 +5,25 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_tests::support::program;
+use remuda_testbed::Dev;
+use remuda_tests::support::{program, tools};
 use serde_json::Value;
-use tokio::process::Command;
 
 use crate::api::dev;
+use crate::fixture::cli::copy_program;
 use crate::fixture::cluster::limits;
-use crate::fixture::process::copy_program;
 
 /// The ID of an unprivileged user that owns no files on the host.
 const UNPRIVILEGED_UID: u32 = 61_234;
 
 /// Runs the CLI, checks that it succeeded, and returns its standard output.
 async fn run_cli(endpoint: &str, args: &[&str]) -> Result<String> {
-    let mut command = Command::new(program::path());
+    let mut command = tokio::process::Command::new(program::path());
     command.args(args).env("REMUDA_ENDPOINTS", endpoint).kill_on_drop(true);
     let output = tokio::time::timeout(limits::WAIT, command.output()).await.context("no end")??;
     ensure!(output.status.success(), "{args:?}: {output:?}");
@@ -47,11 +49,12 @@ async fn job_uid_and_process_count(endpoint: &str) -> Result<(u32, u32)> {
 /// Starts `remuda dev` with `command` and runs a job on it. Returns the job's user ID, the number of processes it can
 /// see, and the host's missing capabilities.
 async fn probe_containment(command: Command, directory: &Path) -> Result<(u32, u32, Vec<String>)> {
-    let (child, _lines, output) = dev::start_with_command(command, directory, &["--replicas", "1"]).await?;
-    let endpoint = output.first().context("an endpoint")?;
+    std::fs::create_dir_all(directory)?;
+    let cluster = Dev::start(command, directory, &[])?;
+    let endpoint = cluster.endpoints.first().context("an endpoint")?;
     let (user, count) = job_uid_and_process_count(endpoint).await?;
     let missing = missing(endpoint).await?;
-    dev::stop(child, directory).await?;
+    dev::stop(cluster, directory)?;
     Ok((user, count, missing))
 }
 
@@ -84,8 +87,7 @@ async fn uses_the_strongest_containment_unless_configured_otherwise() -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unprivileged_agent_uses_namespaces_but_no_separate_uids() -> Result<()> {
     if !rustix::process::geteuid().is_root() {
-        ensure!(std::env::var_os("CI").is_none(), "CI must run this test as root");
-        eprintln!("skipped: only root can become another user");
+        tools::skip("only root can become another user");
         return Ok(());
     }
     dev::with_temp_directory(async |directory| {
@@ -98,7 +100,7 @@ async fn unprivileged_agent_uses_namespaces_but_no_separate_uids() -> Result<()>
         chown(&home, Some(UNPRIVILEGED_UID), Some(UNPRIVILEGED_UID))?;
         let mut command = Command::new(&program);
         command.uid(UNPRIVILEGED_UID).gid(UNPRIVILEGED_UID).current_dir(&home).env("HOME", &home);
-        let (user, count, missing) = probe_containment(command, &home.join("data")).await?;
+        let (user, count, missing) = probe_containment(command, &home).await?;
         ensure!(user == UNPRIVILEGED_UID && has(&missing, "own-uid") && has(&missing, "root"), "{user}, {missing:?}");
         ensure!(has(&missing, "namespaces") == (count > 10), "{count} processes seen, missing {missing:?}");
         Ok(())

@@ -129,8 +129,7 @@ fn worker_is_unavailable_only_while_its_idle_check_runs() {
                 let lease = cluster.client.lease(&key.worker).await?;
                 let is_first = key.worker.to_string().ends_with("w-1");
                 ensure!(lease.probation == is_first, "only w-1 is on probation: {lease:?}");
-                let answer = cluster.begin_return(&key).await?;
-                cluster.wait_for_return(&answer.return_name).await?;
+                cluster.return_and_wait(&key).await?;
             }
             Ok(())
         },

@@ -35,8 +35,7 @@ fn ambiguous_leftovers_are_attributed_to_the_last_worker_returned() {
         cluster.run_job(&last, "true").await?;
         cluster.run_job(&first, &format!("echo x > {}", left.display())).await?;
 
-        let answer = cluster.begin_return(&first).await?;
-        let receipt = cluster.wait_for_return(&answer.return_name).await?.receipt.context("a receipt")?;
+        let receipt = cluster.return_and_wait(&first).await?.receipt.context("a receipt")?;
         ensure!(receipt.shared_residue, "{receipt:#?}");
         let marked = cluster.events_of("WORKER_SUSPECTED", &last).await?;
         ensure!(marked.len() == 1 && marked[0].epoch == last.epoch, "{marked:?}");

@@ -58,15 +58,14 @@ fn slow_teardown_and_slow_service_survive_a_failover() {
 
 #[test]
 fn start_within_can_be_shorter_than_the_heartbeat_interval() {
-    let slow_elections = format!("{}[agents]\nheartbeat_min_ms = 10000\n", remuda_testbed::settings::PATIENT).leak();
-    with_unchecked_cluster(ClusterOptions { agents: &[1], slow_elections, ..Default::default() }, async |cluster| {
+    let tables = "[agents]\nheartbeat_min_ms = 10000\n";
+    with_unchecked_cluster(ClusterOptions { agents: &[1], tables, ..Default::default() }, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         for setting in ["attempts=1", "start_within=3s", "hooks.clean.command=['sleep', '7']"] {
             terminal.ok(&["pool", "update", "default", "--set", &format!("cleaning.{setting}")]).await?;
         }
 
-        let begun = cluster.begin_return(&cluster.acquire().await?).await?;
-        let ended = cluster.wait_for_return(&begun.return_name).await?;
+        let ended = cluster.return_and_wait(&cluster.acquire().await?).await?;
         ensure!(ended.reason.is_empty(), "the return failed: {ended:?}");
         Ok(())
     });

@@ -1,6 +1,6 @@
 //! Tests that an agent with stale information never cleans a worker that has been leased again.
 //!
-//! There are four scenarios: a restarted agent can reach only a lagging follower; a file deletion task sleeps while its
+//! There are four scenarios: a restarted agent can reach only a lagging follower; a file deletion task is held while its
 //! cleaning run is replaced; a report from an ended session arrives after the next lease; and a second agent process
 //! starts.
 //!
@@ -9,10 +9,11 @@
 //! report once it has a new session.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{Acquire, LeaseKey};
+use remuda_testbed::Process;
 use remuda_wire::v1;
 use remuda_wire::v1::worker_service_client::WorkerServiceClient;
 
@@ -112,7 +113,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         pool: pool_with_extra_directory,
         proxied: true,
         // The agent opens its session through the lagging follower, which forwards calls only until it gives up on its leader.
-        slow_elections: "[raft]\nelection_min_ms = 60000\nelection_max_ms = 61000\n",
+        elections: "[raft]\nelection_min_ms = 60000\nelection_max_ms = 61000\n",
         ..ClusterOptions::default()
     };
     with_cluster(options, async |cluster| {
@@ -126,7 +127,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
         wait_for_state_on_replica(cluster, lagging, &first, v1::worker::State::Cleaning).await?;
         // Block connections from the leader to this follower. The follower's own requests to the leader still work.
-        cluster.links.as_ref().context("links")?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
+        cluster.links()?.cut(|flow| flow.dialer == leader && flow.touches(lagging));
         cluster.agents[0].close_gate();
 
         cluster.wait_for_return(&answer.return_name).await?;
@@ -147,7 +148,7 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         ensure!(behind == v1::worker::State::Cleaning, "the replica does not lag: it has the worker as {behind:?}");
         check_job_untouched(&job)?;
 
-        cluster.links.as_ref().context("links")?.heal(|_| true);
+        cluster.links()?.heal(|_| true);
         wait_for_state_on_replica(cluster, lagging, &second, v1::worker::State::Busy).await?;
         check_job_untouched(&job)?;
         let answer = cluster.begin_return(&second).await?;
@@ -164,15 +165,14 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
 }
 
 #[test]
-#[ignore = "slow; `make test-clusters` runs it"]
 fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
-    /// How long the deletion task sleeps between checking for cancellation and removing the file. It allows for runs
-    /// not timing out during the first five seconds of log time after an election.
-    const SLEEP: Duration = Duration::from_secs(12);
+    /// How long the deletion task is held after its run has failed. In this time, an agent that did not wait for the
+    /// task would finish the next run and start the next job.
+    const HOLD_DURATION: Duration = Duration::from_secs(6);
     let options = ClusterOptions {
         agents: &[1],
         // The first entry removed is the job's TMPDIR, and the second is its file in the extra directory.
-        agent_failpoints: "agent.files.unlink=sleep(12000)*2",
+        agent_failpoints: "agent.files.unlink=hold*2",
         pool: pool_with_extra_directory_and_short_timeout,
         ..ClusterOptions::default()
     };
@@ -183,23 +183,30 @@ fn stale_cleaning_run_does_not_delete_the_next_jobs_files() {
         cluster.agents[0].open_gate()?;
         cluster.begin_return(&first).await?;
         cluster.agents[0].wait_for_failpoints(1, limits::WAIT).await?;
-        let asleep = Instant::now();
-        ensure!(first_job.0.exists() && processes_with(&first_job.1).is_empty(), "it does not sleep where it should");
-        until("the sleeping run to be replaced", limits::WAIT, async || {
-            Ok(cluster.events_of("RUN_FAILED", &first).await?.into_iter().next())
+        ensure!(first_job.0.exists() && processes_with(&first_job.1).is_empty(), "the task is held at the wrong entry");
+        until("the held run to be replaced", limits::WAIT, async || {
+            let failures = cluster.events_of("RUN_FAILED", &first).await?;
+            Ok(failures.into_iter().find(|event| event.revision > first.granted_revision))
         })
         .await?;
-        ensure!(asleep.elapsed() < SLEEP && first_job.0.exists(), "the walker woke before its run was replaced");
+        ensure!(first_job.0.exists(), "the task continued before its run was replaced");
 
-        let second = cluster.acquire().await?;
-        let job = start_job_with_file(cluster, &second).await?;
+        let next_job = async {
+            let key = cluster.acquire().await?;
+            start_job_with_file(cluster, &key).await.map(|job| (key, job))
+        };
+        let release = async {
+            tokio::time::sleep(HOLD_DURATION).await;
+            cluster.agents[0].close_gate();
+            // Give the task time to delete the file.
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        };
+        let (second, job) = tokio::join!(next_job, release).0?;
+
         check_stale_report_is_rejected(cluster).await?;
-        // Wait until the deletion task has certainly woken up.
-        tokio::time::sleep((SLEEP + Duration::from_millis(500)).saturating_sub(asleep.elapsed())).await;
         check_job_untouched(&job)?;
-        ensure!(cluster.agents[0].marks() == ["agent.files.unlink sleep"], "{:?}", cluster.agents[0].marks());
-        let answer = cluster.begin_return(&second).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        ensure!(cluster.agents[0].marks() == ["agent.files.unlink hold"], "{:?}", cluster.agents[0].marks());
+        cluster.return_and_wait(&second).await?;
         ensure!(!job.0.exists(), "the second job's file is left");
         Ok(())
     });
@@ -242,14 +249,19 @@ fn second_agent_on_the_same_directory_exits_without_disturbing_the_job() {
             let key = cluster.acquire().await?;
             let job = start_job_with_file(cluster, &key).await?;
             let before = cluster.events().await?.len();
-            let (status, text) = cluster.agents[0].run_second_instance(limits::STOP).await?;
+
+            let settings = std::fs::read_to_string(cluster.agents[0].file("toml"))?;
+            let mut second =
+                Process::new(&cluster.agents[0].program, "agent", "second", cluster.directory(), &settings)?;
+            second.start("")?;
+            let status = second.ended(limits::STOP).await?;
+            let text = second.log();
             ensure!(!status.success(), "a second agent ended with {status}");
             ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
             check_job_untouched(&job)?;
             let after = cluster.events().await?;
             ensure!(after.len() == before, "the second agent was heard: {:?}", &after[before..]);
-            let answer = cluster.begin_return(&key).await?;
-            cluster.wait_for_return(&answer.return_name).await?;
+            cluster.return_and_wait(&key).await?;
             ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the first agent has cleaned nothing");
             Ok(())
         },

@@ -1,29 +1,19 @@
 //! Tests replacing, adding, removing, moving and copying replicas while workers are leased and returned.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
+use remuda_testbed::Process;
 use remuda_wire::v1;
 
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
-use crate::fixture::process::Process;
 
 /// The boundary above which the cluster assigns replica IDs automatically.
 const AUTO_ID_BASE: u64 = 1_000;
-
-async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
-    let key = cluster.acquire().await?;
-    let answer = cluster.begin_return(&key).await?;
-    cluster.wait_for_return(&answer.return_name).await?;
-    Ok(())
-}
-
-fn data_dir(cluster: &Cluster, replica: usize) -> PathBuf {
-    cluster.directory().join(format!("replica-{}", replica + 1))
-}
 
 /// Returns the peer endpoint of the replica with the given zero-based index.
 fn peer(cluster: &Cluster, replica: usize) -> String {
@@ -38,18 +28,22 @@ fn founders(cluster: &Cluster, port_slots: [u16; 3]) -> String {
     format!("cluster={}", lines.collect::<Vec<_>>().join(" "))
 }
 
-/// Starts an additional replica that is not among the founders, and returns its index. `lines` is prepended to its
-/// configuration file.
-fn start_another(cluster: &mut Cluster, lines: &str) -> Result<usize> {
-    let index = cluster.replicas.len();
-    let id = u16::try_from(index)? + 1;
-    let founders = if lines.is_empty() { cluster.ports.founders(3) } else { Vec::new() };
-    let text = remuda_testbed::settings::replica(None, &data_dir(cluster, index), &founders, cluster.ports.listen(id));
-    let text = format!("{lines}\n{text}{}", remuda_testbed::settings::PATIENT);
-    let mut process = Process::new("server", &format!("replica-{id}"), cluster.directory(), &text)?;
-    process.start("")?;
-    cluster.replicas.push(process);
+/// Starts an additional replica that waits to be added to the cluster, and returns its index.
+fn start_spare(cluster: &mut Cluster) -> Result<usize> {
+    let founders = cluster.ports.founders(3);
+    let index = cluster.add_replica(&founders)?;
+    cluster.replicas[index].start("")?;
     Ok(index)
+}
+
+/// Replaces the directory `to`, if there is one, with a copy of `from`.
+fn copy_directory(from: &Path, to: &Path) -> Result<()> {
+    if to.exists() {
+        fs::remove_dir_all(to)?;
+    }
+    let status = std::process::Command::new("cp").arg("-r").args([from, to]).status()?;
+    ensure!(status.success(), "cp ended with {status}");
+    Ok(())
 }
 
 async fn members(client: &Client) -> Result<Vec<v1::Replica>> {
@@ -99,25 +93,27 @@ fn replica_that_lost_its_disk_is_replaced_automatically() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let lost = (leader(cluster).await? + 1) % 3;
         cluster.replicas[lost].kill()?;
-        fs::remove_dir_all(data_dir(cluster, lost))?;
+        fs::remove_dir_all(cluster.data_dir(lost))?;
         cluster.replicas[lost].start("")?;
-        let began = std::time::Instant::now();
+
+        let began = Instant::now();
         loop {
-            acquire_and_return(cluster).await?;
+            cluster.acquire_and_return().await?;
             let members = members(&cluster.client).await?;
-            let replaced = members.iter().any(|member| member.id > AUTO_ID_BASE && is_voter(member));
+            let replaced = members.iter().any(|member| member.id > AUTO_ID_BASE);
             if members.len() == 3 && members.iter().all(is_voter) && replaced {
-                break;
+                return Ok(());
             }
             ensure!(began.elapsed() < limits::WAIT, "not replaced: {members:?}");
+            // Nothing changes during the first ten seconds, so full load is needed only toward their end.
+            if began.elapsed() < Duration::from_secs(8) {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
         }
-        println!("replaced after {:?}", began.elapsed());
-        Ok(())
     });
 }
 
 #[test]
-#[ignore = "waits for replicas that catch up; `make test-clusters` runs it"]
 fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
@@ -131,7 +127,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
             cluster.replicas[leaving].ended(limits::STOP).await?;
             // Restart the removed replica, as a service manager would.
             cluster.replicas[leaving].start("")?;
-            acquire_and_return(cluster).await?;
+            cluster.acquire_and_return().await?;
         }
         let alone = leader(cluster).await?;
         let back: Vec<String> = (0..3).filter(|index| *index != alone).map(|index| peer(cluster, index)).collect();
@@ -146,11 +142,11 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         ensure!(
             wait_for_voters(&cluster.client, 3).await?.iter().filter(|member| member.id > AUTO_ID_BASE).count() == 2
         );
-        acquire_and_return(cluster).await?;
+        cluster.acquire_and_return().await?;
         let more = [peer(cluster, 3), peer(cluster, 4)];
         // Start the new replicas only after the command that adds them.
         let adding = terminal.begin(&["cluster", "add", &more[0], &more[1]])?;
-        ensure!([start_another(cluster, "")?, start_another(cluster, "")?] == [3, 4]);
+        ensure!([start_spare(cluster)?, start_spare(cluster)?] == [3, 4]);
         let output = terminal.end(adding).await?;
         ensure!(output.status == 0, "{output:?}");
         let added = output.out;
@@ -161,7 +157,7 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
             terminal.ok(&["cluster", "remove", &id]).await?;
             terminal.ok(&["cluster", "remove", &id]).await?;
             cluster.replicas[index].ended(limits::WAIT).await?;
-            acquire_and_return(cluster).await?;
+            cluster.acquire_and_return().await?;
         }
         wait_for_voters(&cluster.client, 3).await?;
         Ok(())
@@ -169,12 +165,12 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
 }
 
 #[test]
-#[ignore = "waits for replicas that do not answer; `make test-clusters` runs it"]
 fn unsafe_membership_changes_are_rejected_with_a_hint() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
-        let alone = format!("cluster = [\"1={}\"]", peer(cluster, 3));
-        let alone = start_another(cluster, &alone)?;
+        let only_itself = [format!("1={}", peer(cluster, 3))];
+        let alone = cluster.add_replica(&only_itself)?;
+        cluster.replicas[alone].start("")?;
         // Until it has created its own cluster, the replica is empty and can be added.
         wait_for_log(&cluster.replicas[alone], 0, "Bootstrapped").await?;
         let endpoint = peer(cluster, alone);
@@ -187,6 +183,7 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
         terminal.fails(3, "no replica has the peer endpoint", &["cluster", "remove", &absent]).await?;
 
         let lonely = Client::fixed([cluster.ports.client(u16::try_from(alone)? + 1)])?;
+        wait_for_voters(&lonely, 1).await?;
         let add = v1::AddReplicaRequest { peer_endpoints: vec![absent.clone()] };
         let error = lonely.request(add).await.err().context("a founder that knows no other")?;
         let line = format!("2={absent}");
@@ -205,7 +202,7 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
         check_only_one_is_down(cluster, dead).await?;
         cluster.replicas[dead].start("")?;
         cluster.replicas[alone].kill()?;
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }
 
@@ -219,17 +216,16 @@ async fn check_only_one_is_down(cluster: &Cluster, dead: usize) -> Result<()> {
 }
 
 #[test]
-#[ignore = "waits for replicas that catch up; `make test-clusters` runs it"]
 fn removed_member_discards_its_old_data_when_it_rejoins() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let away = (leader(cluster).await? + 1) % 3;
         let id = id_of(cluster, away).await?;
         cluster.replicas[away].kill()?;
-        let aside = data_dir(cluster, away).join(format!("replica.removed-{id}"));
+        let aside = cluster.data_dir(away).join(format!("replica.removed-{id}"));
         // A dead replica can be removed just like a running one.
         terminal.ok(&["cluster", "remove", &id.to_string()]).await?;
-        acquire_and_return(cluster).await?;
+        cluster.acquire_and_return().await?;
         cluster.replicas[away].start("")?;
         until("its data to be set aside", limits::WAIT, async || Ok(aside.exists().then_some(()))).await?;
         ensure!(members(&cluster.client).await?.len() == 2, "it came back by itself");
@@ -240,28 +236,23 @@ fn removed_member_discards_its_old_data_when_it_rejoins() {
 }
 
 #[test]
-#[ignore = "waits until a member counts as lost; `make test-clusters` runs it"]
 fn replica_with_a_rolled_back_disk_is_replaced() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let rolled_back = (leader(cluster).await? + 1) % 3;
-        let directory = data_dir(cluster, rolled_back);
+        let directory = cluster.data_dir(rolled_back);
         let image = cluster.directory().join("image");
-        let copy = |from: &PathBuf, to: &PathBuf| -> Result<()> {
-            let status = std::process::Command::new("cp").arg("-r").args([from, to]).status()?;
-            ensure!(status.success(), "cp ended with {status}");
-            Ok(())
-        };
         cluster.replicas[rolled_back].kill()?;
-        copy(&directory, &image)?;
+        copy_directory(&directory, &image)?;
         cluster.replicas[rolled_back].start("")?;
         wait_for_voters(&cluster.client, 3).await?;
         for _ in 0..3 {
-            acquire_and_return(cluster).await?;
+            cluster.acquire_and_return().await?;
         }
+        // The rollback loses something only if this replica has received the new entries.
+        cluster.wait_for_convergence().await?;
         cluster.tick().await?;
         cluster.replicas[rolled_back].kill()?;
-        fs::remove_dir_all(&directory)?;
-        copy(&image, &directory)?;
+        copy_directory(&image, &directory)?;
         let before = cluster.replicas[rolled_back].log().len();
         cluster.replicas[rolled_back].start("")?;
         wait_for_log(&cluster.replicas[rolled_back], before, "rolled back to an earlier state").await?;
@@ -270,28 +261,22 @@ fn replica_with_a_rolled_back_disk_is_replaced() {
             Ok(members.iter().any(|member| member.id > AUTO_ID_BASE).then_some(()))
         })
         .await?;
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }
 
 #[test]
-#[ignore = "waits for elections; `make test-clusters` runs it"]
 fn duplicate_of_a_running_replica_refuses_to_run() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let original = (leader(cluster).await? + 1) % 3;
-        cluster.replicas[original].kill()?;
-        let copy = cluster.directory().join("copy");
-        let status = std::process::Command::new("cp").arg("-r").args([&data_dir(cluster, original), &copy]).status()?;
-        ensure!(status.success(), "cp ended with {status}");
-        cluster.replicas[original].start("")?;
-        wait_for_voters(&cluster.client, 3).await?;
-        let second = start_another(cluster, "")?;
-        cluster.replicas[second].kill()?;
-        let directory = format!("data_dir={}", copy.display());
-        cluster.replicas[second].settings(&[&directory]);
+        let founders = cluster.ports.founders(3);
+        let duplicate = cluster.add_replica(&founders)?;
+
         // Whichever copy starts second must exit. The first one may take over the membership at its own address.
-        for (first, second) in [(original, second), (second, original)] {
+        for (first, second) in [(original, duplicate), (duplicate, original)] {
             cluster.replicas[original].kill()?;
+            // Copy the data each time. A copy that lacks even one tick would count as a rolled-back disk.
+            copy_directory(&cluster.data_dir(original), &cluster.data_dir(duplicate))?;
             cluster.replicas[first].start("")?;
             wait_for_voters(&cluster.client, 3).await?;
             cluster.replicas[second].start("")?;
@@ -299,17 +284,16 @@ fn duplicate_of_a_running_replica_refuses_to_run() {
             ensure!(status.code() == Some(9), "it ended with {status}");
             ensure!(cluster.replicas[second].tail().contains("REPLICA_DUPLICATED"));
         }
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }
 
 #[test]
-#[ignore = "waits until a member counts as lost; `make test-clusters` runs it"]
 fn all_replicas_can_change_address_at_once() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let replaced = (leader(cluster).await? + 1) % 3;
         cluster.replicas[replaced].kill()?;
-        fs::remove_dir_all(data_dir(cluster, replaced))?;
+        fs::remove_dir_all(cluster.data_dir(replaced))?;
         cluster.replicas[replaced].start("")?;
         until("its number to vote", limits::WAIT, async || {
             let members = members(&cluster.client).await?;
@@ -345,20 +329,18 @@ fn all_replicas_can_change_address_at_once() {
         cluster.replicas[replaced].kill()?;
         cluster.replicas[replaced].settings(&[]);
         cluster.replicas[replaced].start("")?;
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }
 
 #[test]
-#[ignore = "waits for a successor; `make test-clusters` runs it"]
 fn new_leader_completes_an_interrupted_membership_change() {
-    let options = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::fast_elections() };
+    let options = ClusterOptions { replica_failpoints: "members.joint=abort*1", ..ClusterOptions::default() };
     with_cluster(options, async |cluster| {
         let terminal = Terminal::of(cluster)?;
         let leads = leader(cluster).await?;
         // A single voter is added with one entry. Two at once need a joint membership, which takes two.
-        let [first, second] =
-            [start_another(cluster, "")?, start_another(cluster, "")?].map(|index| peer(cluster, index));
+        let [first, second] = [start_spare(cluster)?, start_spare(cluster)?].map(|index| peer(cluster, index));
         cluster.replicas[leads].open_gate()?;
         let adding = terminal.begin(&["cluster", "add", &first, &second])?;
         cluster.replicas[leads].wait_for_abort(limits::WAIT).await?;
@@ -373,6 +355,6 @@ fn new_leader_completes_an_interrupted_membership_change() {
             cluster.replicas[index].ended(limits::WAIT).await?;
         }
         wait_for_voters(&cluster.client, 3).await?;
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }

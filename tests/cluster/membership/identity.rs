@@ -10,24 +10,13 @@ use anyhow::{Context as _, Result, ensure};
 use crate::api::prometheus::Metrics;
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, with_cluster};
 
-async fn acquire_and_return(cluster: &Cluster) -> Result<()> {
-    let key = cluster.acquire().await?;
-    let answer = cluster.begin_return(&key).await?;
-    cluster.wait_for_return(&answer.return_name).await?;
-    Ok(())
-}
-
-fn data_dir(cluster: &Cluster, replica: usize) -> std::path::PathBuf {
-    cluster.directory().join(format!("replica-{}", replica + 1))
-}
-
 #[test]
 fn replica_refuses_to_start_with_a_missing_database() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         let broken = (leader + 1) % 3;
         cluster.replicas[broken].kill()?;
-        let directory = data_dir(cluster, broken).join("replica");
+        let directory = cluster.data_dir(broken).join("replica");
         for part in ["log", "state", "store"] {
             let aside = directory.join(format!("{part}.aside"));
             fs::rename(directory.join(part), &aside)?;
@@ -39,7 +28,7 @@ fn replica_refuses_to_start_with_a_missing_database() {
             fs::rename(aside, directory.join(part))?;
         }
         cluster.replicas[broken].start("")?;
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }
 
@@ -71,7 +60,7 @@ fn replica_cannot_take_another_replicas_id() {
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);
         cluster.replicas[other].start("")?;
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }
 
@@ -99,6 +88,7 @@ fn replicas_of_different_clusters_reject_each_other() {
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(3) {
             write_through_replica(cluster, leader).await?;
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
         let metrics = Metrics::of(cluster, leader).await?;
         ensure!(metrics.value("remuda_raft_term")? == before, "the stranger has moved the term");
@@ -108,7 +98,7 @@ fn replicas_of_different_clusters_reject_each_other() {
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);
         cluster.replicas[other].start("")?;
-        acquire_and_return(cluster).await
+        cluster.acquire_and_return().await
     });
 }
 

@@ -68,7 +68,7 @@ fn has_private_mount_namespace() -> bool {
 async fn move_data_to_tmpfs(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
     let mut mounted = Vec::new();
     for replica in 0..cluster.replicas.len() {
-        let directory = cluster.directory().join(format!("replica-{}", replica + 1));
+        let directory = cluster.data_dir(replica);
         let aside = cluster.directory().join("aside");
         cluster.replicas[replica].kill()?;
         fs::rename(&directory, &aside)?;
@@ -172,26 +172,24 @@ fn check_cluster_survives_full_disk(kind: &str, initial_program: Option<&'static
             cluster.client.write(request).await.context("a write on a full disk")?;
         }
         restart_all(cluster).await.context("on a full disk")?;
-        let answer = cluster.begin_return(&kept).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&kept).await?;
         // This job keeps taking any space that is freed. The acquire may need retries, because replicas check their
         // free space only periodically.
         let greedy = until("a replica with room", limits::WAIT, async || cluster.acquire().await.map(Some)).await?;
         let job = cluster.start_job(&greedy, &format!("while :; do {fill}; echo full; done")).await?;
         let mut output = job.attach();
         while !matches!(output.next().await.context("it goes on")??, Output::Stdout(_)) {}
-        let answer = cluster.begin_return(&greedy).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&greedy).await?;
         cluster.all_available().await.map(drop)
     });
 }
 
 /// Restarts all replicas and agents with the current build's executable.
 async fn restart_all(cluster: &mut Cluster) -> Result<()> {
-    for process in cluster.replicas.iter_mut().chain(&mut cluster.agents) {
+    for process in cluster.processes() {
         ensure!(process.is_alive(), "{} has ended", process.name);
         process.kill()?;
-        process.upgrade(program::path().to_owned());
+        process.program = program::path().to_owned();
         process.start("")?;
     }
     cluster.leader(None).await?;
@@ -227,8 +225,7 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
         let lease = cluster.client.request(request).await?.lease.context("what was granted is there")?;
         ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");
-        let answer = cluster.begin_return(&kept).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&kept).await?;
         move_data_back(cluster, mounted).await
     });
 }

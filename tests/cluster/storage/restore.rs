@@ -28,8 +28,7 @@ fn restores_a_cluster_from_backup_after_losing_all_disks() {
         let checked = terminal.json(&["backup", "check", &backup]).await?;
         ensure!(checked["workers"] == 3 && checked["leased"] == 2, "{checked}");
         // Return a worker after the backup was taken, so that the backup still has it as leased.
-        let answer = cluster.begin_return(&returned).await?;
-        cluster.wait_for_return(&answer.return_name).await?;
+        cluster.return_and_wait(&returned).await?;
         check_invalid_backup_commands(cluster, &terminal, &backup).await?;
         for replica in &mut cluster.replicas {
             replica.kill()?;

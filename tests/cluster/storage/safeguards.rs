@@ -4,15 +4,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use remuda_client::{CallOptions, Client, Error, LeaseKey, endpoints};
+use remuda_client::{CallOptions, Client, Error};
 use remuda_wire::v1;
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::lease_service_client::LeaseServiceClient;
 use rustix::process::Signal;
-use tonic::transport::Channel;
 
 use crate::api::prometheus::Metrics;
-use crate::failover::retried_writes::get;
+use crate::failover::stopped_leader::direct_channel;
 use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster, with_unchecked_cluster};
 
 /// The documented time limits of these mechanisms.
@@ -25,16 +24,6 @@ mod documented {
     pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
     /// How long an append may go unacknowledged before its stream is closed. This is the longest election timeout.
     pub(super) const APPEND_TIMEOUT: Duration = Duration::from_millis(1200);
-}
-
-fn direct_channel(cluster: &Cluster, replica: usize) -> Result<Channel> {
-    Ok(endpoints::channel(&format!("http://{}", cluster.endpoint(replica)))?)
-}
-
-async fn return_and_wait(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
-    let answer = cluster.begin_return(key).await?;
-    cluster.wait_for_return(&answer.return_name).await?;
-    Ok(())
 }
 
 /// Stalls the leader at `failpoint`, and checks that it gives up leadership, logs which `part` stalled, and aborts.
@@ -96,7 +85,7 @@ fn replicas_survive_when_all_disks_stall_together() {
         let caught_up = cluster.wait_for_convergence().await;
         ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "one has ended");
         caught_up?;
-        return_and_wait(cluster, &key).await
+        cluster.return_and_wait(&key).await.map(drop)
     });
 }
 
@@ -116,7 +105,7 @@ fn leader_aborts_if_only_its_disk_stays_stalled() {
             cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
             ensure!(cluster.replicas[leader].log().contains("the other replicas lack a quorum"), "it has not waited");
             cluster.replicas[leader].start("")?;
-            return_and_wait(cluster, &key).await
+            cluster.return_and_wait(&key).await.map(drop)
         },
     );
 }
@@ -130,8 +119,7 @@ fn paused_replica_is_not_mistaken_for_stalled() {
         cluster.replicas[stopped].signal(Signal::STOP)?;
         let begun = Instant::now();
         while begun.elapsed() < documented::STALL_TIMEOUT + Duration::from_secs(2) {
-            let key = cluster.acquire().await?;
-            return_and_wait(cluster, &key).await?;
+            cluster.acquire_and_return().await?;
         }
         cluster.replicas[stopped].signal(Signal::CONT)?;
         // The final checks require all replicas to have the same state, so they fail if this one has exited.
@@ -222,22 +210,18 @@ fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
                 ensure!(error.outcome() == remuda_client::Outcome::Absent, "{error:?}");
             }
             // The replica must stay ready. Otherwise it would also stop receiving renewals and returns.
-            until("it to be ready", limits::WAIT, async || {
-                Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))
-            })
-            .await?;
+            cluster.wait_for_readiness(replica, 200).await?;
         }
         let renewed = cluster.client.renew(&key, None).await?;
         ensure!(renewed.refused.is_empty(), "{renewed:?}");
-        return_and_wait(cluster, &key).await?;
+        cluster.return_and_wait(&key).await?;
         // A known agent must still be able to reconnect, so that it can report its workers' cleaning runs.
         cluster.agents[0].signal(Signal::TERM)?;
         cluster.agents[0].ended(limits::STOP).await?;
         cluster.agents[0].start("")?;
-        return_and_wait(cluster, &other).await?;
+        cluster.return_and_wait(&other).await?;
         restart_with(cluster, &[]).await?;
-        let key = cluster.acquire().await?;
-        return_and_wait(cluster, &key).await?;
+        cluster.acquire_and_return().await?;
         Ok(())
     });
 }
@@ -256,8 +240,7 @@ fn leader_reconnects_to_a_follower_that_never_acknowledges() {
             cluster.replicas[follower].open_gate()?;
             let begun = Instant::now();
             while begun.elapsed() < documented::APPEND_TIMEOUT * 3 {
-                let key = cluster.acquire().await?;
-                return_and_wait(cluster, &key).await?;
+                cluster.acquire_and_return().await?;
             }
             let given_up = until("the leader to notice", limits::WAIT, async || {
                 let stalls = stalls().await?;
@@ -307,7 +290,7 @@ async fn write_until_stall_detected(
         let asked = Instant::now();
         let key = cluster.acquire().await?;
         slowest = slowest.max(asked.elapsed());
-        return_and_wait(cluster, &key).await?;
+        cluster.return_and_wait(&key).await?;
         let (leads, in_term, metrics) = current_leader().await?;
         if (leads, in_term) != (leader, term) {
             return Ok(None);
@@ -357,7 +340,7 @@ fn diverged_replica_stops_while_the_majority_continues() {
         let leader = cluster.leader(None).await?;
         let other = (leader + 1) % 3;
         cluster.replicas[other].open_gate()?;
-        return_and_wait(cluster, &cluster.acquire().await?).await?;
+        cluster.acquire_and_return().await?;
         cluster.replicas[other].wait_for_failpoints(1, limits::WAIT).await?;
         trigger_digest_comparison(cluster, leader)?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
@@ -365,7 +348,7 @@ fn diverged_replica_stops_while_the_majority_continues() {
         let log = cluster.replicas[other].log();
         ensure!(log.contains("this replica's state differs from the majority's"), "it does not say why");
         // The remaining majority keeps working and agrees on the digest.
-        return_and_wait(cluster, &cluster.acquire().await?).await?;
+        cluster.acquire_and_return().await?;
         let agreed = cluster.events().await?.into_iter().filter(|event| event.kind == "DIGEST_AGREED").count();
         ensure!(agreed > 0, "the majority has settled the mark");
         Ok(())
@@ -394,8 +377,8 @@ fn writes_are_rejected_when_no_digest_has_a_majority() {
         .await?;
         // The outcome is unknown because the request was retried, and an earlier attempt might have taken effect.
         ensure!(refused.outcome() == remuda_client::Outcome::Unknown, "{refused:?}");
-        for replica in &cluster.replicas {
-            ensure!(replica.runs(), "without a majority no replica stops: {}", replica.name);
+        for replica in &mut cluster.replicas {
+            ensure!(replica.is_alive(), "without a majority no replica stops: {}", replica.name);
         }
         // Acknowledged writes can still be read.
         let request = v1::GetReturnRequest { name: returned, ..Default::default() };
@@ -410,9 +393,7 @@ fn graceful_shutdown_logs_no_errors() {
     with_cluster(ClusterOptions::default(), async |cluster| {
         let leader = cluster.leader(None).await?;
         for replica in [(leader + 1) % 3, leader] {
-            cluster.replicas[replica].signal(Signal::TERM)?;
-            let status = cluster.replicas[replica].ended(limits::STOP).await?;
-            ensure!(status.success(), "{status}");
+            cluster.replicas[replica].stop(limits::STOP).await?;
             let log = cluster.replicas[replica].log();
             let errors: Vec<&str> = log.lines().filter(|line| line.contains(" ERROR ")).collect();
             ensure!(errors.is_empty(), "{errors:#?}");

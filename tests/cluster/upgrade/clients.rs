@@ -2,55 +2,37 @@
 
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
-use remuda_testbed::{Ports, settings};
+use remuda_testbed::{Directory, Ports, ReplicaOptions, ReplicaSet, settings};
 use remuda_wire::v1;
 
 use super::releases;
 use crate::fixture::cli::Terminal;
-use crate::fixture::cluster::limits;
-use crate::fixture::process::Process;
-use remuda_tests::support::permit::Permit;
+use crate::fixture::cluster::{limits, run_test};
 use remuda_tests::support::program;
 
-/// Runs `test` with each of these executables, in a new directory and with a new block of ports.
-pub(super) fn with_each(
-    programs: impl Iterator<Item = &'static Path>,
-    test: impl AsyncFn(&Path, &Path, &Ports) -> Result<()>,
-) {
-    let _permit = Permit::take();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+/// Runs `test` with each of these executables.
+pub(super) fn with_each(programs: impl Iterator<Item = &'static Path>, test: impl AsyncFn(&Path) -> Result<()>) {
     for program in programs {
-        let ports = Ports::take().expect("a block of ports is free");
-        let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir().unwrap();
-        let result = runtime
-            .block_on(async { tokio::time::timeout(limits::TEST, test(program, directory.path(), &ports)).await });
-        if let Err(error) = result.expect("the test ends in time") {
-            panic!("{}: {error:?}", program.display());
-        }
+        run_test(async { test(program).await.with_context(|| program.display().to_string()) });
     }
 }
 
-/// Starts a cluster of one replica that listens on the ports of `slot` and advertises the client address `advertised`.
-/// Creates a pool called `both` in it.
-pub(super) async fn start(
-    program: &Path,
-    directory: &Path,
-    ports: &Ports,
-    slot: u16,
-    advertised: &str,
-) -> Result<Process> {
-    let name = format!("replica-{slot}");
-    let founders = [settings::founder(1, &ports.peer(slot), advertised)];
-    let settings = settings::replica(Some(1), &directory.join(&name), &founders, ports.listen(slot));
-    let mut replica = Process::new("server", &name, directory, &settings)?;
-    replica.upgrade(program.to_owned());
-    replica.start("")?;
-    let client = Client::fixed([ports.client(slot)])?;
+/// Starts a cluster of one replica, and creates a pool called `both` in it. The replica advertises the client address
+/// `advertised`, or its own if that is `None`.
+pub(super) async fn start(program: &Path, advertised: Option<&str>) -> Result<ReplicaSet> {
+    let options = ReplicaOptions { founders: 1, ..ReplicaOptions::default() };
+    let mut set = ReplicaSet::new(program, Directory::new("remuda-cluster-")?, Ports::take()?, options)?;
+    if let Some(advertised) = advertised {
+        set.configure_replica(0, &[settings::founder(1, &set.ports.peer(1), advertised)], 1)?;
+    }
+    set.replicas[0].start("")?;
+
+    let client = Client::fixed(&set.endpoints)?;
     client.request_with(remuda_client::CallOptions::within(limits::WAIT), v1::GetTimeRequest {}).await?;
     client.write(v1::CreatePoolRequest { pool_id: "both".into(), ..Default::default() }).await?;
-    Ok(replica)
+    Ok(set)
 }
 
 async fn pools_at(endpoint: &str) -> Result<Vec<String>> {
@@ -62,18 +44,19 @@ async fn pools_at(endpoint: &str) -> Result<Vec<String>> {
 #[test]
 fn commands_ignore_an_advertised_address_that_leads_to_another_cluster() {
     let programs = releases::all().into_iter().filter_map(|release| release.program()).chain([program::path()]);
-    with_each(programs, async |program, directory, ports| {
-        let local = ports.client(1);
-        let remote = ports.client(2);
-        let _replicas =
-            tokio::try_join!(start(program, directory, ports, 1, &local), start(program, directory, ports, 2, &local))?;
-        let terminal = Terminal::with(program::path(), remote.clone(), directory)?;
+    with_each(programs, async |program| {
+        let set = start(program, None).await?;
+        let local = set.ports.client(1);
+        let remote_set = start(program, Some(&local)).await?;
+        let remote = remote_set.ports.client(1);
+
+        let terminal = Terminal::with(program::path(), remote.clone(), set.directory())?;
         terminal.ok(&["pool", "create", "new"]).await?;
         terminal.ok(&["pool", "delete", "both"]).await?;
         let pools = (pools_at(&local).await?, pools_at(&remote).await?);
         ensure!(pools.0 == ["pools/both"] && pools.1 == ["pools/new"], "local and remote pools: {pools:?}");
 
-        let both = Terminal::with(program::path(), format!("{local},{remote}"), directory)?;
+        let both = Terminal::with(program::path(), format!("{local},{remote}"), set.directory())?;
         let output = both.run(&["cluster", "status", "--check"]).await?;
         ensure!(output.status == 10 && output.err.contains("different clusters"), "{output:?}");
         Ok(())
@@ -84,9 +67,9 @@ fn commands_ignore_an_advertised_address_that_leads_to_another_cluster() {
 #[test]
 fn a_client_follows_an_advertised_address_of_its_own_cluster() {
     let programs = releases::all().into_iter().filter_map(|release| release.program());
-    with_each(programs, async |program, directory, ports| {
-        let advertised = ports.client(1);
-        let _replica = start(program, directory, ports, 1, &advertised).await?;
+    with_each(programs, async |program| {
+        let set = start(program, None).await?;
+        let advertised = set.ports.client(1);
         let client = Client::new([advertised.replace("127.0.0.1", "localhost")])?;
         client.request(v1::GetTimeRequest {}).await?;
         let url = client.request_with(Default::default(), v1::GetTimeRequest {}).await?.url;
@@ -98,9 +81,13 @@ fn a_client_follows_an_advertised_address_of_its_own_cluster() {
 #[test]
 fn jobs_are_listed_by_an_old_replica_while_another_endpoint_is_down() {
     let programs = releases::before("382ab7a2").into_iter().filter_map(|release| release.program());
-    with_each(programs, async |program, directory, ports| {
-        let _replica = start(program, directory, ports, 1, &ports.client(1)).await?;
-        let terminal = Terminal::with(program::path(), format!("{},{}", ports.client(1), ports.client(2)), directory)?;
+    with_each(programs, async |program| {
+        let set = start(program, None).await?;
+        let terminal = Terminal::with(
+            program::path(),
+            format!("{},{}", set.ports.client(1), set.ports.client(2)),
+            set.directory(),
+        )?;
         terminal.ok(&["jobs"]).await?;
         for command in ["jobs", "logs", "stop"] {
             let output = terminal.run(&[command, "missing"]).await?;

@@ -26,22 +26,22 @@ async fn settings(terminal: &Terminal, pool: &str) -> Result<Value> {
 #[test]
 fn apply_of_an_earlier_release_keeps_the_settings_that_it_does_not_know() {
     let programs = releases::all().into_iter().filter_map(|release| release.program());
-    with_each(programs, async |old_program, directory, ports| {
-        let _replica = start(program::path(), directory, ports, 1, &ports.client(1)).await?;
-        let new = Terminal::with(program::path(), ports.client(1), directory)?;
-        let old = Terminal::with(old_program, ports.client(1), directory)?;
+    with_each(programs, async |old_program| {
+        let set = start(program::path(), None).await?;
+        let new = Terminal::with(program::path(), set.ports.client(1), set.directory())?;
+        let old = Terminal::with(old_program, set.ports.client(1), set.directory())?;
         let defaults = settings(&new, "both").await?;
 
         let without_root = EVERY_SETTING.split("[pool.root]").next().unwrap();
         for file in [without_root, EVERY_SETTING] {
-            apply(&new, directory, file).await?;
+            apply(&new, set.directory(), file).await?;
             let mut expected = settings(&new, "both").await?;
 
             // The earliest releases cannot print a pool file, or cannot read back the root that they have printed.
             let exported = old.run(&["pool", "get", "both", "--toml"]).await?;
             let edited = exported.out.replace(NO_SETTING, &format!("{NO_SETTING}max_uses = 7\n"));
             if exported.status == 0 {
-                match apply(&old, directory, &edited).await {
+                match apply(&old, set.directory(), &edited).await {
                     Ok(_) => expected["maxUses"] = "7".into(),
                     Err(error) => ensure!(file == EVERY_SETTING && !edited.contains("image"), error),
                 }
@@ -49,7 +49,7 @@ fn apply_of_an_earlier_release_keeps_the_settings_that_it_does_not_know() {
             let after = settings(&new, "both").await?;
             ensure!(after == expected, "applying\n{edited}\nchanged {expected} to {after}");
 
-            apply(&old, directory, NO_SETTING).await?;
+            apply(&old, set.directory(), NO_SETTING).await?;
             let after = settings(&new, "both").await?;
             ensure!(after["lease"] == defaults["lease"], "a known setting was not reset: {after}");
             let newer = ["/hosts", "/root", "/cacheBytes", "/shareBy", "/makeWay", "/limits"];
@@ -58,7 +58,7 @@ fn apply_of_an_earlier_release_keeps_the_settings_that_it_does_not_know() {
             }
         }
 
-        apply(&new, directory, NO_SETTING).await?;
+        apply(&new, set.directory(), NO_SETTING).await?;
         ensure!(settings(&new, "both").await? == defaults, "the current release must reset every setting");
         Ok(())
     });
@@ -73,17 +73,17 @@ fn pools_of_an_earlier_release_get_derived_timeouts() {
         health.probes = [{ name = "db", timeout = "30s", tcp = { port = 1 } }]"#;
 
     let programs = releases::all().into_iter().filter_map(|release| release.program());
-    with_each(programs, async |old_program, directory, ports| {
-        let mut replica = start(old_program, directory, ports, 1, &ports.client(1)).await?;
-        let terminal = Terminal::with(program::path(), ports.client(1), directory)?;
-        apply(&terminal, directory, SLOW_POOL).await?;
+    with_each(programs, async |old_program| {
+        let mut set = start(old_program, None).await?;
+        let terminal = Terminal::with(program::path(), set.ports.client(1), set.directory())?;
+        apply(&terminal, set.directory(), SLOW_POOL).await?;
 
-        replica.kill()?;
-        replica.upgrade(program::path().to_owned());
-        replica.start("")?;
+        set.replicas[0].kill()?;
+        set.replicas[0].program = program::path().to_owned();
+        set.replicas[0].start("")?;
         terminal.ok(&["cluster", "finish-upgrade"]).await?;
 
-        apply(&terminal, directory, &SLOW_POOL.replace("both", "new")).await?;
+        apply(&terminal, set.directory(), &SLOW_POOL.replace("both", "new")).await?;
         let upgraded = settings(&terminal, "both").await?;
         let created = settings(&terminal, "new").await?;
         ensure!(upgraded["health"]["checkTimeout"] == "92s", "the probe has too little time: {upgraded}");

@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use remuda_tests::support::program::repository;
+use remuda_tests::support::tools;
+
 /// An earlier release of Remuda.
 #[derive(Debug)]
 pub(super) struct Release {
@@ -11,14 +14,9 @@ pub(super) struct Release {
     pub(super) name: String,
 }
 
-fn root() -> PathBuf {
-    let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("CARGO_MANIFEST_DIR is set by cargo or .ci/test");
-    Path::new(&package).parent().expect("the package is a directory of the workspace").to_owned()
-}
-
 /// Returns all earlier releases, oldest first.
 pub(super) fn all() -> Vec<Release> {
-    let list = std::fs::read_to_string(root().join("tests/releases")).expect("the list of releases can be read");
+    let list = std::fs::read_to_string(repository().join("tests/releases")).expect("the list of releases can be read");
     let lines = list.lines().filter(|line| !line.starts_with('#'));
     let releases = lines.filter_map(|line| {
         let (commit, name) = line.split_once(' ')?;
@@ -44,12 +42,10 @@ impl Release {
     /// Returns the release's `remuda` executable, or `None` if it is not on this machine. In CI, a missing executable
     /// is a panic.
     pub(super) fn program(&self) -> Option<&'static Path> {
-        let found = Command::new(root().join(".ci/releases")).args(["find", &self.commit]).output();
+        let found = Command::new(repository().join(".ci/releases")).args(["find", &self.commit]).output();
         let found = found.expect("the script can be run");
         if !found.status.success() {
-            let why = String::from_utf8_lossy(&found.stderr).into_owned();
-            assert!(std::env::var_os("CI").is_none(), "{why}");
-            eprintln!("skipped: {why}");
+            tools::skip(&String::from_utf8_lossy(&found.stderr));
             return None;
         }
         let directory = String::from_utf8(found.stdout).expect("the directory's name is valid UTF-8");
@@ -58,6 +54,6 @@ impl Release {
 
     /// Returns the path of the archive with the data directories that this release wrote.
     pub(super) fn data(&self) -> PathBuf {
-        root().join(format!("src/registry/tests/golden/{}.tar.gz", self.name))
+        repository().join(format!("src/registry/tests/golden/{}.tar.gz", self.name))
     }
 }

@@ -7,16 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use remuda_registry::limits::FEATURE_LEVEL;
+use remuda_testbed::Process;
 use remuda_tests::support::program;
 use remuda_wire::v1;
 use rustix::process::Signal;
 
 use super::releases::{self, Release};
-use crate::failover::retried_writes::get;
 use crate::failover::stopped_leader::load;
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
-use crate::fixture::process::Process;
 
 /// Runs a test on a cluster of `release`. Skips it if the release's executable is not on this machine.
 fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
@@ -55,12 +54,10 @@ async fn jobs(terminal: &Terminal, done: &Cell<bool>) -> Result<()> {
 
 /// Stops a replica gracefully, restarts it with `program`, and waits until it is ready.
 async fn restart(cluster: &Cluster, (replica, process): (usize, &mut Process), program: &Path) -> Result<()> {
-    process.signal(Signal::TERM)?;
-    let status = process.ended(limits::STOP).await?;
-    ensure!(status.success(), "it ended with {status}");
-    process.upgrade(program.to_owned());
+    process.stop(limits::STOP).await?;
+    process.program = program.to_owned();
     process.start("")?;
-    until("it to be ready", limits::WAIT, async || Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))).await
+    cluster.wait_for_readiness(replica, 200).await
 }
 
 /// Restarts a replica with `program`, as in a rolling upgrade, while clients of both releases keep working.
@@ -73,7 +70,7 @@ async fn replace(cluster: &mut Cluster, replica: usize, program: &Path, earlier:
     let replacing = async {
         let replaced = restart(there, (replica, &mut process), program).await;
         done_there.set(true);
-        replaced.with_context(|| process.tail())
+        replaced
     };
     let (replaced, calls, jobs) = tokio::join!(replacing, load(there, &done), jobs(&terminal, &done));
     cluster.replicas.insert(replica, process);
@@ -94,12 +91,12 @@ async fn upgrade_order(cluster: &Cluster) -> Result<[usize; 3]> {
 /// restarts it with the current build.
 async fn check_old_release_exits(cluster: &mut Cluster, replica: usize, earlier: &Path) -> Result<()> {
     let process = &mut cluster.replicas[replica];
-    process.upgrade(earlier.to_owned());
+    process.program = earlier.to_owned();
     process.start("")?;
     let status = process.ended(limits::WAIT).await?;
     let too_old = format!("feature level {FEATURE_LEVEL} is unknown");
     ensure!(!status.success() && process.tail().contains(&too_old), "it ended with {status}: {}", process.tail());
-    process.upgrade(program::path().to_owned());
+    process.program = program::path().to_owned();
     process.start("")
 }
 
@@ -196,7 +193,6 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
 }
 
 #[test]
-#[ignore = "slow; `make test-upgrades` runs it"]
 fn replica_can_be_downgraded_until_the_upgrade_is_finished() {
     on_every_release(async |cluster, earlier| {
         let [first, _, leader] = upgrade_order(cluster).await?;
@@ -210,7 +206,6 @@ fn replica_can_be_downgraded_until_the_upgrade_is_finished() {
 }
 
 #[test]
-#[ignore = "slow; `make test-upgrades` runs it"]
 fn upgrade_can_finish_without_a_dead_replica() {
     on_first_release(async |cluster, earlier| {
         let [gone, second, leader] = upgrade_order(cluster).await?;
@@ -219,12 +214,9 @@ fn upgrade_can_finish_without_a_dead_replica() {
             let process = &mut cluster.replicas[replica];
             process.signal(Signal::TERM)?;
             process.ended(limits::STOP).await?;
-            process.upgrade(program::path().to_owned());
+            process.program = program::path().to_owned();
             process.start("")?;
-            until("it to be ready", limits::WAIT, async || {
-                Ok((get(cluster, replica, "/readyz")?.0 == 200).then_some(()))
-            })
-            .await?;
+            cluster.wait_for_readiness(replica, 200).await?;
         }
         let terminal = Terminal::of(cluster)?;
         let output = terminal.fails(4, "MEMBER_TOO_OLD", &["cluster", "finish-upgrade"]).await?;
@@ -263,17 +255,19 @@ fn old_follower_installs_a_snapshot_from_an_upgraded_leader() {
 }
 
 #[test]
-#[ignore = "slow; `make test-upgrades` runs it"]
 fn job_survives_an_agent_upgrade_with_old_replicas() {
     on_every_release(async |cluster, _| {
         let key = cluster.acquire().await?;
-        let execution = cluster.start_job(&key, "sleep 3; echo done").await?;
+        // The job runs until its input is closed, which happens after the upgrade.
+        let execution = cluster.client.execution(&key)?;
+        execution.start(vec!["cat".to_owned()], Default::default(), true).await?;
+
         let agent = &mut cluster.agents[0];
-        agent.signal(Signal::TERM)?;
-        let status = agent.ended(limits::STOP).await?;
-        ensure!(status.success(), "the agent ended with {status}");
-        agent.upgrade(program::path().to_owned());
+        agent.stop(limits::STOP).await?;
+        agent.program = program::path().to_owned();
         agent.start("")?;
+
+        execution.write(0, b"done\n", true).await?;
         let mut attachment = execution.attach();
         let ending = async {
             let mut text = Vec::new();
@@ -288,8 +282,7 @@ fn job_survives_an_agent_upgrade_with_old_replicas() {
         };
         let (code, text) = tokio::time::timeout(Duration::from_secs(30), ending).await.context("the job's end")??;
         ensure!((code, text.as_slice()) == (0, b"done\n".as_slice()), "{code} {text:?}");
-        let answer = cluster.begin_return(&key).await?;
-        cluster.wait_for_return(&answer.return_name).await.map(drop)
+        cluster.return_and_wait(&key).await.map(drop)
     });
 }
 

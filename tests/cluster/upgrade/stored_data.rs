@@ -16,17 +16,15 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
-use remuda_testbed::Ports;
+use remuda_testbed::{Directory, Ports, ReplicaOptions, ReplicaSet, settings};
 use remuda_wire::json::to_json;
 use remuda_wire::v1;
 use serde_json::Value;
 
 use super::releases::{self, Release};
 use crate::fixture::cli::Terminal;
-use crate::fixture::cluster::{REPLICAS, limits, until};
+use crate::fixture::cluster::{limits, run_test, until};
 use crate::fixture::history::all_events;
-use crate::fixture::options;
-use remuda_tests::support::permit::Permit;
 use remuda_tests::support::program;
 
 /// Fields that are not compared, because they depend on the current time or on the responding replica.
@@ -34,18 +32,13 @@ const VOLATILE_FIELDS: [&str; 3] = ["header", "remaining", "renewAfter"];
 
 #[test]
 fn opens_data_directories_of_every_release() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     for release in releases::all() {
-        let _permit = Permit::take();
-        let opened = runtime.block_on(async { tokio::time::timeout(limits::TEST, check_release_data(&release)).await });
-        if let Err(error) = opened.expect("the test finishes in time") {
-            panic!("release {}: {error:?}", release.name);
-        }
+        run_test(async { check_release_data(&release).await.with_context(|| format!("release {}", release.name)) });
     }
 }
 
 async fn check_release_data(release: &Release) -> Result<()> {
-    let directory = tempfile::Builder::new().prefix("remuda-cluster-").tempdir()?;
+    let directory = Directory::new("remuda-cluster-")?;
     let unpacked = Command::new("tar").arg("-xzf").arg(release.data()).arg("-C").arg(directory.path()).status()?;
     ensure!(unpacked.success(), "{} does not unpack", release.data().display());
     let expected = directory.path().join("expected");
@@ -53,18 +46,14 @@ async fn check_release_data(release: &Release) -> Result<()> {
     let first = status["replicas"][0]["clientEndpoint"].as_str().and_then(|endpoint| endpoint.rsplit(':').next());
     let first = first.context("where replica 1 served clients")?.parse()?;
     let ports = until("the replicas' ports to be free", limits::WAIT, async || Ok(Ports::block(first))).await?;
-    let replicas: Result<Vec<_>> = (1..=REPLICAS)
-        .map(|id| options::replica(directory.path(), &ports, id, options::ClusterOptions::fast_elections()))
-        .collect();
-    let mut replicas = replicas?;
-    replicas[0].start("")?;
-    let alone = Client::new([ports.client(1)])?;
-    check_state_matches(&alone, &status, &expected).await.with_context(|| replicas[0].tail())?;
-    for replica in &mut replicas[1..] {
-        replica.start("")?;
-    }
-    let endpoints: Vec<_> = (1..=REPLICAS).map(|id| ports.client(id)).collect();
-    check_cluster_continues(&endpoints, &expected).await.with_context(|| replicas[0].tail())
+    let options = ReplicaOptions { elections: settings::PRODUCTION, ..ReplicaOptions::default() };
+    let mut set = ReplicaSet::new(program::path(), directory, ports, options)?;
+
+    set.replicas[0].start("")?;
+    check_state_matches(&Client::new([set.ports.client(1)])?, &status, &expected).await?;
+
+    set.replicas[1..].iter_mut().try_for_each(|replica| replica.start(""))?;
+    check_cluster_continues(&set.endpoints, &expected).await
 }
 
 fn read(expected: &Path, name: &str) -> Result<Value> {

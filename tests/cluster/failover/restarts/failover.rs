@@ -57,7 +57,7 @@ async fn replace_leader(cluster: &mut Cluster, upgraded: &[usize], settings: &[&
     for position in upgraded {
         let replica = &mut cluster.replicas[followers[*position]];
         replica.kill()?;
-        replica.upgrade(program::path().to_owned());
+        replica.program = program::path().to_owned();
         replica.settings(settings);
         replica.start("")?;
         cluster.wait_for_convergence().await?;
@@ -75,8 +75,7 @@ async fn replace_leader(cluster: &mut Cluster, upgraded: &[usize], settings: &[&
 
     cluster.replicas[leader].start("")?;
     for lease in [held, acquired] {
-        let returned = cluster.begin_return(&lease).await?;
-        cluster.wait_for_return(&returned.return_name).await?;
+        cluster.return_and_wait(&lease).await?;
     }
     Ok(())
 }
