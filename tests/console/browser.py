@@ -14,6 +14,8 @@ import subprocess
 import time
 from pathlib import Path
 
+from remuda_testbed import until
+
 # It must not look anything up, nor call anybody.
 QUIET = [
     "--disable-background-networking",
@@ -63,18 +65,25 @@ class PageReplacedError(AssertionError):
 
 
 class Browser:
-    """One process, with a profile of its own in `folder`."""
+    """One process, with a profile of its own in `directory`."""
 
-    def __init__(self, executable, folder):
+    def __init__(self, executable, directory):
         said, saying = os.pipe()
         hearing, heard = os.pipe()
         # The browser has them as 3 and 4, so that these must be others.
         theirs = [fcntl.fcntl(end, fcntl.F_DUPFD, 64) for end in (hearing, saying)]
-        words = [executable, "--headless=new", "--remote-debugging-pipe", f"--user-data-dir={folder}", *QUIET, *AWAKE]
+        words = [
+            executable,
+            "--headless=new",
+            "--remote-debugging-pipe",
+            f"--user-data-dir={directory}",
+            *QUIET,
+            *AWAKE,
+        ]
         if os.getuid() == 0:
             words.append("--no-sandbox")
         shell = ["bash", "-c", f'exec "$@" 3<&{theirs[0]} 4>&{theirs[1]}', "bash", *words]
-        with Path(f"{folder}.log").open("w") as log:
+        with Path(f"{directory}.log").open("w") as log:
             self.process = subprocess.Popen(shell, pass_fds=theirs, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         for end in (hearing, saying, *theirs):
             os.close(end)
@@ -178,14 +187,16 @@ class Tab:
         return answer["result"].get("value")
 
     def until(self, script, seconds=WAIT):
-        """The value of an expression once it is true, in this page or in one that replaces it meanwhile."""
-        deadline = time.monotonic() + seconds
-        while True:
+        """Waits until an expression is true, in this page or in one that replaces it, and returns its value."""
+
+        def poll():
             with contextlib.suppress(PageReplacedError):
-                if value := self.run(script):
-                    return value
-            assert time.monotonic() < deadline, f"not within {seconds} s: {script}\n\n{self.text()}\n\n{self.problems}"
-            time.sleep(0.03)
+                return self.run(script)
+
+        try:
+            return until(poll, seconds, script, max_pause=0.03)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n\n{self.text()}\n\n{self.problems}") from None
 
     def text(self):
         return self.run("document.body?.innerText ?? ''")

@@ -5,22 +5,18 @@ REMUDA_TEST_EXECUTABLE names the `remuda`. Without Chromium the tests are skippe
 
 import os
 import shutil
+from contextlib import ExitStack
 
 import pytest
 
 from browser import Browser
-from cluster import Cluster
+from remuda_testbed import Dev
 
 
 def pytest_collection_modifyitems(items):
     if not shutil.which("chromium") and not os.environ.get("CI"):
         for item in items:
             item.add_marker(pytest.mark.skip(reason="there is no chromium"))
-
-
-@pytest.fixture(scope="session")
-def executable():
-    return os.environ["REMUDA_TEST_EXECUTABLE"]
 
 
 @pytest.fixture(scope="session")
@@ -31,24 +27,16 @@ def browser(tmp_path_factory):
 
 
 @pytest.fixture(scope="session")
-def cluster(executable, tmp_path_factory):
-    cluster = Cluster(executable, tmp_path_factory.mktemp("console") / "cluster")
-    yield cluster
-    cluster.close()
+def cluster():
+    with Dev(replicas=3, workers=4) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def new_cluster(executable, tmp_path):
+def new_cluster():
     """Starts clusters that a test has for itself."""
-    started = []
-
-    def start(*flags):
-        started.append(Cluster(executable, tmp_path / str(len(started)), *flags))
-        return started[-1]
-
-    yield start
-    for cluster in started:
-        cluster.close()
+    with ExitStack() as clusters:
+        yield lambda *flags, **options: clusters.enter_context(Dev(*flags, **options))
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 
 def addresses(cluster):
-    last = cluster.ask("returns", "list")["returns"][0]["name"].split("/")
-    job = next(job for job in cluster.ask("jobs")["jobs"] if "endedAt" in job)
+    last = cluster.query("returns", "list")["returns"][0]["name"].split("/")
+    job = next(job for job in cluster.query("jobs")["jobs"] if "endedAt" in job)
     return {
         "jobs": "#/jobs",
         "job": "#/jobs/{1}/{3}/{epoch}".format(*job["worker"].split("/"), epoch=job["epoch"]),

@@ -3,9 +3,11 @@
 import itertools
 import threading
 import time
-from http.client import HTTPConnection
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import suppress
+from http.server import ThreadingHTTPServer
 from urllib.parse import urlsplit
+
+from remuda_testbed.http import QuietHandler
 
 # Of another place, which the browser does not reach here.
 LOGIN = "http://login.invalid/"
@@ -13,7 +15,7 @@ LOGIN = "http://login.invalid/"
 OWN = {"connection", "keep-alive", "transfer-encoding", "content-length"}
 
 
-class Proxy:
+class Proxy(ThreadingHTTPServer):
     """Sends each request to the next of the `consoles`, without `path`, which the browser's addresses begin with.
 
     `host` says what becomes of the header; nginx's `$host` has no port. With `holds` nothing is passed on before an answer has
@@ -27,51 +29,36 @@ class Proxy:
         proxy = self
         behind = itertools.cycle([urlsplit(console).netloc for console in consoles])
 
-        class Handler(BaseHTTPRequestHandler):
-            def log_message(self, *_):
-                pass
-
+        class Handler(QuietHandler):
             def pass_on(self):
                 if not self.path.startswith(path) or (proxy.lacks and self.path.endswith(proxy.lacks)):
-                    return self.send_error(404)
+                    self.send_error(404)
+                    return
                 if proxy.closed.is_set():
                     self.send_response_only(302)
                     self.send_header("Location", LOGIN)
-                    return self.end_headers()
-                body = self.rfile.read(int(self.headers.get("content-length", 0)))
-                headers = {name: text for name, text in self.headers.items() if name.lower() not in OWN}
-                headers["Host"] = host(self.headers["host"])
-                connection, network = HTTPConnection(next(behind)), proxy.network
-                try:
-                    connection.request(self.command, "/" + self.path.removeprefix(path), body or None, headers)
-                    answer = connection.getresponse()
-                    self.send_response_only(answer.status)
-                    for name, text in answer.getheaders():
+                    self.end_headers()
+                    return
+
+                self.path = "/" + self.path.removeprefix(path)
+                self.headers.replace_header("Host", host(self.headers["host"]))
+                del self.headers["connection"]
+                network = proxy.network
+                # Either side may disconnect at any time.
+                with suppress(OSError), self.forward(next(behind)) as response:
+                    self.send_response_only(response.status)
+                    for name, text in response.getheaders():
                         if name.lower() not in OWN:
                             self.send_header(name, text)
                     self.end_headers()
-                    while piece := answer.read() if holds else answer.read1(1 << 16):
+                    while piece := response.read() if holds else response.read1(1 << 16):
                         if network != proxy.network:
                             continue
                         self.wfile.write(piece[:1])
                         time.sleep(slow if "/api/remuda" in self.path else 0)
                         self.wfile.write(piece[1:])
-                except OSError:
-                    # Either side is gone, and so is this connection.
-                    self.close_connection = True
-                finally:
-                    connection.close()
 
             do_GET = do_POST = pass_on  # noqa: N815 (the names that the class looks for)
 
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.server.daemon_threads = True
-        self.address = f"http://127.0.0.1:{self.server.server_port}{path}console/"
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.server.shutdown()
-        self.server.server_close()
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.address = f"http://127.0.0.1:{self.server_port}{path}console/"

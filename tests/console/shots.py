@@ -1,16 +1,15 @@
-"""Pictures of every page, light and dark, at 1440 and 375 pixels, into a folder: `tests/console/shots FOLDER`."""
+"""Pictures of every page, light and dark, at 1440 and 375 pixels, into a directory: `tests/console/shots DIRECTORY`."""
 
-import os
 import sys
-import tempfile
+from contextlib import closing
 from pathlib import Path
 
 from browser import Browser
-from cluster import Cluster
 from pages import addresses
+from remuda_testbed import Dev
 
 
-def take(folder, cluster, browser):
+def take(directory, cluster, browser):
     """The cluster has a bit of everything, so that there is something to see."""
     cluster.run("run", "--pool", "default", "--job", "build-17", "--wait-clean", "--", "true")
     cluster.job("build-18", "sleep", "600")
@@ -22,22 +21,16 @@ def take(folder, cluster, browser):
             tab.looks(width, 1000, dark=dark)
             for name, page in addresses(cluster).items():
                 tab.go(page)
-                file = folder / f"{name}-{width}-{'dark' if dark else 'light'}.png"
+                file = directory / f"{name}-{width}-{'dark' if dark else 'light'}.png"
                 file.write_bytes(tab.picture())
                 print(file)
 
 
 def main():
-    folder = Path(sys.argv[1])
-    folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix="remuda-console-") as work:
-        cluster = Cluster(os.environ["REMUDA_TEST_EXECUTABLE"], Path(work) / "cluster")
-        browser = Browser("chromium", Path(work) / "profile")
-        try:
-            take(folder, cluster, browser)
-        finally:
-            browser.close()
-            cluster.close()
+    directory = Path(sys.argv[1])
+    directory.mkdir(parents=True, exist_ok=True)
+    with Dev(replicas=3, workers=4) as cluster, closing(Browser("chromium", cluster.directory / "profile")) as browser:
+        take(directory, cluster, browser)
 
 
 main()

@@ -24,11 +24,9 @@ WIDE = "document.documentElement.style.setProperty('--sans', 'DejaVu Sans, Verda
 
 
 def test_what_never_heals_by_itself_needs_attention(cluster, console):
-    guarded = cluster.folder / "guarded"
+    guarded = cluster.directory / "guarded"
     guarded.mkdir()
-    settings = cluster.folder / "guarded.toml"
-    settings.write_text(SETTINGS.format(json.dumps(str(guarded))))
-    cluster.run("pool", "apply", "-f", str(settings))
+    cluster.run("pool", "apply", "-f", cluster.file("guarded.toml", SETTINGS.format(json.dumps(str(guarded)))))
     cluster.agent("g-1", pool="guarded", host="build-host-7")
     cluster.until("guarded/g-1", "AVAILABLE")
     # As a job of root's would do.

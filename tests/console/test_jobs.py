@@ -2,6 +2,8 @@
 
 import pytest
 
+from remuda_testbed import until
+
 OUTPUT = "document.querySelector('.output')?.textContent"
 SIDEWAYS = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
 # Markup, colours, a title for a terminal, a progress bar, a letter that is cut in two, and a very long line.
@@ -14,9 +16,9 @@ printf '\244\n'; head -c 300000 /dev/zero | tr '\0' x; echo; echo the end >&2; e
 
 @pytest.fixture
 def secure(new_cluster):
-    cluster = new_cluster("--secure", "--replicas", "1")
+    cluster = new_cluster("--secure")
     for name, team in (("ci-bot", "web"), ("alice", "web"), ("bob", "data")):
-        cluster.run("account", "create", name, "--role", "client", "--team", team, "--out", cluster.folder / name)
+        cluster.run("account", "create", name, "--role", "client", "--team", team, "--out", cluster.directory / name)
     return cluster
 
 
@@ -32,7 +34,7 @@ def signed_in(browser, secure):
         if len(tabs) > 1:
             tab.click("footer button", "Sign out")
         tab.click("input[name=token]")
-        tab.type((secure.folder / name).read_text().strip())
+        tab.type((secure.directory / name).read_text().strip())
         tab.click("main button", "Sign in")
         tab.shows(f"Sign out accounts/{name}")
         return tab
@@ -44,7 +46,7 @@ def signed_in(browser, secure):
 
 
 def detach(cluster, account, job, script):
-    cluster.run("--token-file", cluster.folder / account, "run", "-d", "--job", job, "--", "sh", "-c", script)
+    cluster.run("--token-file", cluster.directory / account, "run", "-d", "--job", job, "--", "sh", "-c", script)
 
 
 def test_job_page_shows_cpu_time_and_peak_memory(secure, signed_in):
@@ -55,11 +57,14 @@ def test_job_page_shows_cpu_time_and_peak_memory(secure, signed_in):
 
 
 def test_errors_are_shown_between_the_steps_that_caused_them(secure, signed_in):
+    def logged_lines():
+        logs = secure.try_run("logs", "steps")
+        return (logs.stdout + logs.stderr).splitlines()
+
     wait = "next() { until [ -e $1 ]; do sleep 0.05; done; }"
     detach(secure, "ci-bot", "steps", f"{wait}; echo one; next one; echo two >&2; next two; echo three; sleep 600")
     for step in ("one", "two", "three"):
-        shown = f"until {secure.remuda} logs steps 2>&1 | grep -x {step}; do sleep 0.05; done"
-        secure.shell(f"timeout 60 sh -c '{shown}'")
+        until(lambda step=step: step in logged_lines())
         secure.run("exec", "steps", "--", "touch", step)
     console = signed_in("alice")
     console.click("main a", "steps")
@@ -67,6 +72,7 @@ def test_errors_are_shown_between_the_steps_that_caused_them(secure, signed_in):
     assert text == "one\ntwo\nthree\n"
 
 
+@pytest.mark.sample
 def test_why_did_my_build_fail(secure, signed_in):
     detach(secure, "ci-bot", "build-17", ODD)
     console = signed_in("alice")
@@ -149,7 +155,7 @@ def test_jobs_of_a_ci_system_are_found_by_their_repository(console, cluster):
 
 
 def test_a_shared_pool_shows_what_teams_have_and_why_each_job_waits(new_cluster, browser):
-    cluster = new_cluster("--replicas", "1", "--workers", "2")
+    cluster = new_cluster(workers=2)
     limits = 'limits=[{jobs="db",workers=1}]'
     cluster.run("pool", "update", "default", "--set", "share_by=team", "--set", limits)
 

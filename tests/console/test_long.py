@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import signal
 import statistics
 import time
 from importlib.util import find_spec
@@ -14,6 +13,7 @@ import pytest
 
 from pages import addresses
 from proxy import Proxy
+from remuda_testbed.http import serving
 
 SLOW = """
 [[pool]]
@@ -80,7 +80,7 @@ def test_an_order_never_meets_the_next_job(cluster, console):
     assert "--epoch" in old
     with pytest.raises(AssertionError, match="STALE_LEASE"):
         cluster.shell(old)
-    assert cluster.worker(worker)["lease"]["jobId"] == "second-job"
+    assert cluster.query("worker", "get", worker)["worker"]["lease"]["jobId"] == "second-job"
     console.until("!document.querySelector('dialog button[type=submit]').disabled")
     console.click("dialog button[type=submit]")
     cluster.until(worker, "READY")
@@ -90,43 +90,36 @@ def test_an_order_never_meets_the_next_job(cluster, console):
 
 
 def test_a_page_outlives_the_leader(new_cluster, browser):
-    cluster = new_cluster()
-    settings = cluster.folder / "pools.toml"
-    settings.write_text(SLOW)
-    cluster.run("pool", "apply", "-f", str(settings))
+    cluster = new_cluster(replicas=3)
+    cluster.run("pool", "apply", "-f", cluster.file("pools.toml", SLOW))
     cluster.run("run", "--pool", "default", "--", "true")
     leader = cluster.leader()
-    tab = browser.tab(cluster.at(leader % 3 + 1)).go(addresses(cluster)["return"])
+    tab = browser.tab(cluster.consoles[leader % 3]).go(addresses(cluster)["return"])
     tab.shows("In progress")
-    cluster.kill(leader)
+    cluster.kill("replica", leader)
     tab.shows("The leader changed.", 60)
     tab.shows("Clean after", 60)
     tab.close()
 
 
 def test_a_replica_that_is_cut_off_says_so(new_cluster, browser):
-    cluster = new_cluster()
-    tab = browser.tab(cluster.at(1)).go("#/workers/default/w-1")
-    for other in (2, 3):
-        cluster.signal(other, signal.SIGSTOP)
-    try:
+    cluster = new_cluster(replicas=3)
+    tab = browser.tab(cluster.console).go("#/workers/default/w-1")
+    with cluster.paused("replica", 2), cluster.paused("replica", 3):
         tab.shows("cannot reach a leader", 5)
         tab.until("/What you see is ([5-9]|[1-9][0-9]) s old/.test(document.body.innerText)")
         tab.shows("Maintenance…")
         tab.until("[...document.querySelectorAll('.actions button')].every((one) => one.ariaDisabled === 'true')")
         links = tab.run("[...document.querySelectorAll('.banner a')].map((link) => link.href)")
-        assert links == [cluster.at(2) + "#/workers/default/w-1", cluster.at(3) + "#/workers/default/w-1"]
+        assert links == [console + "#/workers/default/w-1" for console in cluster.consoles[1:]]
         # It may have led, and still take itself for the leader.
         tab.run("location.hash = '#/cluster'")
         tab.shows("This replica cannot reach a leader")
         tab.run("location.hash = '#/workers/default/w-1'")
         tab.shows("Maintenance…")
-    finally:
-        for other in (2, 3):
-            cluster.signal(other, signal.SIGCONT)
     tab.hides("cannot reach a leader", 60)
     # Without the replica the page stays, and goes on when it is back.
-    cluster.kill(1)
+    cluster.kill("replica", 1)
     tab.shows("does not answer this browser")
     tab.shows("w-1")
     tab.hides("does not answer this browser", 60)
@@ -134,7 +127,7 @@ def test_a_replica_that_is_cut_off_says_so(new_cluster, browser):
 
 
 def test_people_see_what_their_account_may_and_no_longer_than_that(new_cluster, browser):
-    cluster = new_cluster("--secure", "--replicas", "1", "--workers", "1")
+    cluster = new_cluster("--secure", workers=1)
     token = cluster.run("account", "create", "ann", "--role", "viewer", "--pools", "default").strip()
     tab = browser.tab(cluster.console).go("#/pools/-")
     tab.click("main input[name=token]")
@@ -155,7 +148,7 @@ def test_people_see_what_their_account_may_and_no_longer_than_that(new_cluster, 
 
 
 def test_an_answer_may_take_long_on_a_slow_line(cluster, browser):
-    with Proxy([cluster.console], slow=14) as proxy:
+    with serving(Proxy([cluster.console], slow=14)) as proxy:
         tab = browser.tab(proxy.address)
         tab.call("Page.navigate", url=tab.address + "#/cluster")
         tab.shows("All replicas are in sync", 90)
@@ -183,7 +176,7 @@ def test_many_tabs_share_a_stream(cluster, browser):
 
 
 def test_pools_and_workers_come_and_go(new_cluster, browser):
-    cluster = new_cluster("--replicas", "1", "--workers", "0")
+    cluster = new_cluster(workers=0)
     cluster.run("pool", "delete", "default")
     tab = browser.tab(cluster.console).go("#/")
     tab.shows("No pools yet")
@@ -216,15 +209,12 @@ def test_ten_thousand_workers_are_followed(new_cluster, browser, capsys):
         with capsys.disabled():
             print(json.dumps({name: round(figure, 2) for name, figure in figures.items()}), flush=True)
 
-    cluster = new_cluster("--workers", "0")
+    # The browser gets the CPU first, because it normally has a machine of its own.
+    cluster = new_cluster(replicas=3, workers=0, nice=True)
     # Small agents join quickly on a slow machine, too. The load is ended with the test, and must not end before.
     size = ["--workers", "10000", "--agents", "100"]
     load = cluster.start("bench", "cycle", *size, "--rate", "1300", "--duration", f"{SECONDS + 120:.0f}s")
-    deadline = time.monotonic() + 180
-    while "cycle with" not in cluster.log.read_text():
-        assert load.poll() is None, cluster.log.read_text()
-        assert time.monotonic() < deadline, "the workers have not joined"
-        time.sleep(0.2)
+    load.says("cycle with", 180)
     tab = browser.tab(cluster.console).go("#/pools/-")
     tab.until("/10.000 workers/.test(document.querySelector('.pool .reading').textContent)", 60)
     tab.until("document.querySelector('canvas.grid').width > 0")
@@ -244,7 +234,7 @@ def test_ten_thousand_workers_are_followed(new_cluster, browser, capsys):
     empty = tab.run(FRAMES)
     without = (processor(cluster) - used) / (time.monotonic() - began)
     tab.close()
-    assert load.poll() is None, cluster.log.read_text()
+    assert load.poll() is None, load.log.read_text()
     load.terminate()
     load.wait(60)
     tell(replica_cpus=with_console, replica_cpus_without=without)

@@ -35,7 +35,7 @@ if [ "$GARM_COMMAND" = ListInstances ]; then echo '[]'; else echo '{"name": "new
 """
 
 
-@pytest.mark.parametrize(("width", "dark"), [(1440, False), (375, True)])
+@pytest.mark.parametrize(("width", "dark"), [pytest.param(1440, False, marks=pytest.mark.sample), (375, True)])
 def test_every_page_stands(cluster, console, width, dark):
     cluster.run("run", "--pool", "default", "--wait-clean", "--", "true")
     console.looks(width, 900, dark=dark)
@@ -69,7 +69,7 @@ def test_a_pool_without_workers_is_out_of_them(cluster, console):
 
 
 def test_failed_hook_is_named_and_its_pool_is_out_of_workers(new_cluster, browser):
-    cluster = new_cluster("--replicas", "1")
+    cluster = new_cluster()
     settings = [
         "cleaning.attempts=1",
         "cleaning.hooks.clean.command=['sh', '-c', 'echo no such device; exit 1']",
@@ -97,6 +97,7 @@ def plain(worker):
     return worker["state"], cordon, worker.get("maintenance", {}).get("reason")
 
 
+@pytest.mark.sample
 def test_an_order_is_what_its_command_says(cluster, console):
     console.go("#/workers/default/w-3")
     console.click("button", "Drain")
@@ -129,6 +130,7 @@ def test_an_order_to_many_stops_only_the_jobs_that_were_shown(console):
     assert sorted(console.run("window.given")) == ["1", "1", "2", "3", "4", "5", "6"]
 
 
+@pytest.mark.sample
 def test_words_of_jobs_stay_words(cluster, console):
     name = "<img src=x onerror=alert(1)>\u202e" + "long" * 20
     job = cluster.job(name, "sleep", "60", selector="os=linux,!gpu")
@@ -184,17 +186,15 @@ def test_browsers_that_translate_leave_commands_alone(console):
 
 
 def test_reserved_and_lease_only_workers_are_described(browser, new_cluster):
-    cluster = new_cluster("--replicas", "1", "--workers", "0")
+    cluster = new_cluster(workers=0)
     cluster.run("pool", "create", "db")
-    settings = cluster.folder / "db.toml"
-    endpoints = cluster.environment["REMUDA_ENDPOINTS"].split(",")
-    settings.write_text(
-        f"endpoints = {endpoints}\nstate_dir = '{cluster.folder}/db'\nlisten = '127.0.0.1:0'\ncommands = false\n"
+    settings = (
+        f"endpoints = {cluster.endpoints}\nstate_dir = '{cluster.directory}/db'\nlisten = '127.0.0.1:0'\ncommands = false\n"
         "[[workers]]\npool = 'db'\nname = 'db'\ncount = 2\n"
     )
-    cluster.start("agent", "--config", settings)
+    cluster.start("agent", "--config", cluster.file("db.toml", settings))
     acquire = ("acquire", "--pool", "db", "--wait", "5m")
-    cluster.run(*acquire, "--job", "holder", "--ttl", "5m", "--lease-file", cluster.folder / "lease")
+    cluster.run(*acquire, "--job", "holder", "--ttl", "5m", "--lease-file", cluster.directory / "lease")
     cluster.start(*acquire, "--job", "pair", "--count", "2", "--", "true")
     console = browser.tab(cluster.console)
     try:
@@ -211,7 +211,7 @@ def test_reserved_and_lease_only_workers_are_described(browser, new_cluster):
 
 
 def test_managed_hosts_and_their_providers_errors_are_shown(browser, new_cluster, tmp_path):
-    cluster = new_cluster("--secure", "--replicas", "1", "--workers", "0")
+    cluster = new_cluster("--secure", workers=0)
     provider = tmp_path / "provider"
     provider.write_text(PROVIDER)
     provider.chmod(0o755)
@@ -220,7 +220,7 @@ def test_managed_hosts_and_their_providers_errors_are_shown(browser, new_cluster
     cluster.job("first", "true")
     tab = browser.tab(cluster.console)
     try:
-        tab.go("#/sign-in?token=" + (cluster.folder / "dev/admin.token").read_text().strip()).shows("Sign out")
+        tab.go("#/sign-in?token=" + (cluster.directory / "dev/admin.token").read_text().strip()).shows("Sign out")
         tab.go("#/pools/default").shows("1 host is starting for it.")
         tab.shows("1 of at most 2, 0 running")
         (tmp_path / "provider.fails").touch()

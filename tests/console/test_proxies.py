@@ -5,6 +5,7 @@ from contextlib import closing
 
 from browser import Browser
 from proxy import Proxy
+from remuda_testbed.http import serving
 
 # Lists come worker by worker, as if there were thousands.
 SMALL_PAGES = """
@@ -15,7 +16,7 @@ window.fetch = (path, options) =>
 
 
 def test_below_a_path_of_another_page(cluster, browser):
-    with Proxy([cluster.console], path="/tools/remuda/") as proxy:
+    with serving(Proxy([cluster.console], path="/tools/remuda/")) as proxy:
         tab = browser.tab(proxy.address.removesuffix("/")).go("")
         tab.shows("Live")
         tab.go("/#/workers/default/w-1")
@@ -32,7 +33,7 @@ def test_below_a_path_of_another_page(cluster, browser):
 
 
 def test_a_proxy_that_passes_the_name_without_its_port(cluster, browser):
-    with Proxy([cluster.console], host=lambda host: host.split(":")[0]) as proxy:
+    with serving(Proxy([cluster.console], host=lambda host: host.split(":")[0])) as proxy:
         tab = browser.tab(proxy.address).go("#/pools/default")
         tab.shows("w-1")
         tab.shows("Live")
@@ -41,7 +42,7 @@ def test_a_proxy_that_passes_the_name_without_its_port(cluster, browser):
 
 def test_several_replicas_behind_one_address(cluster, browser):
     """Only one of them knows the next page of a list."""
-    with Proxy([cluster.at(replica) for replica in (1, 2, 3)]) as proxy:
+    with serving(Proxy(cluster.consoles)) as proxy:
         tab = browser.tab(proxy.address)
         tab.call("Page.addScriptToEvaluateOnNewDocument", source=SMALL_PAGES)
         # Other tests may have added workers.
@@ -53,7 +54,7 @@ def test_several_replicas_behind_one_address(cluster, browser):
 
 def test_a_proxy_that_holds_answers_back_until_they_end(cluster, browser):
     """A stream has no end."""
-    with Proxy([cluster.console], holds=True) as proxy:
+    with serving(Proxy([cluster.console], holds=True)) as proxy:
         tab = browser.tab(proxy.address).go("#/workers/default/w-2")
         tab.until("document.querySelector('.actions [data-verb=cordon]:not([aria-disabled])') !== null", 60)
         for order, shown in (("cordon", "cordoned by"), ("uncordon", "Ready for a job.")):
@@ -65,7 +66,7 @@ def test_a_proxy_that_holds_answers_back_until_they_end(cluster, browser):
 
 def test_a_laptop_that_wakes_in_another_network(cluster, browser):
     """Its old connections are gone, and nothing tells it so."""
-    with Proxy([cluster.console]) as proxy:
+    with serving(Proxy([cluster.console])) as proxy:
         tab = browser.tab(proxy.address).go("#/workers/default/w-2")
         tab.shows("Live")
         proxy.network += 1
@@ -78,7 +79,7 @@ def test_a_laptop_that_wakes_in_another_network(cluster, browser):
 
 
 def test_a_login_before_the_replica_that_runs_out(cluster, browser):
-    with Proxy([cluster.console]) as proxy:
+    with serving(Proxy([cluster.console])) as proxy:
         tab = browser.tab(proxy.address)
         # As if the page had been open for an hour.
         tab.call("Page.addScriptToEvaluateOnNewDocument", source="performance.now = () => 3_600_000")
@@ -94,7 +95,7 @@ def test_a_login_before_the_replica_that_runs_out(cluster, browser):
 
 def test_replicas_of_two_releases_behind_one_address(cluster, browser):
     """During an upgrade the files of one page come from both, and may not fit together."""
-    with Proxy([cluster.console]) as proxy:
+    with serving(Proxy([cluster.console])) as proxy:
         proxy.lacks = "/why.js"
         tab = browser.tab(proxy.address)
         tab.call("Page.navigate", url=tab.address)
@@ -108,7 +109,7 @@ def test_two_clusters_on_one_machine(new_cluster, browser, tmp_path):
     """Browsers send the cookies of a name to all its ports."""
     tabs = []
     for name in ("ann", "bob"):
-        cluster = new_cluster("--secure", "--replicas", "1", "--workers", "1")
+        cluster = new_cluster("--secure", workers=1)
         token = cluster.run("account", "create", name, "--role", "viewer").strip()
         tab = browser.tab(cluster.console).go("")
         tab.click("main input[name=token]")

@@ -4,39 +4,36 @@ import os
 import pty
 import re
 import select
-import subprocess
 import time
 
 import pytest
+
+from remuda_testbed import Machine
 
 STARTUP_SECONDS = 90
 
 
 @pytest.fixture
-def dev(executable, tmp_path):
+def dev():
     """Runs `remuda dev` in a terminal, and returns its console link and a function that runs commands against it."""
     terminal, other_end = pty.openpty()
     flags = ["--base-port", "0", "--replicas", "1", "--workers", "1", "--root", "off", "--tools", "off"]
-    command = [executable, "dev", "--data-dir", tmp_path / "dev", *flags]
-    with subprocess.Popen(command, stdin=other_end, stdout=other_end, stderr=other_end) as process:
-        try:
-            printed, deadline = "", time.monotonic() + STARTUP_SECONDS
-            while "echo hello" not in printed:
-                assert select.select([terminal], [], [], max(0, deadline - time.monotonic()))[0], printed
-                printed += os.read(terminal, 4096).decode()
-            endpoints = re.search(r"export REMUDA_ENDPOINTS=(\S+)", printed)[1]
-            environment = {**os.environ, "REMUDA_ENDPOINTS": endpoints, "XDG_STATE_HOME": str(tmp_path / "state")}
+    streams = dict.fromkeys(["stdin", "stdout", "stderr"], other_end)
+    with Machine() as machine:
+        machine.spawn("dev", machine.executable, "dev", "--data-dir", "dev", *flags, **streams)
+        printed, deadline = "", time.monotonic() + STARTUP_SECONDS
+        while "echo hello" not in printed:
+            assert select.select([terminal], [], [], max(0, deadline - time.monotonic()))[0], printed
+            printed += os.read(terminal, 4096).decode()
 
-            def run(*arguments):
-                subprocess.run([executable, *arguments], env=environment, check=True, capture_output=True)
-
-            yield re.search(r"Console: (\S+)", printed)[1], run
-        finally:
-            process.terminate()
+        endpoints = re.search(r"export REMUDA_ENDPOINTS=(\S+)", printed)[1]
+        machine.environment |= {"REMUDA_ENDPOINTS": endpoints, "XDG_STATE_HOME": str(machine.directory / "state")}
+        yield re.search(r"Console: (\S+)", printed)[1], machine.run
     os.close(terminal)
     os.close(other_end)
 
 
+@pytest.mark.sample
 def test_only_the_printed_link_shows_job_output(browser, dev, tmp_path):
     link, run = dev
     console, _, fragment = link.partition("#")

@@ -30,7 +30,9 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     # A job elsewhere that is named like the host's agent is not on that host.
     cluster.agent("rack-8-a", rack="8")
     cluster.until("default/rack-8-a", "AVAILABLE")
-    other = cluster.job(cluster.worker("default/rack-7-a")["agent"], "sleep", "600", selector="rack=8")
+    other = cluster.job(
+        cluster.query("worker", "get", "default/rack-7-a")["worker"]["agent"], "sleep", "600", selector="rack=8"
+    )
     cluster.until("default/rack-8-a", "BUSY")
     console.go("#/")
     console.click("button", "Find a worker, job, host or pool")

@@ -1,6 +1,7 @@
 import pytest
 
-from private_cluster import private_cluster, until
+from private_cluster import TIMEOUT, private_cluster
+from remuda_testbed import until
 
 
 @pytest.fixture(scope="session")
@@ -12,6 +13,6 @@ def shared_cluster():
 @pytest.fixture
 def cluster(shared_cluster):
     # Every connection that an earlier test opened must have been closed.
-    until("no relayed connection", lambda: not shared_cluster.relaying_replicas())
+    until(lambda: not shared_cluster.relaying_replicas(), TIMEOUT, "no relayed connection")
     shared_cluster.restart_killed_replicas()
     return shared_cluster

@@ -11,14 +11,13 @@ The laptop's packets to 10.0.0.0/8 are dropped without an error, as a firewall w
 import json
 import os
 import re
-import shutil
+import signal
 import subprocess
-import tempfile
-import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import remuda
+from remuda_testbed import Machine, until
 
 BALANCER = "192.0.2.1"
 LAPTOP = "192.0.2.2"
@@ -30,39 +29,25 @@ AGENT = f"{HOST}:7500"
 TIMEOUT = 90
 
 
-def until(what, condition, interval=0.05):
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(interval)
-    return result
-
-
 @contextmanager
 def private_cluster(*, raft="[raft]\nelection_min_ms = 1000\nelection_max_ms = 1400"):
     assert os.environ.get("REMUDA_TEST_IN_NAMESPACE"), "run tests/relay/test, because this changes the network"
-    with ExitStack() as cleanup:
-        # Jobs may run as other users, who cannot enter pytest's own directories.
-        directory = Path(tempfile.mkdtemp(prefix="remuda-relay-"))
-        directory.chmod(0o755)
-        cleanup.callback(shutil.rmtree, directory)
-        cluster = PrivateCluster(directory)
-        cleanup.callback(cluster.close)
+    with PrivateCluster() as cluster:
         cluster.start(raft)
         yield cluster
+        # Agents stop first, because they notify the replicas when they shut down.
+        cluster.stop(cluster.agents)
 
 
-class PrivateCluster:
-    def __init__(self, directory):
-        self.directory = directory
-        self.executable = str(Path(os.environ["REMUDA_TEST_EXECUTABLE"]).resolve())
-        self.ca = directory / "certs/ca.pem"
-        self.processes = []
+class PrivateCluster(Machine):
+    def __init__(self):
+        super().__init__()
+        self.ca = self.directory / "certs/ca.pem"
         self.replicas = {}
         self.inside = []
-        self.agents = 0
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("REMUDA_", "XDG_"))}
-        self.server_environment = inherited | {"HOME": str(directory), "NO_COLOR": "1"}
+        self.agents = []
+        inherited = {name: value for name, value in self.environment.items() if not name.startswith("XDG_")}
+        self.server_environment = inherited | {"HOME": str(self.directory), "NO_COLOR": "1"}
         self.environment = self.server_environment | {
             "REMUDA_ENDPOINTS": PASSTHROUGH,
             "REMUDA_CACERT": str(self.ca),
@@ -90,7 +75,7 @@ class PrivateCluster:
             self.start_replica(number)
         self.start_haproxy()
         socket = ["--endpoints", f"unix:{self.directory}/replica-1/admin.sock"]
-        until("a leader", lambda: self.try_run(*socket, "pool", "list").returncode == 0)
+        until(lambda: self.try_run(*socket, "pool", "list").returncode == 0, TIMEOUT, "a leader")
         for account, role in (("admin", "admin"), ("alice", "client"), ("bob", "client"), ("hosts", "join")):
             self.run(*socket, "account", "create", account, "--role", role, "--out", self.token(account))
         self.until_healthy()
@@ -99,7 +84,7 @@ class PrivateCluster:
     def create_network(self):
         holder = self.spawn("namespace", "unshare", "--net", "sleep", "infinity")
         own = Path("/proc/self/ns/net").readlink()
-        until("the namespace", lambda: Path(f"/proc/{holder.pid}/ns/net").readlink() != own)
+        until(lambda: Path(f"/proc/{holder.pid}/ns/net").readlink() != own, TIMEOUT, "the namespace")
         self.inside = ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
         laptop = f"""link set lo up
             link add uplink type veth peer name uplink netns {holder.pid}
@@ -138,11 +123,12 @@ class PrivateCluster:
             *(f"{server} ssl ca-file {self.ca} alpn h2" for server in servers),
         ]
         (self.directory / "haproxy.cfg").write_text("\n".join(lines) + "\n")
-        self.spawn("haproxy", *self.inside, "haproxy", "-db", "-f", "haproxy.cfg")
+        self.spawn_inside("haproxy", "haproxy", "-db", "-f", "haproxy.cfg")
 
     def start_replica(self, number):
         name = f"replica-{number}"
-        self.replicas[number] = self.spawn(name, *self.inside, self.executable, "server", "--config", f"{name}.toml")
+        command = [self.executable, "server", "--config", f"{name}.toml"]
+        self.replicas[number] = self.spawn_inside(name, *command, stop_signal=signal.SIGKILL)
 
     def add_agent(self, pool, settings="", workers=1, executable=None):
         """Starts an agent for a new pool, and waits until one of its workers is available."""
@@ -153,50 +139,22 @@ class PrivateCluster:
             state_dir = "{self.directory}/{pool}"
             ca = "{self.ca}"
             join_file = "{self.token("hosts")}"
-            listen = "{HOST}:{7500 + self.agents}"
+            listen = "{HOST}:{7500 + len(self.agents)}"
             containment = "namespaces"
             {settings}
             {tables}""")
-        self.agents += 1
-        agent = self.spawn(pool, *self.inside, executable or self.executable, "agent", "--config", f"{pool}.toml")
-        until(f"a worker in {pool}", lambda: "Available" in self.admin("worker", "list", "--pool", pool))
+        agent = self.spawn_inside(pool, executable or self.executable, "agent", "--config", f"{pool}.toml")
+        self.agents.append(agent)
+        until(lambda: "Available" in self.admin("worker", "list", "--pool", pool), TIMEOUT, f"a worker in {pool}")
         return agent
 
-    def spawn(self, name, *command):
-        with (self.directory / f"{name}.log").open("a") as log:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self.processes.append(subprocess.Popen(command, cwd=self.directory, env=self.server_environment, **streams))
-        return self.processes[-1]
-
-    def close(self):
-        # Agents stop before the replicas, because they say goodbye to them.
-        for process in sorted(self.processes, key=lambda process: "agent" not in process.args):
-            if "server" in process.args:
-                process.kill()
-            process.terminate()
-            try:
-                process.wait(TIMEOUT)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+    def spawn_inside(self, name, *command, **options):
+        return self.spawn(name, *self.inside, *command, env=self.server_environment, **options)
 
     def command(self, *arguments, **options):
         """Starts `remuda` on the laptop."""
-        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-        options = {"cwd": self.directory, "env": self.environment} | streams | options
-        self.processes.append(subprocess.Popen([self.executable, *map(str, arguments)], **options))
-        return self.processes[-1]
-
-    def try_run(self, *arguments, **options):
-        process = self.command(*arguments, **options)
-        output, errors = process.communicate(timeout=TIMEOUT)
-        self.processes.remove(process)
-        return subprocess.CompletedProcess(arguments, process.returncode, output, errors)
-
-    def run(self, *arguments, **options):
-        result = self.try_run(*arguments, **options)
-        assert result.returncode == 0, result
-        return result.stdout
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        return self.spawn("laptop", self.executable, *arguments, **pipes | options)
 
     def admin(self, *arguments):
         return self.run("--token-file", self.token("admin"), *arguments)
@@ -210,7 +168,7 @@ class PrivateCluster:
             roles = result.returncode == 0 and sorted(each["role"] for each in json.loads(result.stdout)["replicas"])
             return roles == ["FOLLOWER", "FOLLOWER", "LEADER"]
 
-        until("three replicas", are_all_serving)
+        until(are_all_serving, TIMEOUT, "three replicas")
 
     def relaying_replicas(self):
         """Returns the numbers of the replicas that have a connection to the agent of the pool `ci`."""
@@ -219,9 +177,8 @@ class PrivateCluster:
         return [number for number, process in self.replicas.items() if process.pid in pids]
 
     def kill_relaying_replica(self):
-        number = until("a relayed connection", self.relaying_replicas)[0]
+        number = until(self.relaying_replicas, TIMEOUT, "a relayed connection")[0]
         self.replicas[number].kill()
-        self.replicas[number].wait()
 
     def restart_killed_replicas(self):
         for number, process in self.replicas.items():

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 import remuda
-from private_cluster import HOST, PASSTHROUGH, REPLICAS, TERMINATING, TIMEOUT, transferred_bytes, until
+from private_cluster import HOST, PASSTHROUGH, REPLICAS, TERMINATING, TIMEOUT, transferred_bytes
+from remuda_testbed import until
 
 # Large enough that a copy is still running when it is interrupted, despite all the buffers on its way.
 PAYLOAD = os.urandom(48 << 20)
@@ -48,7 +49,7 @@ def copy_while_killing_the_relay(cluster, *arguments, **options):
     # At full speed, the copy could finish while this process is waiting for a CPU.
     with cluster.slow_uplink():
         process = cluster.command(*arguments, **options)
-        until("the copy to start", lambda: transferred_bytes() > before + (2 << 20) or process.poll() is not None)
+        until(lambda: transferred_bytes() > before + (2 << 20) or process.poll() is not None, TIMEOUT)
         process.send_signal(signal.SIGSTOP)
     try:
         assert process.poll() is None, process.communicate()
@@ -117,7 +118,7 @@ def test_run_and_logs_lose_no_output(cluster):
     assert run.returncode == 0
 
     cluster.run("run", "--pool", "ci", "--job", "detached", "--detach", "--", "sh", "-c", COUNTER)
-    until("the earlier connections to close", lambda: not cluster.relaying_replicas())
+    until(lambda: not cluster.relaying_replicas(), TIMEOUT, "the earlier connections to close")
     logs = cluster.command("logs", "-f", "detached")
     first = logs.stdout.readline()
     cluster.kill_relaying_replica()
@@ -141,10 +142,10 @@ def test_shell_keeps_its_state(cluster):
 
     try:
         os.write(terminal, b"count=40; echo ready-$((count += 1))\n")
-        until("the shell", lambda: shows(b"ready-41"))
+        until(lambda: shows(b"ready-41"), TIMEOUT, "the shell")
         cluster.kill_relaying_replica()
         os.write(terminal, b"echo again-$((count += 1)); exit $count\n")
-        until("the shell's exit", lambda: shows(b"again-42") and shell.poll() is not None)
+        until(lambda: shows(b"again-42") and shell.poll() is not None, TIMEOUT, "the shell's exit")
     finally:
         os.close(terminal)
     assert shell.returncode == 42
@@ -182,7 +183,7 @@ def test_python_loses_no_output(cluster, tmp_path):
         with ThreadPoolExecutor() as threads:
             with cluster.slow_uplink():
                 upload = threads.submit(worker.upload, tmp_path / "payload")
-                until("the copy to start", lambda: transferred_bytes() > before + (2 << 20))
+                until(lambda: transferred_bytes() > before + (2 << 20), TIMEOUT, "the copy to start")
                 cluster.kill_relaying_replica()
             upload.result(TIMEOUT)
         worker.download("payload", tmp_path / "copy")
@@ -217,7 +218,7 @@ def test_unreachable_agent_is_named_and_not_blamed(cluster, caplog):
     assert "replicas relay connections only to agents that use TLS" in plain.result().stderr
     assert "--endpoints" not in plain.result().stderr + copy.result().stderr
     assert plain.result().returncode == 125
-    needs = until("the need", lambda: cluster.try_run("needs").stdout.partition("AGENT_UNREACHABLE")[2])
+    needs = until(lambda: cluster.try_run("needs").stdout.partition("AGENT_UNREACHABLE")[2], TIMEOUT, "the need")
     assert "cannot connect to 10.2.0.1:7500" in needs
     jobs = cluster.admin("jobs", "--pool", "plain", "--all").splitlines()[1:]
     assert len(jobs) == 1, "the command gave up without leasing the same worker again"

@@ -1,26 +1,26 @@
 """A cluster with engines of `remuda runners`, and what must hold once these have nothing to do."""
 
-import itertools
 import json
 import os
+import re
+import signal
 import ssl
 import subprocess
-import threading
-import time
 import urllib.request
-from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
-from cluster import Cluster
+from remuda_testbed import Dev, until
+from remuda_testbed.http import QuietHandler
 
 TOOLS = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "remuda/tools"
 STAND_INS = Path(__file__).with_name("software")
 IS_ROOT = os.geteuid() == 0
 # Where jobs find the files of `--software`. If the agent is not root, the directory is different for each lease.
 UPLOADED = Path("/run/remuda/work")
+DEMAND_METRICS = re.compile(r"^(remuda_workers(?:_missing)?|remuda_queue_length)\{(.*)\} (\d+)$", re.MULTILINE)
 needs_fresh_root = pytest.mark.skipif(not IS_ROOT, reason="a fresh root needs root")
 
 
@@ -32,17 +32,8 @@ def require(path):
     return path
 
 
-def until(holds, seconds=60):
-    """What the condition gives, once that is true."""
-    deadline = time.monotonic() + seconds
-    while not (found := holds()):
-        assert time.monotonic() < deadline, f"never: line {holds.__code__.co_firstlineno} of {holds.__qualname__}"
-        time.sleep(0.1)
-    return found
-
-
 def fetch(url, body=None, method=None, **headers):
-    """The text of an answer."""
+    """Sends a request, and returns the text of the response."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(url, data, {"content-type": "application/json", **headers}, method=method)
     try:
@@ -68,34 +59,6 @@ def readiness(address):
         return str(error)
 
 
-@contextmanager
-def serving(server):
-    """Runs an HTTP server in a thread."""
-    with server:
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            yield server
-        finally:
-            server.shutdown()
-
-
-class QuietHandler(BaseHTTPRequestHandler):
-    def read_body(self):
-        return self.rfile.read(int(self.headers["content-length"] or 0))
-
-    def respond(self, status, body, headers=()):
-        """Sends bytes as they are, and anything else as JSON."""
-        data = body if isinstance(body, bytes) else json.dumps(body).encode()
-        self.send_response(status)
-        for name, value in {"content-type": "application/json", "content-length": len(data), **dict(headers)}.items():
-            self.send_header(name, value)
-        self.end_headers()
-        self.wfile.write(data)
-
-    def log_message(self, *_):
-        pass
-
-
 class JsonServer(ThreadingHTTPServer):
     """Responds to each request with the status and body that `respond(path, request_body)` returns."""
 
@@ -110,53 +73,23 @@ class JsonServer(ThreadingHTTPServer):
         self.url, self.respond = f"http://127.0.0.1:{self.server_port}", respond
 
 
-class Engine:
-    def __init__(self, farm, words, environment):
-        self.log = farm.folder / f"engine-{len(farm.started)}.log"
-        with self.log.open("w") as log:
-            how = {"env": {**farm.environment, **environment}, "stdin": subprocess.DEVNULL, "cwd": farm.folder}
-            self.process = subprocess.Popen([farm.remuda, "runners", *words], stdout=log, stderr=log, **how)
-        farm.started.append(self.process)
+class Farm(Dev):
+    def __init__(self, *flags, **options):
+        super().__init__(*flags, **options)
+        for name in ["GITEA_TOKEN", "GITHUB_TOKEN", "BUILDKITE_AGENT_TOKEN"]:
+            self.environment.pop(name, None)
 
-    def says(self, text, seconds=60):
-        until(lambda: text in self.log.read_text() or self.process.poll() is not None, seconds)
-        assert text in self.log.read_text(), self.log.read_text()
-        return self
+    def runners(self, *arguments, **environment):
+        return self.start("runners", *arguments, env=self.environment | environment, stop_signal=signal.SIGKILL)
 
-    def stop(self):
-        self.process.terminate()
-        assert self.process.wait(60) == 0, self.log.read_text()
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
-
-
-class Farm(Cluster):
-    def __init__(self, executable, folder, *flags):
-        super().__init__(executable, folder, *flags)
-        own = {"XDG_STATE_HOME": str(self.folder / "state"), "XDG_CACHE_HOME": str(self.folder / "cache")}
-        tokens = ["GITEA_TOKEN", "GITHUB_TOKEN", "BUILDKITE_AGENT_TOKEN"]
-        self.environment = {name: value for name, value in self.environment.items() if name not in tokens} | own
-        # Of the block that `remuda dev` holds; its agents have none of these.
-        self.ports = itertools.count(int(self.children("replica")[0]["endpoints"]["client"].rpartition(":")[2]) + 150)
-
-    def runners(self, *words, **environment):
-        return Engine(self, words, environment)
-
-    def fails(self, *words, **environment):
-        """Status and words of a command that must end by itself."""
-        how = {"env": {**self.environment, **environment}, "cwd": self.folder, "timeout": 60}
-        done = subprocess.run([self.remuda, *words], capture_output=True, text=True, check=False, **how)
+    def fails(self, *arguments, **environment):
+        """Runs a command that may fail, and returns its status and all of its output."""
+        done = self.try_run(*arguments, env=self.environment | environment, timeout=60)
         return done.returncode, done.stdout + done.stderr
 
     def let_job_finish(self, job):
         """Lets a job end that waits for the file `$HOME/go`. The status is ignored, since the lease may end first."""
         self.fails("exec", job, "--", "sh", "-c", 'touch "$HOME/go"')
-
-    def file(self, name, text):
-        (self.folder / name).write_text(text)
-        return self.folder / name
 
     def script(self, name, text):
         """Creates an executable that consists of these lines of shell."""
@@ -166,12 +99,12 @@ class Farm(Cluster):
 
     def check(self, system, *words, **environment):
         """Runs `remuda runners check`, on a worker that has no Docker daemon even if this machine has one."""
-        no_docker = f"--env=DOCKER_HOST=unix://{self.folder}/no-docker.sock"
+        no_docker = f"--env=DOCKER_HOST=unix://{self.directory}/no-docker.sock"
         return self.fails("runners", "check", system, no_docker, *words, **environment)
 
     def use_tls(self, server):
         """Gives a server a certificate for localhost from a new CA, and returns the CA's file."""
-        directory = self.folder / "tls"
+        directory = self.directory / "tls"
         self.run("cert", "ca", "--dir", directory)
         self.run("cert", "replica", "localhost", "--dir", directory)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -180,8 +113,8 @@ class Farm(Cluster):
         return directory / "ca.pem"
 
     def jobs(self, **labels):
-        """Those with these labels: name and state, sorted."""
-        jobs = self.ask("jobs", "--last", "1000")["jobs"]
+        """Returns the name and state of each job with these labels, sorted."""
+        jobs = self.query("jobs", "--last", "1000")["jobs"]
         jobs = [job for job in jobs if labels.items() <= job.get("jobLabels", {}).items()]
         return sorted((job["jobId"], job["state"].removeprefix("STATE_").lower()) for job in jobs)
 
@@ -189,20 +122,37 @@ class Farm(Cluster):
         return [job for job in self.jobs() if job[1] in {"waiting", "running"}]
 
     def settles(self):
-        """Every worker is back, nobody waits, and no runner has a file."""
-        until(lambda: not self.live() and not list(self.folder.glob("state/remuda/runners/*/*.json")))
-        until(lambda: {worker["state"] for worker in self.ask("worker", "list")["workers"]} == {"STATE_AVAILABLE"})
+        """Waits until every worker is available, no job is left, and no runner has a state file."""
+        until(lambda: not self.live() and not list(self.directory.glob("state/remuda/runners/*/*.json")))
+        until(lambda: {worker["state"] for worker in self.query("worker", "list")["workers"]} == {"STATE_AVAILABLE"})
 
     def keeps_no(self, *secrets):
-        """In the files of replicas, agents, workers and engines, and in events."""
+        """Checks that no secret is in an event, or in a file of a replica, agent, worker or engine."""
         events = self.run("events")
         assert not [secret for secret in secrets if secret in events]
-        places = [self.folder / "dev", self.folder / "state", self.log, *self.folder.glob("engine-*.log")]
+        places = [self.data, self.directory / "state", *self.directory.glob("remuda-*.log")]
         grep = ["grep", "-rlsF", "--devices=skip", *(f"--regexp={secret}" for secret in secrets), *places]
-        # A return's files are deleted a moment after it.
-        deadline = time.monotonic() + 30
-        while found := subprocess.run(grep, capture_output=True, check=False).stdout:
-            assert time.monotonic() < deadline, found
 
-    def logs(self):
-        return "\n".join(log.read_text() for log in sorted(self.folder.glob("engine-*.log")))
+        def files_with_secrets():
+            found = subprocess.run(grep, capture_output=True, text=True, check=False).stdout
+            print(found, end="")
+            return found
+
+        # A return's files are deleted a moment after it.
+        until(lambda: not files_with_secrets(), 30, "the files with secrets to be deleted")
+
+    def promql_returns(self, replicas, expected):
+        """Returns whether each query in `expected` yields its list of values from the metrics of these replicas."""
+        series = []
+        for replica in replicas:
+            text = fetch(f"http://{replica['endpoints']['admin']}/metrics")
+            for name, labels, value in DEMAND_METRICS.findall(text):
+                series.append({"series": f'{name}{{instance="{replica["id"]}",{labels}}}', "values": value})
+
+        cases = [
+            {"expr": query, "eval_time": "0m", "exp_samples": [{"labels": "{}", "value": value} for value in values]}
+            for query, values in expected.items()
+        ]
+        tests = {"tests": [{"interval": "1m", "input_series": series, "promql_expr_test": cases}]}
+        command = [TOOLS / "bin/promtool", "test", "rules", self.file("queries.yml", json.dumps(tests))]
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0

@@ -1,15 +1,17 @@
-"""A real Gitea in a folder of its own, on loopback."""
+"""A real Gitea in a directory of its own, on loopback."""
 
 import base64
 import json
 import os
 import shutil
+import signal
 import subprocess
 
-from farm import STAND_INS, TOOLS, answers, fetch, until
+from farm import STAND_INS, TOOLS, answers, fetch, require
+from remuda_testbed import until
 
 SETTINGS = """
-WORK_PATH = {folder}
+WORK_PATH = {directory}
 [server]
 HTTP_ADDR = {host}
 HTTP_PORT = {port}
@@ -20,7 +22,7 @@ DISABLE_SSH = true
 OFFLINE_MODE = true
 [database]
 DB_TYPE = sqlite3
-PATH = {folder}/gitea.db
+PATH = {directory}/gitea.db
 SQLITE_JOURNAL_MODE = WAL
 SQLITE_TIMEOUT = 10000
 [api]
@@ -44,25 +46,34 @@ ENABLED = false
 
 
 class Gitea:
-    def __init__(self, folder, port, below="", zombies="10m", host="127.0.0.1"):
-        self.folder, self.url, self.process = folder, f"http://{host}:{port}{below}", None
-        self.software = folder / "software"
+    def __init__(self, farm, below="", zombies="10m", host="127.0.0.1"):
+        require(TOOLS / "gitea")
+        directory, port = farm.directory / "gitea", next(farm.ports)
+        self.farm, self.url = farm, f"http://{host}:{port}{below}"
+        self.software = directory / "software"
         self.software.mkdir(parents=True)
         for program in [STAND_INS / "gitea-runner", TOOLS / "gitea/bin/act"]:
             shutil.copy(program, self.software)
-        (folder / "app.ini").write_text(
-            SETTINGS.format(folder=folder, host=host, port=port, url=self.url, zombies=zombies)
+        (directory / "app.ini").write_text(
+            SETTINGS.format(directory=directory, host=host, port=port, url=self.url, zombies=zombies)
         )
         # It refuses root.
         other = ["unshare", "--map-user=65534", "--map-group=65534"] if os.geteuid() == 0 else []
-        self.words = [*other, "env", f"HOME={folder}", TOOLS / "gitea/bin/gitea", "--config", folder / "app.ini"]
+        self.command = [
+            *other,
+            "env",
+            f"HOME={directory}",
+            TOOLS / "gitea/bin/gitea",
+            "--config",
+            directory / "app.ini",
+        ]
         self.admin("migrate")
         self.admin("admin user create --admin --username boss --password not-in-use --email boss@example.com")
         self.token = self.new_token("all")
         self.start()
 
     def admin(self, line):
-        return subprocess.run([*self.words, *line.split()], capture_output=True, text=True, check=True).stdout.strip()
+        return subprocess.run([*self.command, *line.split()], capture_output=True, text=True, check=True).stdout.strip()
 
     def new_token(self, scopes):
         name = os.urandom(4).hex()
@@ -71,13 +82,8 @@ class Gitea:
         )
 
     def start(self):
-        with (self.folder / "log.txt").open("a") as log:
-            self.process = subprocess.Popen([*self.words, "web"], stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+        self.process = self.farm.spawn("gitea", *self.command, "web", stop_signal=signal.SIGKILL)
         until(lambda: answers(f"{self.url}/api/v1/version"))
-
-    def close(self):
-        self.process.kill()
-        self.process.wait()
 
     def api(self, path, body=None, method=None):
         return json.loads(
@@ -103,7 +109,8 @@ class Gitea:
         )
         before, known = len(self.listed(repository)), answers(f"{self.url}/api/v1/{path}")
         self.api(path, body | ({"sha": json.loads(known)["sha"]} if known else {}), "PUT" if known else "POST")
-        until(lambda: len(self.listed(repository)) > before)
+        # latency.py starts its clock when this returns.
+        until(lambda: len(self.listed(repository)) > before, max_pause=0.1)
 
     def listed(self, repository):
         pages = (self.api(f"repos/{repository}/actions/jobs?limit=4&page={page}")["jobs"] for page in range(1, 99))

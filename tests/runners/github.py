@@ -2,14 +2,14 @@
 
 import json
 import shutil
-import subprocess
-from contextlib import closing, suppress
-from http.client import HTTPConnection
+from contextlib import suppress
 from http.server import ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from farm import STAND_INS, TOOLS, QuietHandler, answers, fetch, until
+from farm import STAND_INS, TOOLS, answers, fetch
+from remuda_testbed import until
+from remuda_testbed.http import QuietHandler
 
 TOKEN = "ghp_emulator"
 
@@ -17,10 +17,9 @@ TOKEN = "ghp_emulator"
 class Github:
     def __init__(self, farm, *flags):
         self.farm, port = farm, next(farm.ports)
-        self.url, self.software = f"http://127.0.0.1:{port}", farm.folder / "actions-runner"
-        words = [TOOLS / "bin/scaleset-emulator", "--port", str(port), "--long-poll-ms", "2000", *flags]
-        farm.started.append(subprocess.Popen(words, stdout=subprocess.DEVNULL))
-        # As a runner leaves its folder that has been registered, and has updated itself.
+        self.url, self.software = f"http://127.0.0.1:{port}", farm.directory / "actions-runner"
+        farm.spawn("github", TOOLS / "bin/scaleset-emulator", "--port", str(port), "--long-poll-ms", "2000", *flags)
+        # As a runner leaves its directory that has been registered, and has updated itself.
         for name in ["bin.2.400.0", "externals", "_work"]:
             (self.software / name).mkdir(parents=True)
         (self.software / "bin").symlink_to("bin.2.400.0")
@@ -58,12 +57,12 @@ class Github:
 
 
 class ProxyHandler(QuietHandler):
-    def forward(self):
+    def handle_request(self):
         # Either side may be gone at the end of a test.
         with suppress(OSError):
             self.respond(*self.server.respond(self))
 
-    do_GET = do_POST = do_PATCH = do_DELETE = forward  # noqa: N815
+    do_GET = do_POST = do_PATCH = do_DELETE = handle_request  # noqa: N815
 
 
 class Proxy(ThreadingHTTPServer):
@@ -82,9 +81,7 @@ class Proxy(ThreadingHTTPServer):
         self.job_started_messages = set()
 
     def respond(self, request):
-        with closing(HTTPConnection(self.upstream, timeout=30)) as upstream:
-            upstream.request(request.command, request.path, request.read_body(), dict(request.headers))
-            response = upstream.getresponse()
+        with request.forward(self.upstream, timeout=30) as response:
             if request.command == "DELETE" and Path(urlsplit(request.path).path).name in self.job_started_messages:
                 self.after_job_started_acknowledged()
             return response.status, self.edit(response.read().decode().replace(self.upstream, self.address)).encode()

@@ -4,14 +4,12 @@ latency.py REMUDA [ROUNDS]
 """
 
 import json
+import os
 import random
 import re
 import statistics
-import subprocess
 import sys
-import tempfile
 import time
-from pathlib import Path
 
 from farm import Farm, fetch
 from gitea import Gitea
@@ -19,15 +17,15 @@ from gitea import Gitea
 WAYS = {"host": "a runner that waits on the host", "leased": "remuda runners", "idle": "remuda runners --min-idle 1"}
 
 
-def on_the_host(gitea, folder):
+def on_the_host(gitea, directory):
     token = gitea.api("repos/boss/host/actions/runners/registration-token", {})["token"]
     asked = {"name": "host", "token": token, "labels": ["remuda"], "ephemeral": True}
     own = json.loads(fetch(f"{gitea.url}/api/actions/runner.v1.RunnerService/Register", asked))["runner"]
-    folder.mkdir()
-    (folder / ".runner").write_text(json.dumps(own | {"id": int(own["id"]), "address": gitea.url}))
-    (folder / "config.yaml").write_text(json.dumps({"runner": {}, "host": {"workdir_parent": f"{folder}/work"}}))
+    directory.mkdir()
+    (directory / ".runner").write_text(json.dumps(own | {"id": int(own["id"]), "address": gitea.url}))
+    (directory / "config.yaml").write_text(json.dumps({"runner": {}, "host": {"workdir_parent": f"{directory}/work"}}))
     words = [gitea.software / "gitea-runner", "daemon", "--once", "--config", "config.yaml"]
-    return subprocess.Popen(words, cwd=folder, env={"PATH": "/usr/bin", "HOME": str(folder)})
+    gitea.farm.spawn(directory.name, *words, cwd=directory, env={"PATH": "/usr/bin", "HOME": str(directory)})
 
 
 def measure(farm, gitea, rounds):
@@ -35,7 +33,7 @@ def measure(farm, gitea, rounds):
     gitea.engine(farm, urls["leased"]).says("ready")
     gitea.engine(farm, urls["idle"], "--min-idle", "1").says("ready")
     for number in range(rounds + 1):
-        farm.started.append(on_the_host(gitea, farm.folder / f"host-{number}"))
+        on_the_host(gitea, farm.directory / f"host-{number}")
         for way, taken in times.items():
             # At any moment between two polls.
             time.sleep(0.5 + 2 * random.random())
@@ -50,12 +48,6 @@ def measure(farm, gitea, rounds):
         )
 
 
-with tempfile.TemporaryDirectory() as place:
-    Path(place).chmod(0o755)
-    cluster = Farm(sys.argv[1], Path(place) / "farm", "--workers", "3")
-    try:
-        server = Gitea(Path(place) / "gitea", next(cluster.ports))
-        cluster.started.insert(1, server.process)
-        measure(cluster, server, int(sys.argv[2]) if sys.argv[2:] else 11)
-    finally:
-        cluster.close()
+os.environ["REMUDA_TEST_EXECUTABLE"] = sys.argv[1]
+with Farm(replicas=3, workers=3) as cluster:
+    measure(cluster, Gitea(cluster), int(sys.argv[2]) if sys.argv[2:] else 11)

@@ -10,7 +10,9 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from farm import IS_ROOT, STAND_INS, UPLOADED, QuietHandler, readiness, require, serving, until
+from farm import IS_ROOT, STAND_INS, UPLOADED, readiness, require
+from remuda_testbed import until
+from remuda_testbed.http import QuietHandler, serving
 
 TOKEN = "bkct_cluster"
 AGENT = STAND_INS / "buildkite-agent"
@@ -116,6 +118,7 @@ def engine(farm, buildkite, *more, agent=AGENT):
     return farm.runners("buildkite", *words, "--software", agent, *more)
 
 
+@pytest.mark.sample
 def test_each_job_is_reserved_once_and_listed_with_its_result(farm, buildkite):
     """buildkite/agent-stack-k8s#154 and #263: the queue is among the agent's tags, and a job need not ask for all of them."""
     other = buildkite.add("windows", "os=windows")
@@ -314,7 +317,7 @@ def test_check_says_whether_node_trusts_the_server(farm):
     require(Path("/usr/bin/node"))
     server = Buildkite(next(farm.ports))
     ca, uploaded_ca = farm.use_tls(server), UPLOADED / "ca.pem"
-    (software := farm.folder / "software").mkdir()
+    (software := farm.directory / "software").mkdir()
     farm.script("software/buildkite-agent", "echo 3.103.0")
     shutil.copy(ca, software)
     words = ["buildkite", "--queue", "linux", "--url", f"localhost:{server.server_port}/v3", "--software", software]

@@ -2,7 +2,8 @@
 
 import pytest
 
-from farm import readiness, until
+from farm import readiness
+from remuda_testbed import until
 
 # It waits for a job; at QUIT it leaves, unless it has one.
 RUNNER = """trap 'quit=1' QUIT; echo "$RUNNER_NAME has $GIVEN"
@@ -72,4 +73,4 @@ def test_a_job_that_fails_after_the_stop_signal_has_its_status(farm):
     engine = farm.runners("command", *words)
     until(lambda: "ready" in farm.fails("logs")[1])
     engine.stop()
-    assert [job["exitCode"] for job in farm.ask("jobs")["jobs"]] == [3]
+    assert [job["exitCode"] for job in farm.query("jobs")["jobs"]] == [3]

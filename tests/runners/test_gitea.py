@@ -7,13 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from farm import JsonServer, fetch, serving, until
+from farm import JsonServer, fetch
+from gitea import Gitea
+from remuda_testbed import until
+from remuda_testbed.http import serving
 
 WAITS = 'echo begun; until [ -e "$HOME/go" ]; do sleep 0.1; done; echo ended'
 
 
-def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm, new_gitea):
-    gitea = new_gitea(farm, below="/git")
+def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm):
+    gitea = Gitea(farm, below="/git")
     url, admin = gitea.repository("boss/app"), f"127.0.0.1:{next(farm.ports)}"
     token = gitea.new_token("write:repository")
     engine = gitea.engine(farm, f"{url}.git/", "--labels", "linux, remuda", "--admin", admin, token=token).says("ready")
@@ -35,7 +38,7 @@ def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm, new
     assert farm.jobs(repository="boss.app") == sorted([(name, "succeeded") for name, _ in green] + [("lint", "failed")])
     assert re.search(r"^lint +failed +default/w-\d .* boss\.app$", farm.run("jobs"), re.MULTILINE)
     assert farm.run("jobs", "Déploy it").startswith("Déploy it succeeded")
-    assert {one["outcome"] for one in farm.ask("returns", "list")["returns"] if "outcome" in one} == {
+    assert {one["outcome"] for one in farm.query("returns", "list")["returns"] if "outcome" in one} == {
         "JOB_OUTCOME_SUCCESS"
     }
     assert not re.search("JOB_DESCRIBED.* job=w-", farm.run("events")), "it is found by its name all the time"
@@ -55,9 +58,10 @@ def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm, new
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="jobs keep caches only where they have users of their own")
-def test_a_repository_has_its_own_caches_and_a_fresh_runner(new_farm, new_gitea):
+@pytest.mark.sample
+def test_a_repository_has_its_own_caches_and_a_fresh_runner(new_farm):
     farm = new_farm(workers=1)
-    gitea = new_gitea(farm)
+    gitea = Gitea(farm)
     gitea.repository("web/shop"), gitea.repository("web/blog")
     token = gitea.new_token("write:repository,write:organization")
     gitea.engine(farm, f"{gitea.url}/web", token=token).says("ready")
@@ -104,9 +108,9 @@ def test_forgejo_is_named_as_unsupported(farm, version):
     assert (status, "is a Forgejo server" in said, "1.25" in said) == (2, True, False), said
 
 
-def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm, new_gitea):
+def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm):
     farm = new_farm(replicas=3, workers=1)
-    gitea = new_gitea(farm)
+    gitea = Gitea(farm)
     gitea.repository("boss/app")
     engine = gitea.engine(farm, gitea.url)
     gitea.push("boss/app", long=WAITS, after={"run": "true", "needs": "long"})
@@ -114,9 +118,9 @@ def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm,
     status, said = farm.fails("runners", "gitea", gitea.url, GITEA_TOKEN=gitea.token)
     assert (status, "another `remuda runners` is using" in said) == (1, True)
     engine.kill()
-    farm.kill(farm.leader())
-    os.kill(farm.children("agent")[0]["pid"], signal.SIGKILL)
-    gitea.close()
+    farm.kill("replica", farm.leader())
+    assert farm.kill("agent", 1)
+    gitea.process.kill()
     engine = gitea.engine(farm, gitea.url).says("Connection refused")
     gitea.start()
     engine.says("ready").stop()
@@ -129,10 +133,10 @@ def test_a_job_outlasts_its_engine_the_leader_its_agent_and_the_server(new_farm,
     assert (farm.jobs(), gitea.runners()) == ([("after", "succeeded"), ("long", "succeeded")], [])
 
 
-def test_cancelled_jobs_keep_no_worker_and_no_place_in_the_queue(new_farm, new_gitea):
+def test_cancelled_jobs_keep_no_worker_and_no_place_in_the_queue(new_farm):
     """actions/actions-runner-controller#4091, buildkite/agent-stack-k8s#392, ChristopherHX/github-act-runner#60."""
     farm = new_farm(workers=1)
-    gitea = new_gitea(farm)
+    gitea = Gitea(farm)
     gitea.engine(farm, gitea.repository("boss/app"), "--idle-timeout", "1s")
     gitea.push("boss/app", runs=WAITS, waits=WAITS)
     until(
@@ -148,10 +152,10 @@ def test_cancelled_jobs_keep_no_worker_and_no_place_in_the_queue(new_farm, new_g
 
 
 @pytest.mark.slow
-def test_a_host_that_is_gone_fails_its_job_and_no_other(new_farm, new_gitea):
+def test_a_host_that_is_gone_fails_its_job_and_no_other(new_farm):
     """actions/runner#1364, github-aws-runners/terraform-aws-github-runner#3013."""
     farm = new_farm(workers=0)
-    gitea, agent = new_gitea(farm, zombies="8s"), farm.agent("gone")
+    gitea, agent = Gitea(farm, zombies="8s"), farm.agent("gone")
     engine = gitea.engine(farm, gitea.repository("boss/app"))
     gitea.push("boss/app", doomed=WAITS)
     engine.says("doomed of boss.app runs on default/gone")
@@ -160,7 +164,7 @@ def test_a_host_that_is_gone_fails_its_job_and_no_other(new_farm, new_gitea):
     ours = [
         int(words.parent.name)
         for words in Path("/proc").glob("[0-9]*/cmdline")
-        if supervises(words, farm.folder / "gone")
+        if supervises(words, farm.directory / "gone")
     ]
     assert ours
     for pid in ours:
@@ -194,21 +198,21 @@ def test_idle_runners_take_jobs_and_leave_nothing_behind(farm, gitea):
     farm.run("worker", "uncordon", drained)
     gitea.push("boss/app", short="true", long=WAITS)
     engine.says("long of boss.app runs on").says("short of boss.app on")
-    engine.process.terminate()
+    engine.terminate()
     engine.says("stopping after 1 job")
     until(lambda: len(gitea.runners()) == 1)
     farm.let_job_finish("long")
-    assert engine.process.wait(60) == 0
+    assert engine.wait(60) == 0
     gitea.ends("boss/app", ("short", "success"), ("long", "success"))
     farm.settles()
     assert not gitea.runners()
 
 
 @pytest.mark.slow
-def test_a_runner_that_does_not_start_says_why_and_the_job_goes_to_another_worker(new_farm, new_gitea):
+def test_a_runner_that_does_not_start_says_why_and_the_job_goes_to_another_worker(new_farm):
     """actions/actions-runner-controller#4199."""
     farm = new_farm(workers=2)
-    gitea = new_gitea(farm)
+    gitea = Gitea(farm)
     (gitea.software / "gitea-runner").rename(gitea.software / "real")
     picky = '#!/bin/sh\n[ "${REMUDA_WORKER##*/}" = w-2 ] || { echo "no ICU here"; exit 1; }\nexec "${0%/*}/real" "$@"\n'
     (gitea.software / "gitea-runner-1.0-linux-amd64").write_text(picky)
@@ -226,10 +230,10 @@ def test_a_runner_that_does_not_start_says_why_and_the_job_goes_to_another_worke
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="its mark is in a cache")
-def test_a_runner_that_misses_its_job_is_replaced(new_farm, new_gitea):
+def test_a_runner_that_misses_its_job_is_replaced(new_farm):
     """go-gitea/gitea#33492, actions/runner#3478, actions/actions-runner-controller#3420."""
     farm = new_farm(workers=1)
-    gitea = new_gitea(farm)
+    gitea = Gitea(farm)
     runner = gitea.software / "gitea-runner"
     runner.rename(gitea.software / "real")
     runner.write_text(
@@ -257,10 +261,10 @@ def test_mistakes_are_named_at_the_start_and_check_says_what_a_worker_lacks(farm
         (["http://git.invalid/boss"], good, "--insecure"),
         ([url.replace("//", f"//boss:{gitea.token}@")], good, "must not contain a user name or password"),
         ([url, "--software", download], good, "chmod +x"),
-        ([url, "--software", farm.folder / "dev"], good, "does not contain gitea-runner"),
+        ([url, "--software", farm.directory / "dev"], good, "does not contain gitea-runner"),
         ([url, "--selector", "a b c"], good, "--selector"),
         ([url, "--labels", ""], good, "--labels"),
-        ([url, "--config", farm.folder / "none.yaml"], good, "No such file"),
+        ([url, "--config", farm.directory / "none.yaml"], good, "No such file"),
         ([url, "--config", farm.file("broken.yaml", "runner: [")], good, "invalid YAML"),
         ([url, "--config", farm.file("list.yaml", "- runner")], good, "expected sections"),
         ([url, "--config", farm.file("text.yaml", "runner: fast")], good, "`runner` must be a section"),
@@ -286,9 +290,9 @@ def test_mistakes_are_named_at_the_start_and_check_says_what_a_worker_lacks(farm
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a fresh root needs root")
 @pytest.mark.slow
-def test_a_server_on_loopback_is_out_of_reach_of_an_own_network_and_that_is_said(new_farm, new_gitea):
+def test_a_server_on_loopback_is_out_of_reach_of_an_own_network_and_that_is_said(new_farm):
     farm = new_farm("--root", "host", workers=1)
-    gitea = new_gitea(farm)
+    gitea = Gitea(farm)
     url = gitea.repository("boss/app")
     gitea.engine(farm, url).says("runners will not reach the CI server").stop()
     status, said = farm.check("gitea", url, "--software", gitea.software, GITEA_TOKEN=gitea.token)

@@ -7,8 +7,10 @@ import time
 
 import pytest
 
-from farm import readiness, serving, until
+from farm import readiness
 from github import TOKEN, Github, Proxy
+from remuda_testbed import until
+from remuda_testbed.http import serving
 
 
 @pytest.fixture
@@ -18,6 +20,7 @@ def proxied(farm):
         yield github, proxy
 
 
+@pytest.mark.sample
 def test_more_jobs_than_workers_end_with_their_results_and_leave_no_credentials(farm):
     github = Github(farm, "--runner-group", "Linux hosts")
     engine = github.engine(
@@ -41,7 +44,9 @@ def test_a_killed_engine_is_not_kept_out_by_its_own_session(farm):
     held = github.queue("hold")
     engine.says(f"{held} of org.repo runs on").kill()
     engine = github.engine().says("ready")
-    second = github.engine("--state-dir", farm.folder / "second").says("waiting until the other engine's session ends")
+    second = github.engine("--state-dir", farm.directory / "second").says(
+        "waiting until the other engine's session ends"
+    )
     other = github.queue("ok")
     engine.says(f"{other} of org.repo on")
     second.kill()
@@ -56,13 +61,13 @@ def test_a_job_is_remembered_once_its_start_has_been_acknowledged(farm, proxied,
     github, proxy = proxied
     engine = github.engine().says("ready")
     if is_cluster_frozen:
-        proxy.before_job_started = lambda: farm.signal(1, signal.SIGSTOP)
+        proxy.before_job_started = lambda: farm.kill("replica", 1, signal.SIGSTOP)
     proxy.after_job_started_acknowledged = engine.kill
     held = github.queue("hold")
     try:
-        engine.process.wait(60)
+        engine.wait(60)
     finally:
-        farm.signal(1, signal.SIGCONT)
+        farm.kill("replica", 1, signal.SIGCONT)
     proxy.before_job_started = proxy.after_job_started_acknowledged = lambda: None
     github.engine().says(f"{held} of org.repo runs on")
     farm.let_job_finish(held)
@@ -76,10 +81,10 @@ def test_a_refused_removal_is_tried_again(proxied):
     engine = github.engine("--on-stop", "finish").says("ready")
     stuck = github.queue("hold")
     until(lambda: github.states() == ["running"])
-    engine.process.terminate()
+    engine.terminate()
     until(lambda: proxy.refused_removals)
     github.cancel(stuck)
-    assert engine.process.wait(60) == 0
+    assert engine.wait(60) == 0
     github.settles()
 
 
@@ -87,12 +92,12 @@ def test_a_job_that_ends_long_after_the_stop_signal_leaves_nothing_behind(farm):
     github = Github(farm)
     engine = github.engine("--on-stop", "finish").says("ready")
     held = github.queue("hold")
-    engine.says(f"{held} of org.repo runs on").process.terminate()
+    engine.says(f"{held} of org.repo runs on").terminate()
     engine.says("stopping after 1 job")
     # The job must outlast the ten seconds that the engine allows for unregistering runners.
     time.sleep(11)
     farm.let_job_finish(held)
-    assert engine.process.wait(60) == 0
+    assert engine.wait(60) == 0
     github.settles()
 
 
@@ -164,7 +169,7 @@ def test_no_fault_of_the_service_loses_a_job(farm):
         job = github.queue("fail")
         github.settles()
         assert farm.jobs().count((job, "failed")) == 1
-    assert engine.process.poll() is None
+    assert engine.poll() is None
 
 
 @pytest.mark.slow
@@ -177,7 +182,7 @@ def test_idle_runners_are_removed(farm):
 
 
 def test_an_app_signs_in_and_a_wrong_token_is_named(farm):
-    github, key = Github(farm, "--app-installation-id", "42"), farm.folder / "app.pem"
+    github, key = Github(farm, "--app-installation-id", "42"), farm.directory / "app.pem"
     subprocess.run(["openssl", "genrsa", "-traditional", "-out", key, "2048"], check=True, capture_output=True)
     app = ["--app-id", "Iv1.x", "--app-installation", "42", "--app-key-file"]
     github.engine(*app, key, GITHUB_TOKEN="").says("ready").stop()

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from farm import IS_ROOT, TOOLS, UPLOADED, JsonServer, needs_fresh_root, require, serving, until
+from farm import IS_ROOT, TOOLS, UPLOADED, JsonServer, needs_fresh_root, require
 from github import TOKEN, Github
 from github_service import JWT, RunnerService, run, uses
+from remuda_testbed import until
+from remuda_testbed.http import serving
 
 # The tests do not need the ICU library, which the runner otherwise requires.
 OPTIONS = ["--env=DOTNET_SYSTEM_GLOBALIZATION_INVARIANT=1", "--env=no_proxy=127.0.0.1,localhost"]
@@ -20,7 +22,7 @@ def real_runner(farm):
     """Starts GitHub's service and unpacks the runner, as a user would."""
     package = require(TOOLS / "actions-runner/lib/actions-runner")
     github = Github(farm)
-    github.software = farm.folder / "real-runner"
+    github.software = farm.directory / "real-runner"
     shutil.copytree(package / "bin", github.software / "bin")
     # The package's own Node.js is a link to a program outside of it.
     (github.software / "externals/node20/bin").mkdir(parents=True)

@@ -15,7 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from farm import IS_ROOT, JsonServer, needs_fresh_root, readiness, require, serving, until
+from farm import IS_ROOT, JsonServer, needs_fresh_root, readiness, require
+from remuda_testbed import until
+from remuda_testbed.http import serving
 
 DRIVER = Path(__file__).parents[2] / "cluster/gitlab/remuda-driver"
 BUILD_FAILURE, SYSTEM_FAILURE = 11, 12
@@ -28,7 +30,7 @@ class Job:
     def __init__(self, farm, name, *, project=7, settings="", variables=(), **fields):
         require(Path(shutil.which("jq") or "jq"))
         number = next(JOB_IDS)
-        self.directory, self.output = farm.folder / f"custom-executor-{number}", ""
+        self.directory, self.output = farm.directory / f"custom-executor-{number}", ""
         self.directory.mkdir(mode=0o700)
         self.driver = shutil.copy(DRIVER, self.directory)
         (self.directory / "remuda-driver.env").write_text(f"REMUDA_POOL=default\n{settings}")
@@ -83,6 +85,7 @@ class Job:
         assert self.finish(self.start("cleanup")) == 0
 
 
+@pytest.mark.sample
 def test_the_driver_lists_each_job_with_its_own_result_and_keeps_a_projects_cache(new_farm):
     farm = new_farm("--secure", workers=1)
     farm.run("pool", "update", "default", "--set", "faults.worker_jobs=1")

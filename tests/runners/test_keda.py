@@ -1,43 +1,29 @@
 """The example for KEDA: its pods' command starts real agents, and Prometheus' own engine answers its query."""
 
-import json
 import re
-import subprocess
 import textwrap
 from pathlib import Path
 
 import pytest
 
-from farm import TOOLS, fetch, until
+from remuda_testbed import until
 
 EXAMPLE = (Path(__file__).parents[2] / "cluster/keda/workers.yml").read_text()
 QUERY = re.search("query: (.*)", EXAMPLE)[1]
 
 
 def is_answered(farm, replicas, *values):
-    series = []
-    for replica in replicas:
-        text = fetch(f"http://{replica['endpoints']['admin']}/metrics")
-        for name, labels, value in re.findall(
-            r"^(remuda_workers|remuda_queue_length)\{(.*)\} (\d+)$", text, re.MULTILINE
-        ):
-            series.append({"series": f'{name}{{instance="{replica["id"]}",{labels}}}', "values": value})
-    asked = {"expr": QUERY, "eval_time": "0m", "exp_samples": [{"labels": "{}", "value": value} for value in values]}
-    file = farm.file(
-        "query.yml", json.dumps({"tests": [{"interval": "1m", "input_series": series, "promql_expr_test": [asked]}]})
-    )
-    return (
-        subprocess.run([TOOLS / "bin/promtool", "test", "rules", file], capture_output=True, check=False).returncode
-        == 0
-    )
+    return farm.promql_returns(replicas, {QUERY: values})
 
 
 def pod(farm, name):
     own = {"POD_NAME": name, "REMUDA_AGENT__ENDPOINTS": farm.environment["REMUDA_ENDPOINTS"]}
-    own |= {"REMUDA_AGENT__LISTEN": f"127.0.0.1:{next(farm.ports)}", "REMUDA_AGENT__STATE_DIR": str(farm.folder / name)}
+    own |= {
+        "REMUDA_AGENT__LISTEN": f"127.0.0.1:{next(farm.ports)}",
+        "REMUDA_AGENT__STATE_DIR": str(farm.directory / name),
+    }
     script = textwrap.dedent(re.search(r"- \|\n(.*? END\n)", EXAMPLE, re.DOTALL)[1])
-    farm.started.append(subprocess.Popen(["sh", "-c", script], env=farm.environment | own, stderr=subprocess.DEVNULL))
-    return farm.started[-1]
+    return farm.spawn(name, "sh", "-c", script, env=farm.environment | own)
 
 
 @pytest.mark.slow
@@ -55,7 +41,7 @@ def test_the_number_of_pods_follows_the_queue_and_a_pod_that_goes_finishes_its_j
     assert is_answered(farm, replicas[:1], 3)
     assert is_answered(farm, []), "no figures are no zero"
     pods[0].terminate()
-    until(lambda: any("cordon" in worker for worker in farm.ask("worker", "list")["workers"]))
+    until(lambda: any("cordon" in worker for worker in farm.query("worker", "list")["workers"]))
     for number, job in enumerate(jobs):
         farm.fails("exec", f"job-{number}", "--", "touch", "go")
         assert job.wait(60) == 0

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from farm import until
+from gitea import Gitea
+from remuda_testbed import until
 
 CLONE = Path(__file__).parents[2]
 # No registry of images is asked: the image's Debian is made here, without device files, which a fresh root cannot make.
@@ -31,7 +32,7 @@ def said(*words):
 
 def test_files_that_are_published_again_replace_those_of_the_last_time(farm, gitea):
     gitea.repository("boss/app")
-    (dist := farm.folder / "dist").mkdir()
+    (dist := farm.directory / "dist").mkdir()
     where = {
         "GITHUB_API_URL": f"{gitea.url}/api/v1",
         "GITHUB_REPOSITORY": "boss/app",
@@ -47,7 +48,7 @@ def test_files_that_are_published_again_replace_those_of_the_last_time(farm, git
 
 
 @pytest.mark.release
-def test_a_tag_becomes_a_release(new_farm, new_gitea):
+def test_a_tag_becomes_a_release(new_farm):
     farm = new_farm(workers=1)
     root = {"from": "host", "prepare": ["sh", "-c", PREPARE], "start": ["sh", "-c", START]}
     settings = "\n".join(f"{key} = {json.dumps(value)}" for key, value in root.items())
@@ -58,7 +59,7 @@ def test_a_tag_becomes_a_release(new_farm, new_gitea):
         farm.file("pool.toml", f'[[pool]]\nname = "default"\ncache_bytes = "20GiB"\n[pool.root]\n{settings}'),
     )
     # A job with a network of its own does not reach the host's loopback.
-    gitea = new_gitea(farm, host=said("hostname", "-I").split()[0])
+    gitea = Gitea(farm, host=said("hostname", "-I").split()[0])
     for part in ["bin", "lib"]:
         shutil.copytree(Path(said("rustc", "--print", "sysroot")) / part, gitea.software / "rust" / part)
     url = gitea.repository("boss/remuda")

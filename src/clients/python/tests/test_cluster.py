@@ -9,11 +9,11 @@ from queue import SimpleQueue
 
 import pytest
 from grpc import ChannelConnectivity
-from until import until
 
 import remuda
 from remuda import _connections, _loop, aio
 from remuda.v1.pool_pb2 import CreatePoolRequest, CreatePoolResponse
+from remuda_testbed import until
 
 
 def test_command_receives_input_and_environment(worker):
@@ -212,7 +212,7 @@ def test_command_survives_crashes_of_the_leader_and_its_agent(killable_cluster, 
 
 def test_a_waiting_lease_leaves_a_frozen_leader(killable_cluster):
     cluster = killable_cluster
-    leader = until(cluster.leader)
+    leader = cluster.leader()
     # This opens the connection to the leader that the next lease uses.
     cluster.client.lease(wait=60).give_back()
     # With gRPC's default ping timeout of a minute, the wait would end first.

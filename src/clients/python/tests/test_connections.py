@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 from fake import Replica, grant
-from until import until
 
 from remuda import _connections, aio
 from remuda._connections import Channels
 from remuda.v1.worker_pb2 import ListWorkersResponse
+from remuda_testbed import until
 
 # The number of concurrent calls that the fake replica allows on one connection.
 STREAMS = 4

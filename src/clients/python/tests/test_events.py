@@ -5,13 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fake import HEADER, Replica
-from until import until
 
 import remuda
 from remuda import _events
 from remuda.v1.event_pb2 import Event, WatchEventsResponse
 from remuda.v1.header_pb2 import ResponseHeader
 from remuda.v1.pool_pb2 import ListPoolsResponse
+from remuda_testbed import until
 
 
 def event_response(revision):

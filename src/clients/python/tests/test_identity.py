@@ -1,7 +1,5 @@
 """A client stays with one cluster, whichever addresses it learns."""
 
-import time
-
 import pytest
 from fake import Refusal, Replica
 from grpc import ChannelConnectivity
@@ -13,6 +11,7 @@ from remuda.v1.cluster_pb2 import GetTimeResponse
 from remuda.v1.event_pb2 import WatchEventsResponse
 from remuda.v1.header_pb2 import ResponseHeader
 from remuda.v1.pool_pb2 import DeletePoolRequest, DeletePoolResponse
+from remuda_testbed import until
 
 
 def scripts(cluster, leader=""):
@@ -72,10 +71,7 @@ def test_a_learned_address_is_checked_once_per_connection():
             delete(client, 3)
         assert (writes(leader), len(leader.requests["WhoAmI"])) == ([3], 1)
         connections = client._inner._cluster.channels._open[leader.endpoint, "others", None]
-        deadline = time.monotonic() + 20
-        while connections[0].channel.get_state() is ChannelConnectivity.READY:
-            assert time.monotonic() < deadline, "the connection was not closed"
-            time.sleep(0.01)
+        until(lambda: connections[0].channel.get_state() is not ChannelConnectivity.READY, 20, "a closed connection")
         with Replica(port=leader.endpoint.rpartition(":")[2], **scripts("local")) as local:
             delete(client)
         assert writes(follower, local) == [1, 0]

@@ -4,12 +4,9 @@ import base64
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +15,7 @@ import pytest
 import remuda
 from remuda._image import label_value, stored_login
 from remuda._logins import default_files
+from remuda_testbed import Dev
 
 LOGIN_CASES = json.loads((Path(__file__).parents[2] / "registry_logins.json").read_text())
 PUSH = Path(__file__).parents[4] / "tests/cli/images/push.py"
@@ -25,52 +23,31 @@ PUSH = Path(__file__).parents[4] / "tests/cli/images/push.py"
 HTPASSWD = "ann:$2b$04$C.4RXvwvy0h9gCsx/Mp1zOBvdar7mucjCFbX2A0Gm3TqNDsri8f5G"
 
 
-def start(stack: ExitStack, command: list[str | Path], log: Path, ready: str) -> str:
-    """Start a server that stops with `stack`, and return its output once that contains `ready`."""
-    output = stack.enter_context(log.open("w"))
-    process = stack.enter_context(subprocess.Popen(command, stdout=output, stderr=output))
-    stack.callback(process.terminate)
-    deadline = time.monotonic() + 60
-    while ready not in log.read_text():
-        assert process.poll() is None, log.read_text()
-        assert time.monotonic() < deadline, log.read_text()
-        time.sleep(0.05)
-    return log.read_text()
-
-
-def start_registry(stack: ExitStack, directory: Path, name: str, settings: dict[str, object]) -> str:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    storage = {"filesystem": {"rootdirectory": str(directory / "storage")}}
-    config = directory / f"{name}.yml"
-    config.write_text(
-        json.dumps({"version": 0.1, "storage": storage, "http": {"addr": f"127.0.0.1:{port}"}} | settings)
-    )
-    start(stack, ["docker-registry", "serve", config], directory / f"{name}.log", "listening on")
+def start_registry(dev: Dev, name: str, settings: dict[str, object]) -> str:
+    port = next(dev.ports)
+    storage = {"filesystem": {"rootdirectory": str(dev.directory / "storage")}}
+    config = json.dumps({"version": 0.1, "storage": storage, "http": {"addr": f"127.0.0.1:{port}"}} | settings)
+    dev.spawn(name, "docker-registry", "serve", dev.file(f"{name}.yml", config)).says("listening on")
     return f"localhost:{port}"
 
 
 @pytest.fixture
 def images(tmp_path: Path) -> Iterator[tuple[remuda.Client, str, str]]:
     """Provide a client of a cluster with fresh roots, and the names of a public and a private image."""
-    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
-    if not executable or os.geteuid() != 0:
+    if not os.environ.get("REMUDA_TEST_EXECUTABLE") or os.geteuid() != 0:
         pytest.skip("images need root and REMUDA_TEST_EXECUTABLE")
     if not all(map(shutil.which, ["docker-registry", "busybox"])):
         assert not os.environ.get("CI"), "docker-registry or busybox is missing"
         pytest.skip("docker-registry or busybox is missing")
-    with ExitStack() as stack:
-        (tmp_path / "htpasswd").write_text(HTPASSWD)
-        login = {"htpasswd": {"realm": "test", "path": str(tmp_path / "htpasswd")}}
-        public = start_registry(stack, tmp_path, "public", {})
-        private = start_registry(stack, tmp_path, "private", {"auth": login})
+
+    (tmp_path / "system/bin").mkdir(parents=True)
+    with Dev(f"--root={tmp_path}/system") as dev, remuda.connect(dev.endpoints) as client:
+        login = {"htpasswd": {"realm": "test", "path": str(dev.file("htpasswd", HTPASSWD))}}
+        public = start_registry(dev, "public", {})
+        private = start_registry(dev, "private", {"auth": login})
         push = [sys.executable, PUSH, "--registry", public, "--env", "A=image", "ci:1", "base", "file version one"]
         subprocess.run(push, check=True, capture_output=True)
-        (tmp_path / "system/bin").mkdir(parents=True)
-        dev = ["dev", "--base-port", "0", "--replicas", "1", "--workers", "2", "--data-dir", tmp_path / "dev"]
-        output = start(stack, [executable, *dev, "--root", tmp_path / "system"], tmp_path / "dev.log", "ready\n")
-        endpoints = [line for line in output.splitlines() if line.startswith("127.0.0.1:")]
-        yield stack.enter_context(remuda.connect(endpoints)), f"{public}/ci:1", f"{private}/ci:1"
+        yield client, f"{public}/ci:1", f"{private}/ci:1"
 
 
 def test_commands_run_in_the_image(

@@ -14,7 +14,6 @@ from pathlib import Path
 import grpc
 import pytest
 from fake import WORKER, Refusal, Replica, grant, renew
-from until import until
 
 import remuda
 from remuda import _acquire, _execution, _lease, _reach, aio
@@ -22,6 +21,7 @@ from remuda._cluster import Cluster
 from remuda._output import Sink
 from remuda.agent.v1 import execution_pb2
 from remuda.v1 import lease_pb2
+from remuda_testbed import until
 
 
 @pytest.fixture

@@ -1,10 +1,7 @@
 """Tests saved logins, with a real cluster and a login that the command line wrote."""
 
-import itertools
-import os
 import pickle
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +10,7 @@ import pytest
 import remuda
 from remuda._login import CONFLICTING_VARIABLES
 from remuda.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
+from remuda_testbed import Dev
 
 
 @pytest.fixture(autouse=True)
@@ -27,23 +25,12 @@ def logins(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def endpoint() -> Iterator[str]:
+def endpoint(executable: str) -> Iterator[str]:
     """Start a secure cluster, save the login `prod` for its account `alice`, and yield its endpoint."""
-    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
-    if not executable:
-        pytest.skip("REMUDA_TEST_EXECUTABLE is not set")
-    with tempfile.TemporaryDirectory(prefix="remuda-login-") as data:
-        dev = [executable, "dev", "--secure", "--base-port=0", "--replicas=1", "--workers=1", "--data-dir", data]
-        with subprocess.Popen(dev, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
-            try:
-                [address] = map(str.strip, itertools.takewhile(lambda line: line != "ready\n", process.stdout))
-                admin = [f"--endpoints={address}", f"--ca={data}/certs/ca.pem", f"--token-file={data}/admin.token"]
-                create = [executable, *admin, "account", "create", "alice", "--role=client", "--invite"]
-                invite = subprocess.check_output(create)
-                subprocess.run([executable, "login", "prod", "-"], input=invite, check=True, capture_output=True)
-                yield address
-            finally:
-                process.terminate()
+    with Dev("--secure", workers=1) as dev:
+        invite = dev.run("account", "create", "alice", "--role=client", "--invite")
+        subprocess.run([executable, "login", "prod", "-"], input=invite, text=True, check=True, capture_output=True)
+        yield dev.endpoints[0]
 
 
 def account_of(client: remuda.Client) -> str:

@@ -1,29 +1,21 @@
 """A command that the kernel kills for lack of memory is reported as such."""
 
 import os
-import subprocess
 
 import pytest
 
 import remuda
+from remuda_testbed import Dev
 
 
 @pytest.fixture
-def limited_worker(tmp_path):
+def limited_worker():
     """A worker of a separate cluster, whose jobs may use 50 MB."""
-    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
-    if not executable or os.geteuid() != 0:
+    if not os.environ.get("REMUDA_TEST_EXECUTABLE") or os.geteuid() != 0:
         pytest.skip("a memory limit needs root, and an executable in REMUDA_TEST_EXECUTABLE")
-    command = [executable, "dev", "--base-port", "0", "--replicas", "1", "--workers", "1", "--data-dir", tmp_path / "d"]
-    environment = os.environ | {"REMUDA_AGENT__JOB_MEMORY_BYTES": "50000000"}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, text=True) as dev:
-        try:
-            endpoint = dev.stdout.readline().strip()
-            assert "ready\n" in dev.stdout
-            with remuda.connect([endpoint]) as client, client.lease(wait=60) as worker:
-                yield worker
-        finally:
-            dev.terminate()
+    with Dev(workers=1, REMUDA_AGENT__JOB_MEMORY_BYTES="50000000") as dev:
+        with remuda.connect(dev.endpoints) as client, client.lease(wait=60) as worker:
+            yield worker
 
 
 def test_oom_kill_is_logged_for_run_and_start(limited_worker, caplog):

@@ -7,12 +7,12 @@ from contextlib import contextmanager
 
 import pytest
 from fake import Refusal, Replica, grant, renew
-from until import until
 
 import remuda
 from remuda import _execution, _process
 from remuda._signals import SIGKILL, SIGPIPE, SIGTERM
 from remuda.agent.v1 import execution_pb2
+from remuda_testbed import until
 
 
 class Agent:

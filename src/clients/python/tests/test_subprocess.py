@@ -17,10 +17,10 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 
 import pytest
-from until import until
 
 import remuda
 from remuda import _command, aio
+from remuda_testbed import until
 
 CAPTURED = {"capture_output": True, "text": True}
 

@@ -1,36 +1,20 @@
 """Tests TLS against a real cluster that requires it."""
 
-import itertools
-import os
-import subprocess
-import tempfile
 from pathlib import Path
 
 import pytest
 
 import remuda
 from remuda._endpoints import Endpoints
+from remuda_testbed import Dev
 
 
+@pytest.mark.usefixtures("executable")
 def test_tls_cluster_requires_a_trusted_ca(tmp_path, monkeypatch):
-    executable = os.environ.get("REMUDA_TEST_EXECUTABLE")
-    if not executable:
-        pytest.skip("REMUDA_TEST_EXECUTABLE is not set")
-    with tempfile.TemporaryDirectory(prefix="remuda-secure-") as directory:
-        command = [executable, "dev", "--secure", "--base-port", "0", "--replicas", "1", "--workers", "1"]
-        with subprocess.Popen(
-            [*command, "--data-dir", directory], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-        ) as process:
-            try:
-                endpoints = [
-                    line.strip() for line in itertools.takewhile(lambda line: line != "ready\n", process.stdout)
-                ]
-                use_cluster_ca(endpoints, Path(directory), tmp_path)
-                use_system_cas(
-                    [f"https://{endpoint}" for endpoint in endpoints], Path(directory), tmp_path, monkeypatch
-                )
-            finally:
-                process.terminate()
+    with Dev("--secure", workers=1) as dev:
+        dev.run("cert", "ca", "--dir", tmp_path / "certs")
+        use_cluster_ca(dev.endpoints, dev.data, tmp_path)
+        use_system_cas([f"https://{endpoint}" for endpoint in dev.endpoints], dev.data, tmp_path, monkeypatch)
 
 
 def use_cluster_ca(endpoints, cluster, directory):
@@ -51,9 +35,6 @@ def use_cluster_ca(endpoints, cluster, directory):
     with pytest.raises(remuda.Error, match=r"^expected the path of a file, but got a certificate"):
         remuda.connect(endpoints, ca=ca.read_text())
     other = directory / "certs"
-    subprocess.run(
-        [os.environ["REMUDA_TEST_EXECUTABLE"], "cert", "ca", "--dir", other], check=True, capture_output=True
-    )
     with remuda.connect(endpoints, ca=other / "ca.pem") as client, pytest.raises(remuda.Unavailable) as raised:
         client.workers()
     assert raised.value.reason == "TLS_FAILED"
