@@ -20,7 +20,7 @@
 //! ```
 //!
 //! The run's [`verdict`] is that of its worst finding. Each checker is in the module of its name, except that `details`
-//! is in [`response_fields`].
+//! is in [`response_fields`]. [`preview`] tells a run in progress what the checkers still lack.
 //!
 //! The checkers read only a run's files, and share no logic with the product: [`model`] implements the registry's rules
 //! independently. They are tested on [`synthetic`] histories, which `mutations` makes invalid.
@@ -38,6 +38,7 @@ mod members;
 mod model;
 #[cfg(test)]
 mod mutations;
+pub(crate) mod preview;
 mod progress;
 mod receipts;
 mod recovers;
@@ -140,7 +141,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         // Faults identify a replica by its slot, so map the new id of a wiped replica back to that slot.
         op.served_by = places.and_then(|places| places.get(&op.served_by)).copied().unwrap_or(op.served_by);
     }
-    let seen = coverage::collect_stats(&lines, &logs);
+    let seen = coverage::collect_stats(&lines, &logs.events);
     let mut findings = vec![coverage::run_checker(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
     let (progress, longest_gaps_ms) = progress::run_checker(&lines).unzip();
     findings.extend(progress);

@@ -16,12 +16,12 @@
 //! The [`sandbox`] isolates all of this from the machine, and the [`fabric`] carries its packets. [`Cluster`] starts the
 //! processes from a [`config`], and offers the [`queries`] and [`operator_actions`] that the nemesis needs.
 
+mod admin_port;
 mod config;
 mod disk;
 pub(crate) mod fabric;
 mod health_host;
 mod host_client;
-mod http;
 mod kernel;
 mod members;
 mod operator_actions;
@@ -35,12 +35,13 @@ mod security;
 mod terminal;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{CallOptions, Client};
+use remuda_testbed::wait;
 use remuda_wire::v1;
 
 pub(crate) use config::{
@@ -273,12 +274,9 @@ impl Cluster {
         let is_available = |worker: &&v1::Worker| {
             Scenario::of_worker(&worker.name).is_some() && worker.state() == v1::worker::State::Available
         };
-        let all_available = async {
-            while self.all_workers().await.unwrap_or_default().iter().filter(is_available).count() < expected {
-                tokio::time::sleep(limits::POLL_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(RECOVERY_TIMEOUT, all_available).await.is_ok()
+        let all_available =
+            async || Ok((self.all_workers().await?.iter().filter(is_available).count() >= expected).then_some(()));
+        wait::until_async("the scenarios' workers", RECOVERY_TIMEOUT, all_available).await.is_ok()
     }
 
     /// Creates the pool for the `share` workload.
@@ -295,19 +293,14 @@ impl Cluster {
     }
 
     async fn make_pool(&self, name: &str, spec: v1::PoolSpec) -> Result<()> {
-        let began = Instant::now();
-        loop {
-            let request =
-                v1::CreatePoolRequest { pool_id: name.into(), spec: Some(spec.clone()), ..Default::default() };
-            match self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await {
-                Ok(_) => return Ok(()),
-                Err(error) if error.is("POOL_EXISTS") => return Ok(()),
-                Err(error) if began.elapsed() > limits::SETTLE_TIMEOUT => {
-                    return Err(error).context("timed out creating a pool");
-                }
-                Err(_) => tokio::time::sleep(limits::POLL_INTERVAL).await,
+        let request = v1::CreatePoolRequest { pool_id: name.into(), spec: Some(spec), ..Default::default() };
+        eventually(&format!("the creation of the pool {name}"), async || {
+            match self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request.clone()).await {
+                Err(error) if !error.is("POOL_EXISTS") => Err(error.into()),
+                _ => Ok(()),
             }
-        }
+        })
+        .await
     }
 
     /// Creates a client for all replicas. `number` determines which replica it tries first.
@@ -382,35 +375,6 @@ impl Cluster {
             .into())
     }
 
-    /// Saves a replica's committed log to `file` once it has reached `revision` or the wait times out. Returns the last
-    /// revision saved.
-    pub(crate) async fn dump(&self, replica: u64, revision: u64, file: &Path) -> Result<u64> {
-        let began = Instant::now();
-        // Ask explicitly for revision 1, so that a log with a missing beginning is an error.
-        let path = if self.restored { "/log" } else { "/log?from=1" };
-        loop {
-            let log = self.admin_get(replica, path, limits::LOG_DOWNLOAD_TIMEOUT).await;
-            if let Ok(text) = &log {
-                let last = text.lines().last().map_or(0, last_revision);
-                if last >= revision || began.elapsed() > limits::SETTLE_TIMEOUT {
-                    std::fs::write(file, text)?;
-                    return Ok(last);
-                }
-            } else if began.elapsed() > limits::SETTLE_TIMEOUT {
-                log.with_context(|| format!("cannot download the log of replica {replica}"))?;
-            }
-            tokio::time::sleep(limits::POLL_INTERVAL).await;
-        }
-    }
-
-    /// Fetches `path` from a replica's admin port.
-    async fn admin_get(&self, replica: u64, path: &str, limit: Duration) -> Result<String> {
-        match &self.config.security {
-            Some(security) => security.admin_get(&admin(replica), path, limit).await,
-            None => http::get(&admin(replica), path, limit).await,
-        }
-    }
-
     /// Returns the cluster's current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<u64> {
         let request = v1::ListPoolsRequest { page_size: 1, ..Default::default() };
@@ -419,14 +383,14 @@ impl Cluster {
     }
 }
 
+/// Waits until the cluster serves one of the harness's own requests, which it cannot do during an election.
+pub(crate) async fn eventually<T>(what: &str, request: impl AsyncFn() -> Result<T>) -> Result<T> {
+    wait::until_async(what, limits::SETTLE_TIMEOUT, async || request().await.map(Some)).await
+}
+
 /// Returns `true` if the worker belongs to the main pool.
 pub(crate) fn is_in_main_pool(worker: &v1::Worker) -> bool {
     pool_of(&worker.name) == POOL
-}
-
-fn last_revision(line: &str) -> u64 {
-    let message: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
-    message["revision"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 fn add_namespace(name: &str) -> Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | [`run`] | Executes one run, for `test` and `replay`. |
+//! | [`run`], [`requirements`] | Execute one run for `test` or `replay`, and decide what it must cover. |
 //! | [`test_all`], [`soak`], [`long_runs`], [`mutants`], [`shrink`] | Execute a series of runs. `long_runs` is the `hours` command. |
 //! | [`child_run`], [`run_summaries`], [`build_id`] | Let a series isolate its runs, and resume after an interruption. |
 //! | [`agree`](mod@agree), [`bench`](mod@bench) | Test and time the checkers on synthetic histories. |
@@ -15,6 +15,7 @@ mod child_run;
 mod long_runs;
 mod mutants;
 mod probe;
+mod requirements;
 mod run;
 mod run_summaries;
 mod shrink;
@@ -73,8 +74,12 @@ enum Command {
         /// four of them.
         #[arg(long)]
         quick: bool,
-        /// Do not repeat the faults of a quick run that has not reached its minimums. Its verdict is then unknown, unless it
-        /// found a violation.
+        /// Require 20,000 calls of a quick run, and repeat its faults for up to four minutes to reach them. Without this,
+        /// it is enough that every checker has something to check.
+        #[arg(long, requires = "quick")]
+        minimum_calls: bool,
+        /// End a quick run after one round of faults, even if it has not met its requirements. Its verdict is then unknown,
+        /// unless it found a violation.
         #[arg(long, requires = "quick")]
         no_repeat: bool,
         /// Duration of the fault phase in seconds; to test for longer, run several seeds.
@@ -262,6 +267,7 @@ fn run_command(command: Command) -> Result<Validity> {
             earlier,
             store,
             quick,
+            minimum_calls,
             no_repeat,
             faults_for,
             clients,
@@ -294,8 +300,22 @@ fn run_command(command: Command) -> Result<Validity> {
             let earlier = earlier.filter(|_| upgrades).map(std::path::absolute).transpose()?;
             // The fixed minimums of a quick run assume the mixed workload and all twelve faults.
             let full = !quick || is_handover;
-            let repeats = !full && !no_repeat;
-            test(&Options { name, full, repeats, seed, remuda, earlier, store, schedule, clients, replicas, workload })
+            let extends = !full && !no_repeat;
+            let minimum_calls = full || minimum_calls;
+            test(&Options {
+                name,
+                full,
+                extends,
+                minimum_calls,
+                seed,
+                remuda,
+                earlier,
+                store,
+                schedule,
+                clients,
+                replicas,
+                workload,
+            })
         }
         Command::TestAll { remuda, store, seed, replicas, workload, faults_for, family } => {
             let supported = Family::value_variants().iter().copied().filter(|family| workload.supports(*family));
@@ -310,12 +330,13 @@ fn run_command(command: Command) -> Result<Validity> {
         }
         Command::Replay { run, schedule, store } => {
             sandbox::enter(true)?;
-            let mut stored = Store::open(&run)?.test()?.stored_options()?;
+            let original = Store::open(&run)?.test()?;
+            let mut stored = original.stored_options()?;
             if let Some(file) = schedule {
                 stored.schedule = serde_json::from_slice(&std::fs::read(&file)?)
                     .context("the --schedule file is not a valid schedule")?;
             }
-            test(&stored.again(store)?)
+            test(&stored.again(store, original.required_calls > 0)?)
         }
         Command::Shrink { run, store, tries } => shrink::run(&shrink::Options { run, store, tries }),
         Command::Mutants { remuda, store, rows, seed, full, only } => {

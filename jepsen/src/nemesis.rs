@@ -258,11 +258,13 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    /// Saves the log of every replica that is not lost, up to at least `revision`.
-    pub(crate) async fn save_final_logs(&mut self, revision: u64) -> Result<()> {
-        for id in self.live_replicas() {
-            let file = self.store.file(&format!("log-{id}.jsonl"));
-            if let Err(error) = self.cluster.dump(id, revision, &file).await {
+    /// Saves the log of every replica that is not lost, up to at least `revision`. Downloads `concurrency` logs at a time.
+    pub(crate) async fn save_final_logs(&mut self, revision: u64, concurrency: usize) -> Result<()> {
+        for replicas in self.live_replicas().chunks(concurrency) {
+            let download = |id| self.cluster.dump(id, revision, &self.store.file(&format!("log-{id}.jsonl")));
+            let downloads: Vec<_> = replicas.iter().map(|id| (*id, tokio::spawn(download(*id)))).collect();
+            for (id, download) in downloads {
+                let Err(error) = download.await? else { continue };
                 // A damaged replica stops when it first reads the damaged data, which may be long after the fault.
                 self.record_exits()?;
                 if !self.replica(id).lost {

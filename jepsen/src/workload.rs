@@ -77,16 +77,6 @@ impl Traffic {
         let seed = Seed(options.seed);
         let replica_clients: Vec<Client> =
             (1..=options.replicas).map(|id| cluster.new_client_for_replica(id)).collect::<Result<_>>()?;
-        let mut watchers = JoinSet::new();
-        watchers.spawn(watcher::watch_continuously(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
-        for number in 2..2 + reconnecting_watcher_count(options.workload, options.full) {
-            let file = store.file(&format!("watch-{number}.jsonl"));
-            watchers.spawn(watcher::watch_with_reconnects(
-                replica_clients.clone(),
-                seed.stream(&format!("watcher {number}")),
-                file,
-            ));
-        }
         let workers: Vec<String> = cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
         let directories = workers.iter().map(|worker| {
             let worker = short_name(worker);
@@ -100,6 +90,7 @@ impl Traffic {
             recorder: Arc::clone(recorder),
             details: Details::create(&store.file("details.jsonl"))?,
             over: AtomicBool::new(false),
+            throttled: AtomicBool::new(false),
             processes: AtomicU64::new(0),
             jobs: AtomicU64::new(1),
             workers,
@@ -110,6 +101,19 @@ impl Traffic {
             scripts: ScriptProgress::default(),
             planned: options.schedule.iter().all(|planned| planned.fault.is_planned()),
         });
+
+        let mut watchers = JoinSet::new();
+        watchers.spawn(watcher::watch_continuously(cluster.new_client(options.replicas)?, store.file("watch-1.jsonl")));
+        for number in 2..2 + reconnecting_watcher_count(options.workload, options.full) {
+            let file = store.file(&format!("watch-{number}.jsonl"));
+            watchers.spawn(watcher::watch_with_reconnects(
+                Arc::clone(&load),
+                replica_clients.clone(),
+                seed.stream(&format!("watcher {number}")),
+                file,
+            ));
+        }
+
         let mut clients = JoinSet::new();
         if let Some(remuda) = &options.earlier {
             clients.spawn(run_cli_client(Arc::clone(&load), remuda.clone(), cluster.endpoints()));
@@ -168,17 +172,23 @@ impl Traffic {
         Ok(())
     }
 
-    /// Returns the handle that starts and stops the health scenarios and reports their progress.
+    /// Returns the handle that starts and stops the health scenarios.
     pub(crate) fn scenarios(&self) -> &ScenarioProgress {
         &self.load.scenarios
     }
 
-    /// Returns `true` once every health scenario and every lifecycle script has been completed.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.load.scenarios.is_complete() && self.load.scripts.is_complete()
+    /// Slows the random clients down, or returns them to full speed.
+    pub(crate) fn set_throttled(&self, throttled: bool) {
+        self.load.throttled.store(throttled, Ordering::Relaxed);
     }
 
-    /// Stops the clients and waits for their last calls. The watchers keep running.
+    /// Writes everything that the clients have recorded so far to the run's files.
+    pub(crate) fn flush(&self) -> Result<()> {
+        self.load.recorder.flush()?;
+        self.load.hosts.flush()
+    }
+
+    /// Stops the clients and waits for their last calls. The continuous watcher keeps running.
     pub(crate) async fn end_clients(&mut self) -> Result<()> {
         self.load.over.store(true, Ordering::Relaxed);
         let ended = tokio::time::timeout(CLIENT_SHUTDOWN_TIMEOUT, async {

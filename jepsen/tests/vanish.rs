@@ -85,9 +85,7 @@ impl Harness {
 fn killed_harness_leaves_nothing_behind_and_spares_others() {
     let root = Command::new("unshare").args(["--pid", "--mount", "--net", "--fork", "true"]).status();
     if !root.is_ok_and(|status| status.success()) || !Path::new("/dev/net/tun").exists() {
-        assert!(std::env::var_os("CI").is_none(), "CI runs this as root, with namespaces and TUN devices");
-        eprintln!("skipped: namespaces or TUN devices cannot be made here");
-        return;
+        return remuda_tests::support::tools::skip("namespaces or TUN devices cannot be created here");
     }
     let store = tempfile::tempdir().unwrap();
     let first = Harness::start(&store.path().join("first"));

@@ -10,6 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use remuda_tests::guarantees::history::Event;
+
 use super::RunStats;
 use super::verdict::Finding;
 use crate::history::replica_log::{Dump, Logs};
@@ -17,8 +19,8 @@ use crate::history::store::{Endings, Test};
 use crate::history::{FAILED_CALL, Kind, Line, Process};
 
 /// Counts the changes, failovers and effective faults of a run.
-pub(super) fn collect_stats(lines: &[Line], logs: &Logs) -> RunStats {
-    let terms: BTreeSet<u64> = logs.events.iter().map(|event| event.term).collect();
+pub(super) fn collect_stats(lines: &[Line], events: &[Event]) -> RunStats {
+    let terms: BTreeSet<u64> = events.iter().map(|event| event.term).collect();
     let changes = count_ok(lines).iter().filter(|(f, _)| **f != "read").map(|(_, count)| count).sum();
     RunStats { changes, failovers: (terms.len() as u64).saturating_sub(1), faults: count_effects(lines) }
 }
@@ -32,34 +34,10 @@ pub(super) fn run_checker(
     endings: Option<&Endings>,
     seen: &RunStats,
 ) -> Finding {
-    let mut missing = Vec::new();
-    let successes = count_ok(lines);
-    for (f, minimum) in &test.required_ok {
-        let count = successes.get(f.as_str()).copied().unwrap_or(0);
-        if count < *minimum {
-            missing.push(format!("{count} successes of {f}, {minimum} are required"));
-        }
-    }
-    let calls = lines.iter().filter(|line| line.kind == Kind::Invoke).count() as u64;
-    if calls < test.required_calls {
-        missing.push(format!("{calls} calls, {} are required", test.required_calls));
-    }
-    let RunStats { changes, failovers, faults } = seen;
-    if *changes < test.required_changes {
-        missing.push(format!("{changes} acknowledged changes, {} are required", test.required_changes));
-    }
+    let mut missing = missed_minimums(test, lines, seen);
     let without_revision = lines.iter().filter(|line| line.refused && line.rev.is_none()).count();
     if without_revision > 0 {
         missing.push(format!("the revisions of {without_revision} refusals: they cannot be judged"));
-    }
-    for (fault, minimum) in &test.required_faults {
-        let count = faults.get(fault.as_str()).copied().unwrap_or(0);
-        if count < *minimum {
-            missing.push(format!("{fault} was shown to take effect {count} times, {minimum} are required"));
-        }
-    }
-    if *failovers < test.required_failovers {
-        missing.push(format!("{failovers} failovers, {} are required", test.required_failovers));
     }
     let wiped = endings.map_or(&[][..], |endings| &endings.wiped);
     let last = endings.and_then(|endings| endings.revision).unwrap_or(logs.last);
@@ -86,6 +64,37 @@ pub(super) fn run_checker(
     let mut violations: Vec<String> = crashed.chain(failed_calls(lines)).collect();
     if dumps.is_empty() { &mut missing } else { &mut violations }.extend(stuck);
     Finding::new("coverage", lines.len() as u64, violations, missing)
+}
+
+/// Describes the minimum numbers of calls, effective faults and failovers that the run has not reached.
+pub(super) fn missed_minimums(test: &Test, lines: &[Line], seen: &RunStats) -> Vec<String> {
+    let mut missing = Vec::new();
+    let successes = count_ok(lines);
+    for (f, minimum) in &test.required_ok {
+        let count = successes.get(f.as_str()).copied().unwrap_or(0);
+        if count < *minimum {
+            missing.push(format!("{count} successes of {f}, {minimum} are required"));
+        }
+    }
+    let calls = lines.iter().filter(|line| line.kind == Kind::Invoke).count() as u64;
+    if calls < test.required_calls {
+        missing.push(format!("{calls} calls, {} are required", test.required_calls));
+    }
+    let RunStats { changes, failovers, faults } = seen;
+    if *changes < test.required_changes {
+        missing.push(format!("{changes} acknowledged changes, {} are required", test.required_changes));
+    }
+
+    for (fault, minimum) in &test.required_faults {
+        let count = faults.get(fault.as_str()).copied().unwrap_or(0);
+        if count < *minimum {
+            missing.push(format!("{fault} was shown to take effect {count} times, {minimum} are required"));
+        }
+    }
+    if *failovers < test.required_failovers {
+        missing.push(format!("{failovers} failovers, {} are required", test.required_failovers));
+    }
+    missing
 }
 
 fn count_ok(lines: &[Line]) -> BTreeMap<&str, u64> {

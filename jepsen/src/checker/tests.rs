@@ -5,10 +5,11 @@ use std::path::Path;
 use remuda_tests::guarantees::history::{Answer, Call, Condition, Cut, Ending, Event, Op, WatchItem};
 use serde_json::{Value, json};
 
+use super::preview::{Shortfall, shortfall};
 use super::synthetic::{Shape, SyntheticHistory, make};
 use super::verdict::Validity;
 use super::{check, mutations};
-use crate::history::observations::Detail;
+use crate::history::observations::{Detail, Observation, ReturnMetrics};
 use crate::history::store::{Endings, Store, Test};
 use crate::history::{Recorder, RequestInfo};
 use crate::plan::scenarios::Criterion;
@@ -195,6 +196,50 @@ fn each_missed_minimum_makes_a_run_unknown() {
         assert_eq!(results.validity, Validity::Unknown, "{missing}: {:#?}", results.findings);
         let named = results.findings.iter().flat_map(|finding| &finding.missing).any(|text| text.contains(missing));
         assert!(named, "{missing}: {:#?}", results.findings);
+    }
+}
+
+#[test]
+fn the_preview_lacks_what_the_checkers_lack_and_asks_only_for_faults_that_help() {
+    let cases: [(Change, &[&str], bool); 6] = [
+        (|_| {}, &[], false),
+        (|test| test.required_calls = 100_000, &[], false),
+        (|test| test.required_criteria = [(Criterion::DiskThreshold, 1)].into(), &[], false),
+        (|test| test.required_criteria = [(Criterion::AtomicUpdate, 1_000)].into(), &[], true),
+        (|test| test.required_failovers = 100, &[], true),
+        (|test| test.required_faults = [("bad-links".to_owned(), 1)].into(), &["bad-links"], false),
+    ];
+    for (change, faults, needs_failover) in cases {
+        let directory = tempfile::tempdir().unwrap();
+        let store = stored(directory.path(), &sequential_history(), 10);
+        require(&store, change);
+
+        let missing = check(&store).unwrap().findings.into_iter().flat_map(|finding| finding.missing).collect();
+        let faults = faults.iter().map(|fault| (*fault).to_owned()).collect();
+        assert_eq!(
+            shortfall(&store, &[CUT_OFF]).unwrap(),
+            Shortfall { missing, faults, needs_failover, needs_healthy_start: false }
+        );
+    }
+}
+
+#[test]
+fn the_preview_waits_until_progress_has_a_fault_to_check() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 10);
+    remark(directory.path(), "kill-leader", json!({ "begins": true, "allHealthy": false, "earlierReplicas": 0 }));
+    assert!(shortfall(&store, &[]).unwrap().needs_healthy_start);
+}
+
+#[test]
+fn the_preview_stops_waiting_after_a_violation_but_not_for_a_lagging_watcher() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = stored(directory.path(), &sequential_history(), 100_000);
+    for (revision, keeps_waiting) in [(1, false), (u64::MAX, true)] {
+        let metrics = ReturnMetrics { leases: 100_000, ..ReturnMetrics::default() };
+        let detail = Detail::Observed(Observation::Metrics { pool: "p".into(), revision, metrics });
+        std::fs::write(store.file("details.jsonl"), format!("{}\n{{\"Obs", json!(detail))).unwrap();
+        assert_eq!(!shortfall(&store, &[]).unwrap().missing.is_empty(), keeps_waiting);
     }
 }
 

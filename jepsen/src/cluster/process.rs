@@ -8,10 +8,11 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::{Context as _, Result, ensure};
+use remuda_testbed::{child, wait};
+use rustix::process::Signal;
 
 /// How long to wait for a graceful shutdown. A replica hands over leadership and exits within 15 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,8 +29,6 @@ pub(crate) struct Process {
     /// Environment variables to set in addition to those inherited from the harness.
     pub(crate) environment: Vec<(&'static str, OsString)>,
     running: Option<(Child, ChildStdin)>,
-    /// The number of times that the process has been started.
-    pub(crate) starts: u32,
 }
 
 impl Process {
@@ -39,7 +38,7 @@ impl Process {
         let log = logs.join(format!("{name}.log"));
         let namespace = namespace.to_owned();
         let program = program.to_owned();
-        Self { name, namespace, program, arguments, log, environment: Vec::new(), running: None, starts: 0 }
+        Self { name, namespace, program, arguments, log, environment: Vec::new(), running: None }
     }
 
     /// Starts the process, appending its output to its log file.
@@ -60,7 +59,6 @@ impl Process {
             .with_context(|| format!("cannot start {}", self.name))?;
         let stdin = child.stdin.take().context("stdin was piped")?;
         self.running = Some((child, stdin));
-        self.starts += 1;
         Ok(())
     }
 
@@ -74,21 +72,14 @@ impl Process {
         program.clone_into(&mut self.program);
     }
 
-    /// Stops the process gracefully with SIGTERM. Returns its exit status, or `None` if it was not running.
-    pub(crate) async fn stop(&mut self) -> Result<Option<String>> {
-        // Keep stdin open until the process exits, or an agent would conclude that the harness has died.
-        let Some((mut child, _stdin)) = self.running.take() else { return Ok(None) };
-        kill_process(Pid::from_child(&child), Signal::TERM)?;
-        let began = Instant::now();
-        while began.elapsed() < SHUTDOWN_TIMEOUT {
-            if let Some(status) = child.try_wait()? {
-                return Ok(Some(status.to_string()));
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        child.kill()?;
-        child.wait()?;
-        bail!("{} did not stop within {SHUTDOWN_TIMEOUT:?}", self.name)
+    /// Stops the process gracefully with SIGTERM, if it is running. Kills it and fails if it takes too long.
+    pub(crate) async fn stop(&mut self) -> Result<()> {
+        let Some((child, _)) = &mut self.running else { return Ok(()) };
+        child::signal(child, Signal::TERM)?;
+        let what = format!("{} to stop", self.name);
+        let stopped = wait::until_async(&what, SHUTDOWN_TIMEOUT, async || Ok(child.try_wait()?)).await;
+        self.kill()?;
+        stopped.map(drop)
     }
 
     /// Kills the process with SIGKILL and reaps it. Returns `true` if it was alive.
@@ -139,6 +130,6 @@ impl Process {
 
     fn signal(&self, signal: Signal) -> Result<()> {
         let (child, _) = self.running.as_ref().with_context(|| format!("{} is not running", self.name))?;
-        Ok(kill_process(Pid::from_child(child), signal)?)
+        child::signal(child, signal)
     }
 }

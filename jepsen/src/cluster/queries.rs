@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use anyhow::{Context as _, Result};
 use remuda_wire::v1;
 
-use super::{Cluster, config, is_in_main_pool, limits};
+use super::{Cluster, admin_port, config, is_in_main_pool, limits};
 use crate::history::records::ListedJob;
 use crate::plan::pools::{POOL, short_name};
 
@@ -57,7 +57,8 @@ impl Cluster {
 
     /// Returns one of a replica's metrics, named without the `remuda_` prefix. Returns `None` if it is unavailable.
     pub(crate) async fn metric(&self, replica: u64, name: &str) -> Option<f64> {
-        let text = self.admin_get(replica, "/metrics", limits::REPLICA_QUERY_TIMEOUT).await.ok()?;
+        let security = self.config.security.as_ref();
+        let text = admin_port::get(security, replica, "/metrics", limits::REPLICA_QUERY_TIMEOUT).await.ok()?;
         metric(&text, name)
     }
 

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{AccessToken, CallOptions, Client, ClientBuilder, Secret};
@@ -13,7 +13,7 @@ use remuda_wire::v1;
 
 use super::fabric::address;
 use super::sandbox::{run_tool, scratch_directory};
-use super::{admin_link_address, limits, node};
+use super::{admin_link_address, eventually, limits, node};
 
 /// Returns the path of a file in the certificate directory, which all processes of a run share.
 fn file(name: &str) -> PathBuf {
@@ -99,17 +99,9 @@ impl Security {
         let (join, agents) = account(JOIN_ACCOUNT, v1::Role::Join);
         std::fs::write(file(JOIN_ACCOUNT), join.text())?;
         for request in [&self.request, &agents] {
-            let began = Instant::now();
-            while let Err(error) =
-                client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), request.clone()).await
-            {
-                ensure!(
-                    began.elapsed() < limits::SETTLE_TIMEOUT,
-                    "timed out creating the account {}: {error}",
-                    request.name
-                );
-                tokio::time::sleep(limits::POLL_INTERVAL).await;
-            }
+            let create =
+                async || Ok(client.request_with(CallOptions::within(limits::REQUEST_TIMEOUT), request.clone()).await?);
+            eventually(&format!("the creation of the account {}", request.name), create).await?;
         }
         Ok(())
     }

@@ -5,14 +5,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use remuda_testbed::child::wait_at_most;
 
 use crate::checker::Results;
 
 /// The time after which a quick run is considered hung. It normally takes 90 s, plus up to four minutes on a slow
 /// machine and two more if the cluster does not recover.
 pub(crate) const QUICK_RUN_TIMEOUT: Duration = Duration::from_secs(450);
-/// How often to check whether the run has finished.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The outcome of a run in a child process.
 pub(crate) struct RunOutcome {
@@ -49,11 +48,9 @@ pub(crate) fn run(args: &[&str], store: &Path, mutant: &str, limit: Duration) ->
         .stderr(out)
         .spawn()
         .context("cannot run setpriv; install util-linux")?;
-    while child.try_wait()?.is_none() {
-        if began.elapsed() > limit {
-            child.kill()?;
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    if wait_at_most(&mut child, limit)?.is_none() {
+        child.kill()?;
+        child.wait()?;
     }
     let seconds = began.elapsed().as_secs_f64();
     let directory = find_run_directory(store)?;

@@ -140,7 +140,11 @@ fn look_for_bug(bug: &Bug, seed: u64, remuda: &Path, options: &Options, build: &
     match (options.full, bug.faults.as_str()) {
         (false, "") => {
             let row = run(&["--quick", "--no-repeat"])?;
-            if matches!(row.detection, Detection::Caught | Detection::FalseAlarm) { Ok(row) } else { run(&["--quick"]) }
+            if matches!(row.detection, Detection::Caught | Detection::FalseAlarm) {
+                Ok(row)
+            } else {
+                run(&["--quick", "--minimum-calls"])
+            }
         }
         (true, "") => run(&[FULL_RUN_FLAG]),
         (full, faults) => run(&[if full { FULL_RUN_FLAG } else { SHORT_RUN_FLAG }, "--fault", faults]),

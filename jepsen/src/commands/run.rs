@@ -4,10 +4,11 @@
 //! ```text
 //!   start ─> workers free ─> warm-up ─> scheduled faults ─> heal ─> cool-down ─> stop clients ─> settle ─> logs ─> check
 //! ```
+//!
+//! In place of the cool-down, a quick run continues until every checker has something to check.
 
-use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,21 +18,20 @@ use remuda_wire::v1;
 use serde_json::json;
 use tokio::task::JoinSet;
 
+use super::requirements::required;
 use crate::checker::verdict::Validity;
-use crate::checker::{self, Results};
+use crate::checker::{self, Results, preview};
 use crate::cluster::fabric::Fabric;
-use crate::cluster::{Cluster, ClusterConfig, Security, executable, has_failpoints, is_in_main_pool};
+use crate::cluster::{Cluster, ClusterConfig, Security, eventually, executable, has_failpoints, is_in_main_pool};
 use crate::history::Recorder;
 use crate::history::replica_log::condition;
-use crate::history::store::{Endings, Store, Test};
+use crate::history::store::{Endings, Store};
 use crate::nemesis::{Nemesis, record_stuck};
-use crate::plan::faults::{Family, Fault};
+use crate::plan::faults::Family;
 use crate::plan::handover::Revocation;
-use crate::plan::options::{Options, StoredOptions, Workload};
+use crate::plan::options::{Options, Workload};
 use crate::plan::pools::short_name;
-use crate::plan::scenarios::{Criterion, Scenario};
-use crate::plan::schedule::PlannedFault;
-use crate::plan::scripts::Script;
+use crate::plan::scenarios::Scenario;
 use crate::plan::seed::Seed;
 use crate::plan::value_name;
 use crate::report;
@@ -43,30 +43,12 @@ mod limits {
 
     /// How long the clients run before the first fault.
     pub(super) const WARM_UP: Duration = Duration::from_secs(3);
-    /// How long a quick run may keep repeating its faults if a slow machine has not reached the minimums yet.
+    /// How long a quick run may continue after its schedule if it has not met its requirements yet.
     pub(super) const MAX_EXTENSION: Duration = Duration::from_secs(240);
+    /// The pause between two previews of what a quick run still lacks, each of which takes about a second of CPU time.
+    pub(super) const PREVIEW_INTERVAL: Duration = Duration::from_secs(3);
     /// How long the clients keep running after the last fault.
     pub(super) const COOL_DOWN: Duration = Duration::from_secs(5);
-}
-
-/// The minimum activity that a run needs in order to be called valid.
-mod minimums {
-    /// The minimum number of successes of each kind of call.
-    pub(super) const OK: u64 = 500;
-    /// The minimum number of calls.
-    pub(super) const CALLS: u64 = 20_000;
-    /// The minimum number of acknowledged changes.
-    pub(super) const CHANGES: u64 = 8_000;
-    /// The minimum number of leader changes.
-    pub(super) const FAILOVERS: u64 = 6;
-    /// The fraction of these minimums that other runs need per scheduled minute, capped at the full amount. It is low
-    /// because some families leave the cluster leaderless half of the time.
-    pub(super) const PER_MINUTE: f64 = 0.2;
-    /// How many of every ten faults of one kind must have a measured effect. At least one always must.
-    pub(super) const EFFECTIVE: u64 = 9;
-    /// A run other than the quick one must exercise the acceptance criteria if its schedule lasts this many milliseconds. Unlike the
-    /// quick run, it cannot continue until it has done so.
-    pub(super) const CRITERIA_FROM_MS: u64 = 300_000;
 }
 
 /// The number of agents. With two, one keeps running while the other is killed.
@@ -130,43 +112,6 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     Ok((results, directory))
 }
 
-/// Computes the minimums that the run must reach to be valid.
-fn required(options: &Options, remuda: &Path) -> Result<Test> {
-    let mut planned: BTreeMap<Fault, u64> = BTreeMap::new();
-    for PlannedFault { fault, .. } in &options.schedule {
-        *planned.entry(*fault).or_default() += 1;
-    }
-    // Require only one effect from a fault that may lose a replica, because later ones may have to be skipped.
-    let shown =
-        |fault: Fault, n: u64| if fault.may_lose_a_replica() { 1 } else { (n * minimums::EFFECTIVE / 10).max(1) };
-    let millis: u64 = options.schedule.iter().map(|planned| planned.lasts + planned.quiet).sum();
-    let share = if options.full { (millis as f64 / 60_000.0 * minimums::PER_MINUTE).min(1.0) } else { 1.0 };
-    let least = |floor: u64| (floor as f64 * share) as u64;
-    let failovers = if options.full {
-        let deposing = options.schedule.iter().filter(|planned| planned.fault.forces_failover()).count() as u64;
-        (deposing * minimums::EFFECTIVE / 10).min(minimums::FAILOVERS)
-    } else {
-        minimums::FAILOVERS
-    };
-    let requires_criteria = options.has_scenarios() && (!options.full || millis >= minimums::CRITERIA_FROM_MS);
-    let is_required = |criterion: &Criterion| {
-        requires_criteria && (*criterion != Criterion::AtomicUpdate || failovers == minimums::FAILOVERS)
-    };
-    Ok(Test {
-        name: options.name.clone(),
-        seed: options.seed,
-        replicas: options.replicas,
-        required_ok: ["acquire", "renew", "return", "read"].map(|f| (f.to_owned(), least(minimums::OK))).into(),
-        required_calls: least(minimums::CALLS),
-        required_changes: least(minimums::CHANGES),
-        required_faults: planned.into_iter().map(|(fault, n)| (fault.name(), shown(fault, n))).collect(),
-        required_failovers: failovers,
-        required_criteria: Criterion::all().filter(is_required).map(|criterion| (criterion, 1)).collect(),
-        required_scripts: Script::all().filter(|_| !options.full).collect(),
-        options: serde_json::to_value(StoredOptions::new(options, remuda))?,
-    })
-}
-
 async fn run(options: &Options, config: ClusterConfig, store: &Store) -> Result<()> {
     let began = Instant::now();
     let log_progress = |what: &str| eprintln!("{:>6.1} s  {what}", began.elapsed().as_secs_f64());
@@ -175,6 +120,7 @@ async fn run(options: &Options, config: ClusterConfig, store: &Store) -> Result<
     let mut cluster = Cluster::start(config, &mut fabric)?;
     cluster.ready().await?;
     log_progress("every worker is free");
+
     let mut traffic = Traffic::begin(options, &mut cluster, &recorder, store).await?;
     let mut sampler_tasks = JoinSet::new();
     if !cluster.spares.is_empty() {
@@ -183,6 +129,7 @@ async fn run(options: &Options, config: ClusterConfig, store: &Store) -> Result<
         );
     }
     tokio::time::sleep(limits::WARM_UP).await;
+
     let cuts = Vec::new();
     let gaps = Vec::new();
     let successions = Vec::new();
@@ -190,47 +137,45 @@ async fn run(options: &Options, config: ClusterConfig, store: &Store) -> Result<
     let mut nemesis =
         Nemesis { cluster: &mut cluster, fabric: &fabric, recorder: recorded, cuts, gaps, store, successions };
     traffic.scenarios().set_active(true);
-    let mut until = None;
-    for (turn, planned) in options.schedule.iter().cycle().enumerate() {
-        if turn >= options.schedule.len() {
-            let until = *until.get_or_insert_with(|| Instant::now() + limits::MAX_EXTENSION);
-            if !options.repeats || has_seen_enough(&recorder, &traffic) || Instant::now() > until {
-                break;
-            }
+    if let Err(error) = run_faults(options, &mut nemesis, &traffic, &log_progress).await {
+        nemesis.record_failure(&error)?;
+        fabric.heal();
+        if let Err(error) = collect_logs_after_failure(&cluster, traffic, &recorder, store).await {
+            eprintln!("cannot collect the logs: {error:#}");
         }
-        log_progress(&planned.fault.name());
-        if let Err(error) = nemesis.run_fault(planned).await {
-            nemesis.record_failure(&error)?;
-            fabric.heal();
-            if let Err(error) = collect_logs_after_failure(&cluster, traffic, &recorder, store).await {
-                eprintln!("cannot collect the logs: {error:#}");
-            }
-            return Err(error);
-        }
+        return Err(error);
     }
     nemesis.end()?;
     traffic.scenarios().set_active(false);
     let cuts = std::mem::take(&mut nemesis.cuts);
     let gaps = std::mem::take(&mut nemesis.gaps);
     log_progress("healed");
-    tokio::time::sleep(limits::COOL_DOWN).await;
+
+    if !options.extends {
+        tokio::time::sleep(limits::COOL_DOWN).await;
+    }
     traffic.end_clients().await?;
     let settled = settle(nemesis.cluster).await;
     match &settled {
         Ok(()) => log_progress("at rest"),
         Err(error) => record_stuck(&recorder, error)?,
     }
-    let workers = nemesis.cluster.all_workers().await?;
+
+    let workers = eventually("the list of workers", async || nemesis.cluster.all_workers().await).await?;
     // A cluster that started on an earlier release has not recorded all ended jobs.
     if options.earlier.is_none() {
-        store.write("jobs.json", &nemesis.cluster.ended_jobs().await?)?;
+        let jobs = eventually("the list of ended jobs", async || nemesis.cluster.ended_jobs().await).await?;
+        store.write("jobs.json", &jobs)?;
     }
-    let revision = nemesis.cluster.revision().await?;
-    nemesis.save_final_logs(revision).await?;
+    let revision = eventually("the last revision", async || nemesis.cluster.revision().await).await?;
+    // The logs of a long run are too large to hold in memory together.
+    let concurrency = if options.full { 1 } else { nemesis.cluster.replicas.len() };
+    nemesis.save_final_logs(revision, concurrency).await?;
     let wiped: Vec<u64> = cluster.replicas.iter().filter(|replica| replica.lost).map(|replica| replica.id).collect();
     traffic.end().await;
     sampler_tasks.shutdown().await;
     recorder.flush()?;
+
     let revision = Some(revision);
     let places = cluster.places().into_iter().collect();
     store.write("endings.json", &Endings { wiped, revision, places, ..endings(&workers, cuts) })?;
@@ -240,6 +185,66 @@ async fn run(options: &Options, config: ClusterConfig, store: &Store) -> Result<
     store.write("gaps.json", &gaps)?;
     log_progress("logs read");
     settled
+}
+
+/// Injects the scheduled faults. A quick run then continues until it has met its requirements, or its time is up.
+async fn run_faults(
+    options: &Options,
+    nemesis: &mut Nemesis<'_>,
+    traffic: &Traffic,
+    log_progress: &impl Fn(&str),
+) -> Result<()> {
+    for planned in &options.schedule {
+        log_progress(&planned.fault.name());
+        nemesis.run_fault(planned).await?;
+    }
+    if !options.extends {
+        return Ok(());
+    }
+
+    let deadline = Instant::now() + limits::MAX_EXTENSION;
+    let test = nemesis.store.test()?;
+    for planned in options.schedule.iter().cycle().take_while(|_| Instant::now() < deadline) {
+        let seen = nemesis.recorder.progress();
+        if seen.calls >= test.required_calls && seen.changes >= test.required_changes {
+            break;
+        }
+        log_progress(&planned.fault.name());
+        nemesis.run_fault(planned).await?;
+    }
+
+    let mut failovers = options.schedule.iter().filter(|planned| planned.fault.forces_failover()).cycle();
+    while Instant::now() < deadline {
+        nemesis.record_exits()?;
+        traffic.flush()?;
+        let shortfall = tokio::task::block_in_place(|| preview::shortfall(nemesis.store, &nemesis.cuts))?;
+        let Some(first) = shortfall.missing.first() else { break };
+        log_progress(&format!("still missing (1 of {}): {first}", shortfall.missing.len()));
+
+        // Needless faults and a full load would keep interrupting the scenarios and scripts on a slow machine.
+        let mut faults: Vec<_> =
+            options.schedule.iter().filter(|planned| shortfall.faults.contains(&planned.fault.name())).collect();
+        if shortfall.needs_failover {
+            faults.extend(failovers.next());
+        }
+        // Only under full load is a return likely to be in flight during a failover.
+        traffic.set_throttled(!shortfall.needs_failover);
+        if faults.is_empty() {
+            tokio::time::sleep(limits::PREVIEW_INTERVAL).await;
+        }
+        if shortfall.needs_healthy_start {
+            // A shrunk schedule may have no such fault.
+            let Some(planned) = options.schedule.iter().find(|planned| planned.fault.leaves_healthy_majority()) else {
+                break;
+            };
+            faults.push(planned);
+        }
+        for planned in faults {
+            log_progress(&planned.fault.name());
+            nemesis.run_fault(planned).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Saves the logs of the running replicas after a fault has failed, so that the calls until then can be checked. Fails if the
@@ -262,12 +267,6 @@ async fn collect_logs_after_failure(
         }
     }
     Ok(())
-}
-
-/// Returns `true` once a quick run has reached the minimums that depend on the machine's speed.
-fn has_seen_enough(recorder: &Recorder, traffic: &Traffic) -> bool {
-    let seen = recorder.progress();
-    seen.calls >= minimums::CALLS && seen.changes >= minimums::CHANGES && traffic.is_complete()
 }
 
 /// Undoes all operator actions and waits until every worker is free.

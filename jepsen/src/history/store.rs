@@ -8,7 +8,7 @@ use std::io::{BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use remuda_tests::guarantees::history::{Condition, Cut, Ending, Watch, WatchItem};
+use remuda_tests::guarantees::history::{Condition, Cut, Ending, Watch};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -181,20 +181,13 @@ impl Store {
 
     /// Reads the items that each watcher received.
     pub(crate) fn watches(&self) -> Result<Vec<Watch>> {
-        let read = |(number, path): (u64, PathBuf)| {
-            let text = std::fs::read_to_string(&path)?;
-            let mut items: Vec<WatchItem> = Vec::new();
-            for (line, item) in text.lines().enumerate() {
-                match serde_json::from_str(item) {
-                    Ok(item) => items.push(item),
-                    // Ignore a last line that was truncated when the harness died.
-                    Err(_) if line + 1 == text.lines().count() && !text.ends_with('\n') => {}
-                    Err(error) => return Err(error).with_context(|| format!("{}:{}", path.display(), line + 1)),
-                }
-            }
-            Ok(Watch { name: number.to_string(), prefix: String::new(), items })
-        };
-        numbered(&self.directory, "watch-")?.into_iter().map(read).collect()
+        numbered(&self.directory, "watch-")?.into_keys().map(|number| self.watch(number)).collect()
+    }
+
+    /// Reads the items that one watcher received. Watcher 1 follows the log from its first revision.
+    pub(crate) fn watch(&self, number: u64) -> Result<Watch> {
+        let items = self.lines(&format!("watch-{number}.jsonl"))?.unwrap_or_default();
+        Ok(Watch { name: number.to_string(), prefix: String::new(), items })
     }
 
     /// Reads the requests to the simulated hosts, or returns `None` if the file is missing.
@@ -208,15 +201,18 @@ impl Store {
     }
 
     /// Reads a JSON Lines file, or returns `None` if it does not exist.
-    fn lines<T: DeserializeOwned>(&self, name: &str) -> Result<Option<Vec<T>>> {
+    pub(crate) fn lines<T: DeserializeOwned>(&self, name: &str) -> Result<Option<Vec<T>>> {
         let path = self.file(name);
         if !path.is_file() {
             return Ok(None);
         }
         let text = std::fs::read_to_string(&path)?;
-        // Ignore a last line that was truncated when the harness died.
+        // Ignore a last line that is still being written, or was truncated when the harness died.
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
-        let lines = whole.lines().map(|line| serde_json::from_str(line).with_context(|| path.display().to_string()));
+        let lines = whole
+            .lines()
+            .zip(1..)
+            .map(|(line, number)| serde_json::from_str(line).with_context(|| format!("{}:{number}", path.display())));
         lines.collect::<Result<_>>().map(Some)
     }
 

@@ -51,8 +51,10 @@ pub(crate) struct Options {
     pub(crate) name: String,
     /// Whether this is a full run rather than a quick one.
     pub(crate) full: bool,
-    /// Whether to repeat the faults until the run has reached its minimums.
-    pub(crate) repeats: bool,
+    /// Whether the run continues after its schedule until it has met its requirements.
+    pub(crate) extends: bool,
+    /// Whether those requirements include minimum numbers of calls.
+    pub(crate) minimum_calls: bool,
     /// The seed for all random choices.
     pub(crate) seed: u64,
     /// The `remuda` executable under test.
@@ -122,12 +124,25 @@ impl StoredOptions {
     }
 
     /// Returns the options for replaying the run into the directory `store`.
-    pub(crate) fn again(self, store: PathBuf) -> Result<Options> {
+    pub(crate) fn again(self, store: PathBuf, minimum_calls: bool) -> Result<Options> {
         ensure!(self.mutant == planted(), "this run had a bug planted: set REMUDA_MUTANT={}", self.mutant);
         let Self { seed, remuda, earlier, full, clients, replicas, workload, schedule, .. } = self;
         let name = "replay".to_owned();
         let remuda = Some(remuda);
-        Ok(Options { name, full, repeats: !full, seed, remuda, earlier, store, schedule, clients, replicas, workload })
+        Ok(Options {
+            name,
+            full,
+            extends: !full,
+            minimum_calls,
+            seed,
+            remuda,
+            earlier,
+            store,
+            schedule,
+            clients,
+            replicas,
+            workload,
+        })
     }
 }
 

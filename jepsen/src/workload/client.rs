@@ -172,6 +172,15 @@ pub(crate) async fn work(
         let action = next_action(&mut simulated.stream, role, simulated.held.is_some(), !simulated.ended.is_empty());
         simulated.perform(action).await?;
         tokio::time::sleep(Duration::from_micros(simulated.stream.below(max_pause_us.max(1)))).await;
+
+        let may_be_throttled = match role {
+            Role::Scenario(scenario) => simulated.load.scenarios.has_completed(scenario),
+            Role::FakeAgent => false,
+            _ => simulated.held.is_none(),
+        };
+        if may_be_throttled {
+            simulated.load.pause_if_throttled().await;
+        }
     }
     if simulated.held.is_some() {
         simulated.perform(Action::Return).await?;

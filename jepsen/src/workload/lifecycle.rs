@@ -36,7 +36,10 @@ pub(crate) async fn run_scripts(load: Arc<Load>, client: Client, number: usize) 
         let turn = load.scripts.turns.fetch_add(1, Ordering::Relaxed);
         let script = scripts[turn % scripts.len()];
         if load.scripts.is_complete() {
-            tokio::time::sleep(REPEAT_INTERVAL).await;
+            let end_of_run = async { while stage.pause().await.is_ok() {} };
+            if tokio::time::timeout(REPEAT_INTERVAL, end_of_run).await.is_ok() {
+                break;
+            }
         } else if load.scripts.has_completed(script) {
             continue;
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use serde_json::json;
@@ -14,6 +14,11 @@ use crate::history::{FAILED_CALL, Recorder};
 use crate::plan::scenarios::Scenario;
 use crate::plan::scripts::Script;
 
+/// The pause between two actions of a throttled client.
+const THROTTLED_PAUSE: Duration = Duration::from_secs(15);
+/// How often a throttled client checks whether it may continue.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The state shared by all simulated clients.
 pub(crate) struct Load {
     /// The recorder for the call history.
@@ -22,6 +27,8 @@ pub(crate) struct Load {
     pub(crate) details: Details,
     /// Set to `true` to make the clients stop.
     pub(crate) over: AtomicBool,
+    /// Set to `true` while the run waits for the remaining scenarios and scripts. The other clients then leave them the CPU.
+    pub(crate) throttled: AtomicBool,
     /// The next process number.
     pub(crate) processes: AtomicU64,
     /// The next job number.
@@ -35,7 +42,7 @@ pub(crate) struct Load {
     /// Whether the run consists only of planned maintenance, during which no call of a retrying client may fail.
     pub(crate) planned: bool,
     /// The time at which the clients started.
-    pub(crate) began: std::time::Instant,
+    pub(crate) began: Instant,
     /// The progress of the health scenarios.
     pub(crate) scenarios: ScenarioProgress,
     /// The progress of the lifecycle scripts.
@@ -43,36 +50,36 @@ pub(crate) struct Load {
 }
 
 impl Load {
+    /// Returns `true` while the clients are throttled and have not been told to stop.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.throttled.load(Ordering::Relaxed) && !self.over.load(Ordering::Relaxed)
+    }
+
+    /// Sleeps while the clients are throttled, for at most [`THROTTLED_PAUSE`].
+    pub(super) async fn pause_if_throttled(&self) {
+        let began = Instant::now();
+        while self.is_throttled() && began.elapsed() < THROTTLED_PAUSE {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Records a retrying client's failed call if this run does not allow failures.
     pub(super) fn record_failure(&self, f: &str, reason: &str) -> Result<()> {
         if self.planned { self.recorder.nemesis(FAILED_CALL, json!({ "call": f, "reason": reason })) } else { Ok(()) }
     }
 }
 
-/// Tells the scenarios when to work, and tells a quick run whether each of them has done its part.
+/// Tells the scenarios when to work, and remembers which of them have completed a round.
 #[derive(Debug, Default)]
 pub(crate) struct ScenarioProgress {
     active: AtomicBool,
     pub(super) completed: Mutex<BTreeSet<Scenario>>,
-    declared: AtomicBool,
 }
 
 impl ScenarioProgress {
     /// Starts or stops the scenarios. A scenario repairs its defect when it stops.
     pub(crate) fn set_active(&self, active: bool) {
         self.active.store(active, Ordering::Relaxed);
-    }
-
-    /// Returns `true` once every scenario has completed a round and a worker was returned with `do_not_reuse`.
-    ///
-    /// A round counts whatever its outcome was, so that a bug does not prolong the run.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.declared.load(Ordering::Relaxed) && Scenario::all().all(|scenario| self.has_completed(scenario))
-    }
-
-    /// Records that a return with `do_not_reuse` was accepted.
-    pub(super) fn note_declaration(&self) {
-        self.declared.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn is_active(&self) -> bool {

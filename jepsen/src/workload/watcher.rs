@@ -6,6 +6,8 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -14,6 +16,7 @@ use remuda_tests::guarantees::history::WatchItem;
 use remuda_wire::json::to_json;
 use tokio::time::{Instant, timeout_at};
 
+use super::load::Load;
 use crate::history::replica_log::event_from;
 use crate::plan::seed::RandomStream;
 
@@ -60,25 +63,30 @@ impl EventFile {
     }
 }
 
-/// Records all events from the first revision on.
+/// Records all events from the first revision on, however long the cluster is unavailable.
 pub(crate) async fn watch_continuously(client: Client, file: impl AsRef<Path>) -> Result<()> {
     let mut event_file = EventFile::create(file.as_ref())?;
     event_file.put(&WatchItem::From(0))?;
-    let mut changes = client.watch(WatchOptions { from: WatchStart::Revision(1), ..Default::default() });
+    let mut changes = client.watch(WatchOptions {
+        from: WatchStart::Revision(1),
+        give_up: Some(Duration::MAX),
+        ..Default::default()
+    });
     while let Some(Ok(part)) = changes.next().await {
         event_file.take(part)?;
     }
     Ok(())
 }
 
-/// Records events while repeatedly reconnecting to random replicas.
+/// Records events while repeatedly reconnecting to random replicas, until the load is over.
 pub(crate) async fn watch_with_reconnects(
+    load: Arc<Load>,
     clients: Vec<Client>,
     mut stream: RandomStream,
     file: impl AsRef<Path>,
 ) -> Result<()> {
     let mut event_file = EventFile::create(file.as_ref())?;
-    loop {
+    while !load.over.load(Ordering::Relaxed) {
         let (from, after) = match event_file.token.clone().filter(|_| stream.chance(600)) {
             Some(token) => (WatchStart::Token(token), event_file.last),
             None => {
@@ -100,5 +108,7 @@ pub(crate) async fn watch_with_reconnects(
                 }
             }
         }
+        load.pause_if_throttled().await;
     }
+    Ok(())
 }

@@ -12,10 +12,10 @@
 //! replace a retired worker and a real agent cannot.
 
 use anyhow::Result;
-use remuda_tests::guarantees::history::{Answer, Call, Condition};
+use remuda_tests::guarantees::history::{Call, Condition};
 use remuda_wire::v1;
 
-use super::{AcquireParams, HeldLease, SimulatedClient, responses};
+use super::{AcquireParams, SimulatedClient, responses};
 use crate::cluster::FAKE_AGENT_STEP;
 use crate::history::RequestInfo;
 use crate::plan::pools::{FAKE_AGENT_POOL, short_name};
@@ -50,8 +50,12 @@ impl SimulatedClient {
         match self.read_state(worker).await? {
             Some(Condition::Available) => {
                 self.acquire(AcquireParams { pool: FAKE_AGENT_POOL, wait_ms: 0, ttl: 0, team: None }).await?;
+                // A throttled run may be waiting for its first `do_not_reuse`.
+                let declares = self.fake_agent.number % DECLARES_EVERY == 1 || self.load.is_throttled();
                 match self.held.take() {
-                    Some(held) if self.fake_agent.number % DECLARES_EVERY == 1 => self.return_without_reuse(held).await,
+                    Some(held) if declares => {
+                        self.return_with_outcome(held, v1::JobOutcome::DoNotReuse).await.map(drop)
+                    }
                     Some(held) => self.return_lease(held).await,
                     None => Ok(()),
                 }
@@ -62,14 +66,6 @@ impl SimulatedClient {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Returns a worker with `do_not_reuse`.
-    async fn return_without_reuse(&mut self, held: HeldLease) -> Result<()> {
-        if let Answer::Ok { .. } = self.return_with_outcome(held, v1::JobOutcome::DoNotReuse).await? {
-            self.load.scenarios.note_declaration();
-        }
-        Ok(())
     }
 
     /// Replaces the open run `old` by opening a new session, then sends stale and correct reports.

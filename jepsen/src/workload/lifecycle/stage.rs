@@ -52,8 +52,10 @@ pub(super) fn labels(text: &str) -> HashMap<String, String> {
     text.split(',').filter_map(|label| label.split_once('=')).map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-fn call_options() -> CallOptions {
-    CallOptions { total: CALL_TIMEOUT, attempt: ATTEMPT_TIMEOUT, ..CallOptions::default() }
+fn call_options(load: &Load) -> CallOptions {
+    // A throttled run is on a slow machine, where even a healthy replica may need longer than `ATTEMPT_TIMEOUT`.
+    let attempt = if load.is_throttled() { CALL_TIMEOUT } else { ATTEMPT_TIMEOUT };
+    CallOptions { total: CALL_TIMEOUT, attempt, ..CallOptions::default() }
 }
 
 /// A fake agent. It keeps its id from script to script, because many silent agents would look like a network failure.
@@ -100,7 +102,12 @@ impl Stage {
         let [agent, other_agent] = [0, 1].map(|index| {
             let agent_id = agent_id(number, index);
             let session = Arc::new(AtomicU64::new(0));
-            heartbeats.spawn(send_heartbeats(client.clone(), agent_id.clone(), Arc::clone(&session)));
+            heartbeats.spawn(send_heartbeats(
+                Arc::clone(&load),
+                client.clone(),
+                agent_id.clone(),
+                Arc::clone(&session),
+            ));
             let report = v1::OpenSessionRequest {
                 machine_id: agent_id.clone(),
                 agent_id,
@@ -138,17 +145,17 @@ impl Stage {
 
     /// Sends a request that has no request id.
     pub(super) async fn request<R: Call>(&self, request: R) -> Step<R::Answer> {
-        Ok(self.client.request_with(call_options().with_effect(), request).await?.answer)
+        Ok(self.client.request_with(call_options(&self.load).with_effect(), request).await?.answer)
     }
 
     /// Sends a request that changes the registry at most once.
     pub(super) async fn write<R: Write>(&self, request: R) -> Step<R::Answer> {
-        Ok(self.client.write_with(call_options(), request).await?.answer)
+        Ok(self.client.write_with(call_options(&self.load), request).await?.answer)
     }
 
     /// Sends such a request, and returns `None` if the registry refuses it.
     pub(super) async fn try_write<R: Write>(&self, request: R) -> Step<Option<R::Answer>> {
-        match self.client.write_with(call_options(), request).await {
+        match self.client.write_with(call_options(&self.load), request).await {
             Ok(response) => Ok(Some(response.answer)),
             Err(error) if error.fact("decided_revision").is_some() && !error.is("REQUEST_TOO_OLD") => Ok(None),
             Err(error) => Err(error.into()),
@@ -237,7 +244,7 @@ impl Stage {
         // Unlike a heartbeat, a report is decided by the log. It names no open run, so only the reason for its refusal matters.
         let worker = worker.name.clone();
         let report = v1::ReportCleaningRequest { agent_id, session, worker, run: 1, receipt: Some(clean_receipt()) };
-        let result = self.client.request_with(call_options(), report).await;
+        let result = self.client.request_with(call_options(&self.load), report).await;
         result.is_err_and(|error| error.fact("decided_revision").is_some() && !error.is("SESSION_ENDED"))
     }
 
@@ -439,7 +446,7 @@ impl Stage {
             std::mem::swap(&mut self.agent, &mut self.other_agent);
         }
         let request = v1::ListWorkersRequest { parent: self.pool.clone(), ..Default::default() };
-        let workers = match self.client.request_with(call_options(), request).await {
+        let workers = match self.client.request_with(call_options(&self.load), request).await {
             Err(error) if error.is("POOL_NOT_FOUND") => return Ok(()),
             response => response?.answer.workers,
         };
@@ -450,14 +457,14 @@ impl Stage {
     }
 }
 
-async fn send_heartbeats(client: Client, agent_id: String, session: Arc<AtomicU64>) {
+async fn send_heartbeats(load: Arc<Load>, client: Client, agent_id: String, session: Arc<AtomicU64>) {
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let session = session.load(Ordering::Relaxed);
         if session > 0 {
             // A script that fails finds out whether its session has ended.
             let heartbeat = v1::HeartbeatRequest { agent_id: agent_id.clone(), session, ..Default::default() };
-            let _ = client.request_with(call_options(), heartbeat).await;
+            let _ = client.request_with(call_options(&load), heartbeat).await;
         }
     }
 }
