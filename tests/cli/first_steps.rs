@@ -1,6 +1,5 @@
 //! Tests a new user's first steps with `remuda dev`: running a job, inspecting its return and creating a pool. Also
-//! covers the ways in which scripts write endpoints, empty environment variables, and restarting the cluster on other
-//! ports.
+//! covers the ways in which scripts write endpoints, and restarting the cluster on other ports.
 
 use std::net::TcpListener;
 
@@ -86,36 +85,4 @@ fn cluster_keeps_its_state_when_restarted_on_other_ports(machine: &mut Machine) 
         let status = machine.types("remuda cluster status")?.out;
         Ok(machine.endpoints().split(',').all(|endpoint| status.contains(endpoint)))
     })
-}
-
-#[test]
-fn empty_environment_variable_counts_as_unset() -> Result<()> {
-    let machine = Machine::bare()?;
-    let command = "REMUDA_ENDPOINTS= REMUDA_CACERT= REMUDA_OUTPUT= REMUDA_LEASE= REMUDA_LOG= REMUDA_LOG_FORMAT= remuda";
-    let output = machine.ok(&format!("{command} explain STALE_LEASE"))?;
-    ensure!(output.contains("STALE_LEASE"), "{output}");
-    // An empty `REMUDA_LEASE` must lead to the normal search for a lease file, not be used as a file name.
-    let said = machine.types(&format!("{command} renew --worker w-1"))?;
-    ensure!(said.err.contains("no lease file for w-1"), "{said:?}");
-    // The agent ignores the empty `listen` setting and complains only about the missing `state_dir`.
-    let said = machine.types("REMUDA_AGENT__LISTEN= REMUDA_AGENT__ENDPOINTS=127.0.0.1:1 remuda agent")?;
-    ensure!(said.err.contains("state_dir: must be set") && !said.err.contains("listen"), "{said:?}");
-    Ok(())
-}
-
-#[test]
-fn a_quoted_directory_loses_its_quotes_unless_data_is_stored_there() -> Result<()> {
-    // Each process runs until it has locked its directory. Port 0 selects a free port.
-    let start = r#"export REMUDA_SERVER__DATA_DIR="\"$PWD/replica\"" REMUDA_AGENT__STATE_DIR="\"$PWD/agent\""
-        printf '[[workers]]\npool = "p"\nname = "w"\n' > agent.toml
-        server() { exec remuda server --set cluster=1=127.0.0.1:0 --set=listen.{client,peer,admin}=127.0.0.1:0; }
-        agent() { exec remuda agent --config agent.toml --set endpoints=127.0.0.1:0 --set containment=off --set cgroup=off; }
-        start() { $1 > log 2>&1 & when "find . -iname '*lock' -path '*/$2*' -not -path './.git/*' | grep . || ! kill -0 $!"; kill $!; wait; }
-        "#;
-    let fresh = format!("{start} start server replica; start agent agent; ls -d */");
-    let stored = format!(
-        r#"{start} mkdir -p "\"$PWD/"{{replica,agent}}'"/lost+found'
-        start server replica; grep -c 'with its quotes' log; start agent agent; grep -c 'with its quotes' log; ls -d */"#
-    );
-    Machine::bare()?.shows(&[("a first start", &fresh, "agent/\nreplica/\n"), ("stored data", &stored, "1\n1\n\"/\n")])
 }

@@ -4,13 +4,11 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use remuda_client::{Acquire, Client};
+use remuda_tests::support::machine::{Machine, until};
+use remuda_tests::support::{program, tools};
 use remuda_wire::v1::JobOutcome;
-
-use remuda_tests::support::machine::until;
-use crate::fixture::python;
-use crate::fixture::resource_pool::{Resource, ResourcePools};
 
 /// The time to live of the leases, after a third of which a holder learns that its lease has ended.
 const TTL: Duration = Duration::from_secs(9);
@@ -26,13 +24,10 @@ const ENDINGS: [(&str, &str, &str); 6] = [
 /// Each kind of holder, with what it reports when it has lost its lease.
 const HOLDERS: [(&str, &str); 3] = [("shell", "125\n"), ("python", "LeaseLost\nLeaseLost\n"), ("rust", "LEASE_ENDED")];
 
-/// A holder that keeps writing for a second after SIGTERM. It runs in the background of a wrapper that dies at once.
-const SHELL_HOLDER: &str = r#"log() { echo $1 $REMUDA_EPOCH >> $REMUDA_ANNOTATION_FILE; }
-trap 'sleep 1; log stopped; exit' TERM
-for _ in $(seq 300); do log write; sleep 0.2; done
-"#;
+/// Shell code that loads the helpers of the script tests.
+const LOAD_HELPERS: &str = r#"for name in basics python resource_pool; do source "$HELPERS/$name.sh"; done"#;
 
-/// A holder that does the same, and prints the exceptions from `check` and from the end of the block.
+/// A holder that takes a second to stop, and prints the exceptions from `check` and from the end of the block.
 const PYTHON_HOLDER: &str = r#"import contextlib, sys, time, remuda
 
 def log(word):
@@ -55,15 +50,26 @@ except remuda.LeaseLost:
     print("LeaseLost")
 "#;
 
-/// A holder that does the same. Returns the reason why its lease ended.
-async fn rust_holder(endpoints: &str, resource: Resource<'_>) -> Result<String> {
+/// One kind of holder, and one way to take its lease away.
+struct Case {
+    /// The name of the worker, of its job and of the file that it stands for.
+    name: String,
+    pool: &'static str,
+    ending_command: &'static str,
+    holder: &'static str,
+    expected_report: &'static str,
+}
+
+/// Holds a lease like [`PYTHON_HOLDER`], and returns the reason why it ended.
+async fn rust_holder(endpoints: &str, case: &Case) -> Result<String> {
     let client = Client::new([endpoints])?;
-    let worker = format!("pools/{}/workers/{}", resource.pool, resource.name);
-    let mut request = Acquire::new(worker, resource.name.parse()?).wait(Duration::from_secs(60));
+    let worker = format!("pools/{}/workers/{}", case.pool, case.name);
+    let mut request = Acquire::new(worker, case.name.parse()?).wait(Duration::from_secs(60));
     request.ttl = Some(TTL);
     let mut lease = client.acquire(&request).await?;
     let mut file = OpenOptions::new().append(true).open(&lease.annotations()["file"])?;
     file.write_all(format!("write {}\n", lease.epoch()).as_bytes())?;
+
     let ended = tokio::time::timeout(Duration::from_secs(60), lease.ended()).await?;
     tokio::time::sleep(Duration::from_secs(1)).await;
     file.write_all(format!("stopped {}\n", lease.epoch()).as_bytes())?;
@@ -71,25 +77,44 @@ async fn rust_holder(endpoints: &str, resource: Resource<'_>) -> Result<String> 
     Ok(ended.reason)
 }
 
-/// Runs one kind of holder until it has lost its lease, and returns what it reported.
-fn hold(pools: &ResourcePools, holder: &str, resource: Resource<'_>, python_setup: &str) -> Result<String> {
-    let Resource { pool, name, .. } = resource;
+/// Runs a case's holder until it has lost its lease, and returns what it reported.
+fn hold(machine: &Machine, case: &Case) -> Result<String> {
+    let Case { pool, name, .. } = case;
     let ttl = TTL.as_secs();
-    match holder {
-        "shell" => pools.machine.ok(&format!(
-            "remuda acquire --pool {pool}/{name} --job {name} --ttl {ttl}s --wait 1m -- sh -c 'sh holder.sh & wait'; echo $?"
+    match case.holder {
+        // This holder runs in the background of a wrapper that dies at once.
+        "shell" => machine.ok(&format!(
+            r#"remuda acquire --pool {pool}/{name} --job {name} --ttl {ttl}s --wait 1m -- \
+                 sh -c 'sh "$HELPERS/resource_pool/holder.sh" & wait'; echo $?"#
         )),
-        "python" => pools.machine.ok(&format!("{python_setup}; python holder.py {pool}/{name} {name} {ttl}")),
-        _ => tokio::runtime::Runtime::new()?.block_on(rust_holder(pools.machine.endpoints(), resource)),
+        "python" => machine.ok(&format!("{LOAD_HELPERS}; python holder.py {pool}/{name} {name} {ttl}")),
+        _ => tokio::runtime::Runtime::new()?.block_on(rust_holder(machine.endpoints(), case)),
     }
 }
 
-/// Checks that the last holder of a resource stopped before the reset, and that the hook was told its epoch.
-fn check_reset_follows_holder(pools: &ResourcePools, file: &str) -> Result<()> {
+/// Returns the lines of a case's file, without consecutive duplicates.
+fn accesses(machine: &Machine, case: &Case) -> Vec<String> {
+    let text = std::fs::read_to_string(machine.path(&case.name)).unwrap_or_default();
+    let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
+    lines.dedup();
+    lines
+}
+
+/// Takes a lease away. Checks that its holder stopped before the reset, and that the hook was told its epoch.
+fn check(machine: &Machine, case: &Case) -> Result<()> {
+    let report = std::thread::scope(|scope| {
+        let holder = scope.spawn(|| hold(machine, case));
+        until("the first write", || Ok(accesses(machine, case).len() > 1))?;
+        machine.ok(&format!("{} {}", case.ending_command, case.name))?;
+        holder.join().map_err(|_| anyhow!("the holder panicked"))?
+    })?;
+    ensure!(report == case.expected_report, "the holder reported {report:?}");
+
     let is_reset = |line: &String| line.starts_with("reset") && line != "reset 0";
-    until("the reset", || Ok(pools.lines(file).last().is_some_and(is_reset)))
-        .map_err(|_| anyhow!("{:?}", pools.lines(file)))?;
-    let lines = pools.lines(file);
+    until("the reset", || Ok(accesses(machine, case).last().is_some_and(is_reset)))
+        .with_context(|| format!("{:?}", accesses(machine, case)))?;
+
+    let lines = accesses(machine, case);
     let epoch = lines.last().and_then(|line| line.strip_prefix("reset ")).unwrap_or_default();
     ensure!(lines.ends_with(&["write", "stopped", "reset"].map(|word| format!("{word} {epoch}"))), "{lines:?}");
     Ok(())
@@ -97,96 +122,35 @@ fn check_reset_follows_holder(pools: &ResourcePools, file: &str) -> Result<()> {
 
 #[test]
 fn cleaning_waits_for_every_client_however_the_lease_is_taken_away() -> Result<()> {
-    let mut pools = ResourcePools::start(&["db", "brief --set lease.ttl=9s --set lease.max=12s"])?;
-    let Some(python_setup) = python::install_client(&pools.machine)? else { return Ok(()) };
-    std::fs::write(pools.machine.path("holder.sh"), SHELL_HOLDER)?;
-    std::fs::write(pools.machine.path("holder.py"), PYTHON_HOLDER)?;
-    let cases = ENDINGS.iter().flat_map(|ending| HOLDERS.iter().map(move |holder| (ending, holder)));
-    let names: Vec<_> = cases.clone().map(|((ending, ..), (holder, _))| format!("{ending}-{holder}")).collect();
-    let resources: Vec<_> =
-        cases.clone().zip(&names).map(|(((_, pool, _), _), name)| Resource { pool, name, file: name }).collect();
-    pools.serve(&resources)?;
-    let pools = &pools;
-    let python_setup = &python_setup;
-    let failures: Vec<_> = std::thread::scope(|scope| {
-        let mut threads = Vec::new();
-        for (((.., command), (holder, expected)), resource) in cases.zip(resources.iter().copied()) {
-            threads.push(scope.spawn(move || {
-                let holding = scope.spawn(move || hold(pools, holder, resource, python_setup));
-                until("the first write", || Ok(pools.lines(resource.file).len() > 1))?;
-                pools.machine.ok(&format!("{command} {}", resource.name))?;
-                let reported = holding.join().map_err(|_| anyhow!("the holder panicked"))??;
-                ensure!(reported == *expected, "the holder reported {reported:?}");
-                check_reset_follows_holder(pools, resource.file)
-            }));
+    if tools::installed("bin/pytest").is_none() {
+        return Ok(());
+    }
+
+    let mut cases = Vec::new();
+    for (ending, pool, ending_command) in ENDINGS {
+        for (holder, expected_report) in HOLDERS {
+            cases.push(Case { name: format!("{ending}-{holder}"), pool, ending_command, holder, expected_report });
         }
-        let results = threads.into_iter().map(|thread| thread.join().expect("a case does not panic"));
-        results.zip(&names).filter_map(|(result, name)| Some(format!("{name}: {:#}", result.err()?))).collect()
-    });
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    Ok(())
-}
+    }
 
-/// Defines `hold FILE SCRIPT`, which runs a script under a lease in the background until it has written to that resource, and
-/// `words FILE`, which waits for the reset and prints what has happened to the resource.
-const PRELUDE: &str = r#"hold() { remuda acquire --pool db/$1 --wait 1m --ttl 9s -- sh -c "$2" 2> errors & when "grep write ~/$1"; }
-words() { when "[ \$(grep -c reset ~/$1) = 2 ]"; sleep 0.5; cut -d ' ' -f 1 ~/$1 | uniq | xargs; }
-"#;
+    let mut machine = Machine::with_dev(&["--workers", "0"])?;
+    machine.set_variable("REPOSITORY", program::repository());
+    machine.set_variable("HELPERS", program::repository().join("tests/cli/helpers"));
+    machine.set_variable("TOOLS", tools::directory());
+    std::fs::write(machine.path("holder.py"), PYTHON_HOLDER)?;
 
-const PROCESS_CASES: [(&str, &str, &str); 8] = [
-    (
-        "cancelled",
-        "hold cancelled 'sh ~/holder.sh & wait'; kill $!; wait $!; echo $?",
-        "143\nreset write stopped reset\n",
-    ),
-    (
-        "escaped",
-        r#"hold escaped '(setsid env -i PATH=$PATH REMUDA_ANNOTATION_FILE=$REMUDA_ANNOTATION_FILE sh ~/holder.sh &); sleep 60'
-        kill $!; wait $!"#,
-        "reset write stopped reset\n",
-    ),
-    (
-        "stubborn",
-        r#"hold stubborn '(trap "" TERM; exec sh ~/holder.sh) & wait'; kill $!; wait $!"#,
-        "reset write reset\n",
-    ),
-    (
-        "crashed",
-        "hold crashed 'echo $$ > wrapper; sh ~/holder.sh & wait'; kill -9 $(cat wrapper); wait $!; echo $?",
-        "137\nreset write stopped reset\n",
-    ),
-    ("killed", "hold killed '(sh ~/holder.sh &); sh ~/holder.sh'; disown; kill -9 $!", "reset write reset\n"),
-    (
-        "forgotten",
-        "hold forgotten 'sh ~/holder.sh & until [ -e go ]; do sleep 0.05; done'; touch go; wait $!; echo $?; grep -c 'left running' errors",
-        "0\n1\nreset write stopped reset\n",
-    ),
-    (
-        "daemon",
-        r#"hold daemon 'echo write >> $REMUDA_ANNOTATION_FILE; setsid sh -c "echo \$\$ > daemon; exec sleep 60" > /dev/null &
-            until [ -s daemon ]; do sleep 0.05; done'; wait $!; kill $(cat daemon) && echo survived"#,
-        "survived\nreset write reset\n",
-    ),
-    (
-        "orphan",
-        r#"hold orphan 'echo write >> $REMUDA_ANNOTATION_FILE; (sleep 0.2 & echo $! > orphan)
-            while kill -0 $(cat orphan) 2> /dev/null; do sleep 0.05; done; echo reaped'; wait $!"#,
-        "reaped\nreset write reset\n",
-    ),
-];
+    let workers = cases.iter().map(|case| format!("{}/{}", case.pool, case.name)).collect::<Vec<_>>().join(" ");
+    machine.ok(&format!(
+        "set -e; {LOAD_HELPERS}; install_python_client; resource_settings {workers}
+         create_resource_pool db; create_resource_pool brief --set lease.ttl=9s --set lease.max=12s"
+    ))?;
+    let _agent = machine.agent("agent.toml")?;
+    until("every resource to be reset", || Ok(cases.iter().all(|case| !accesses(&machine, case).is_empty())))?;
 
-#[test]
-fn acquire_ends_the_commands_processes_before_the_worker_is_cleaned() -> Result<()> {
-    let mut pools = ResourcePools::start(&["db"])?;
-    std::fs::write(pools.machine.path("holder.sh"), SHELL_HOLDER)?;
-    pools.serve(&PROCESS_CASES.map(|(name, ..)| Resource { pool: "db", name, file: name }))?;
-    let machine = &pools.machine;
+    let failure_of = |case: &Case| check(&machine, case).err().map(|error| format!("{}: {error:#}", case.name));
     let failures: Vec<_> = std::thread::scope(|scope| {
-        let threads = PROCESS_CASES.map(|(name, script, expected)| {
-            scope.spawn(move || machine.shows(&[(name, &format!("{PRELUDE}{script}; words {name}"), expected)]))
-        });
-        let results = threads.into_iter().map(|thread| thread.join().expect("a case does not panic"));
-        results.filter_map(|result| Some(format!("{:#}", result.err()?))).collect()
+        let threads: Vec<_> = cases.iter().map(|case| scope.spawn(move || failure_of(case))).collect();
+        threads.into_iter().filter_map(|thread| thread.join().expect("a case does not panic")).collect()
     });
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(())

@@ -3,27 +3,16 @@
 
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use rustix::process::Signal;
-
-use remuda_tests::support::machine::{Machine, end, signal, until};
+use remuda_testbed::child::Background;
+use remuda_tests::support::machine::{Machine, until};
 
 /// The soft limit on open files with which the replica is started. The replica has to raise it itself.
 const OPEN_FILE_LIMIT: usize = 256;
 /// The first bytes that an HTTP/2 client sends: the connection preface and an empty settings frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-
-/// A single-replica cluster that is stopped on drop.
-struct Replica(Child);
-
-impl Drop for Replica {
-    fn drop(&mut self) {
-        let _ = signal(&self.0, Signal::TERM);
-        let _ = end(&mut self.0, "remuda server");
-    }
-}
 
 const SETTINGS: &str = r#"
 replica_id = 1
@@ -44,7 +33,8 @@ fn replica_serves_more_clients_than_the_soft_file_limit() -> Result<()> {
     let mut command = machine.command("bash");
     let line = format!("ulimit -Sn {OPEN_FILE_LIMIT} && exec remuda server --config server.toml");
     command.args(["-c", &line]).env("REMUDA_LOG_FORMAT", "json").stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-    let _replica = Replica(command.spawn()?);
+    let _replica = Background::spawn(&mut command)?;
+
     let mut endpoint = String::new();
     until("the replica to say where it serves", || {
         let log = std::fs::read_to_string(machine.path("server.log"))?;

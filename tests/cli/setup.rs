@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use remuda_tests::support::permit::Permit;
-
 use remuda_tests::support::machine::Machine;
+use remuda_tests::support::tools;
 
 const INSTALL: &str = include_str!("../../docs/operations/install.md");
 const MAINTENANCE: &str = include_str!("../../docs/operations/maintenance.md");
@@ -42,13 +41,10 @@ fn simulate(script: &str, files: &[(&str, String)]) -> Result<Option<String>> {
     let support_check = "PATH=$PATH:/usr/sbin; [ $(id -u) = 0 ] && type ip nsenter haproxy && \
         grep -qw overlay /proc/filesystems && unshare -mnpuf true";
     if !machine.types(support_check)?.status.success() {
-        ensure!(std::env::var_os("CI").is_none(), "may not be skipped here: {support_check}");
-        eprintln!(
-            "skipped: simulating machines needs root, namespaces, overlayfs and the packages iproute2 and haproxy"
-        );
+        tools::skip("simulating machines needs root, namespaces, overlayfs and the packages iproute2 and haproxy");
         return Ok(None);
     }
-    let _permit = Permit::take();
+
     std::fs::write(machine.path("machines.sh"), include_str!("setup/machines.sh"))?;
     std::fs::write(machine.path("systemctl"), include_str!("setup/systemctl"))?;
     std::fs::write(machine.path("scenario.sh"), format!("source ./machines.sh\n{script}"))?;

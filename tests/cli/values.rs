@@ -2,12 +2,10 @@
 //! from files and pipes. Output must suit `jq` and other time zones, and must escape terminal control sequences in text
 //! from jobs, hooks and other users.
 
-use std::net::TcpListener;
-
 use anyhow::{Context as _, Result, ensure};
 
+use remuda_testbed::http;
 use remuda_tests::support::machine::{Machine, until};
-use crate::fixture::manual_cluster::page;
 
 /// A duration that is too large for any clock.
 const HUGE_DURATION: &str = "9999999999999999999s";
@@ -22,33 +20,6 @@ failure_threshold = 1
 [pool.health.probes.exec]
 command = ["/bin/sh", "-c", '''printf "bad \033]0;title\007\033[31m \342\200\256esrever \342\200\217w \330\234w\nworker  mine\n"; exit 1''']
 "#;
-
-#[test]
-fn a_value_that_does_not_fit_is_refused_with_its_limit() -> Result<()> {
-    let machine = Machine::bare()?;
-    for (command, limit) in [
-        (format!("worker drain ci/w-1 --deadline {HUGE_DURATION}"), "3650 days"),
-        (format!("acquire --pool ci --job j --ttl {HUGE_DURATION}"), "3650 days"),
-        (format!("acquire --pool ci --job j --wait {HUGE_DURATION}"), "3650 days"),
-        (format!("run --pool ci --wait {HUGE_DURATION} -- true"), "3650 days"),
-        (format!("run --pool ci --ttl {HUGE_DURATION} -- true"), "3650 days"),
-        (format!("renew --ttl {HUGE_DURATION}"), "3650 days"),
-        (format!("returns get ci/w-1 --wait {HUGE_DURATION}"), "3650 days"),
-        (format!("pool create ci --set lease.ttl={HUGE_DURATION}"), "3650 days"),
-        ("pool create ci --set max_uses=99999999999999999999".to_owned(), "18446744073709551615"),
-        ("pool create ci --set priority_max=4294967296".to_owned(), "4294967295"),
-        ("acquire --pool ci --job j --priority 4294967296".to_owned(), "4294967295"),
-        ("run --pool ci --priority -5 -- true".to_owned(), "from 0 to"),
-        ("cluster transfer --to 99999999999999999999".to_owned(), "18446744073709551615"),
-        ("events --since 99999999999999999999".to_owned(), "18446744073709551615"),
-        ("server --set raft.heartbeat_ms=99999999999999999999".to_owned(), "10000"),
-    ] {
-        let said = machine.types(&format!("remuda {command}"))?;
-        let status = if command.starts_with("run ") { 125 } else { 2 };
-        ensure!(said.status.code() == Some(status) && said.err.contains(limit), "remuda {command}: {said:?}");
-    }
-    Ok(())
-}
 
 /// The order matters: the first case needs a worker that has not run a job, and the last one leaves it in Maintenance.
 #[test]
@@ -138,102 +109,13 @@ fn control_characters_in_untrusted_text_are_escaped(machine: &Machine) -> Result
     // Also check the replica's admin pages, which people view with `curl`.
     let running: serde_json::Value = serde_json::from_slice(&std::fs::read(machine.path("dev/dev.json"))?)?;
     let admin = running["children"][0]["endpoints"]["admin"].as_str().context("a replica's page for operators")?;
-    let log = page(admin, "/log")?;
+    let log = http::get(admin, "/log")?.1;
     ensure!(log.contains("later \\u202eesrever"), "the reason is not in the log: {log}");
-    shown.extend([log, page(admin, "/metrics")?]);
+    shown.extend([log, http::get(admin, "/metrics")?.1]);
     for text in &shown {
         ensure!(!text.contains(is_terminal_control), "{text:?}");
         ensure!(!text.lines().any(|line| line == "worker  mine"), "a line of another's: {text}");
     }
     ensure!(shown[1].contains("\\u{1b}]0;title"), "it is not shown at all: {}", shown[1]);
-    Ok(())
-}
-
-#[test]
-fn cert_show_reads_from_stdin() -> Result<()> {
-    let machine = Machine::bare()?;
-    let shown = machine.ok("remuda cert ca > /dev/null 2>&1 && cat certs/ca.pem | remuda cert show -")?;
-    ensure!(shown.contains("standard input") && shown.contains("ok"), "{shown}");
-    let said = machine.types("echo none | remuda cert show -")?;
-    ensure!(said.status.code() == Some(2) && said.err.contains("standard input: "), "{said:?}");
-    Ok(())
-}
-
-#[test]
-fn tilde_in_settings_expands_to_the_home_directory() -> Result<()> {
-    let machine = Machine::bare()?;
-    // The directory is a file, so startup fails with an error that shows the expanded path.
-    std::fs::write(machine.path("taken"), "")?;
-    for set in ["--set data_dir=~/taken", "--set 'data_dir=~/taken'"] {
-        let said = machine.types(&format!(
-            "remuda server --set replica_id=1 --set cluster=1=127.0.0.1:0 --set listen.client=127.0.0.1:0 \
-             --set listen.peer=127.0.0.1:0 --set listen.admin=127.0.0.1:0 {set}"
-        ))?;
-        let home = machine.path("taken").display().to_string();
-        ensure!(said.status.code() == Some(1) && said.err.contains(&home), "{said:?}");
-    }
-    // The agent expands `~` too. Its endpoint is a listener that never responds.
-    let nobody = TcpListener::bind("127.0.0.1:0")?;
-    let settings = format!(
-        "endpoints = [\"{}\"]\nstate_dir = \"~/taken\"\n[[workers]]\npool = \"ci\"\nname = \"w-1\"\n",
-        nobody.local_addr()?
-    );
-    std::fs::write(machine.path("agent.toml"), settings)?;
-    let said = machine.types("remuda agent --config - < agent.toml")?;
-    let home = machine.path("taken").display().to_string();
-    ensure!(said.status.code() == Some(1) && said.err.contains(&home), "{said:?}");
-    ensure!(!machine.path("~").exists(), "a folder called ~ was made");
-    Ok(())
-}
-
-/// Windows editors end lines with CRLF, and some start the file with a byte order mark.
-#[test]
-fn errors_in_windows_files_have_the_right_line_number() -> Result<()> {
-    let machine = Machine::bare()?;
-    let marked = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
-    std::fs::write(
-        machine.path("server.toml"),
-        marked("data_dir = \"d\"\n# The next line is wrong.\nreplica_id = \"x\"\n"),
-    )?;
-    let said = machine.types("remuda server --config server.toml")?;
-    ensure!(said.status.code() == Some(2) && said.err.contains("server.toml:3: replica_id: "), "{said:?}");
-    ensure!(!said.err.contains("TOML"), "{said:?}");
-    Ok(())
-}
-
-#[test]
-fn home_directory_is_found_without_the_home_variable() -> Result<()> {
-    let machine = Machine::bare()?;
-    // systemd units and timers run without `HOME`. The command must still find its lease directory, and report that it
-    // has no such lease.
-    let said = machine.types("env -u HOME -u XDG_STATE_HOME remuda renew --worker nosuch/w-1")?;
-    ensure!(said.status.code() == Some(3) && said.err.contains("no lease file"), "{said:?}");
-    Ok(())
-}
-
-#[test]
-fn an_ipv6_address_without_brackets_is_rejected_with_a_hint() -> Result<()> {
-    let machine = Machine::bare()?;
-    // Both the server and the agent lack required settings, so neither starts even if it accepts the address.
-    let server = ["cluster=1=::1:17791,17790", "cluster=1=[::1]:1,::1:17791", "advertise.peer=::1:17791"]
-        .into_iter()
-        .chain(["advertise.client=::1:17791", "listen.client=::1:17791", "console.hosts=::1"])
-        .map(|setting| format!("server --set '{setting}'"));
-    let agent = ["endpoints=::1:17791", "advertise=https://::1:17791", "listen=::1:17791", "admin=::1:17791"]
-        .map(|setting| format!("agent --set '{setting}'"));
-    let others = [
-        "--endpoints ::1:17791 pool list",
-        "--endpoints unix:missing cluster add ::1:17791",
-        "runners command --admin ::1:17791 -- true",
-        "runners gitea http://::1:17791/web",
-    ];
-    let mut failed = Vec::new();
-    for command in server.chain(agent).chain(others.map(str::to_owned)) {
-        let said = machine.types(&format!("remuda {command}"))?;
-        if said.status.code() != Some(2) || !said.err.contains("in brackets, as in [::1]") {
-            failed.push(format!("{command}: {said:?}"));
-        }
-    }
-    ensure!(failed.is_empty(), "{failed:#?}");
     Ok(())
 }

@@ -1,0 +1,9 @@
+# Tests that a job does not block forever on output that nobody reads.
+#: slow the agent waits for a reader that may come back
+#: dev --workers 1
+
+## a large output
+remuda run --ttl 10m -- sh -c 'echo up; until [ -e go ]; do sleep 0.1; done; head -c 200000000 /dev/zero' > out &
+when 'grep up out'; disown; kill -KILL $!; touch $(find ~/dev -path '*/leases/*/work')/go
+when 'find ~/dev -path "*/leases/*/exit.json" | grep .'
+#> [exit 0]
