@@ -1,0 +1,38 @@
+# Tests that repeated jobs find their downloads and build output. tests/cluster/leases/caches.rs tests their isolation.
+#: dev --workers 3
+
+run() { remuda run --wait-clean "$@"; }
+
+## two projects in turn, each on a worker of its own
+cp -r . ../blog; run . --pool default/w-1 -- true; run ../blog --pool default/w-2 -- true
+count='mkdir -p ~/.cache/tool; echo >> ~/.cache/tool/runs; wc -l < ~/.cache/tool/runs'
+for _ in {1..6}; do run . -- sh -c "$count"; run ../blog -- sh -c "$count"; done | xargs
+#> 1 1 2 2 3 3 4 4 5 5 6 6
+
+## caches stay, and credentials go
+run . -- sh -c 'cd; mkdir -p .cargo/registry .m2/repository .npm .ssh
+  touch .cargo/registry/a .cargo/credentials.toml .m2/repository/b .m2/settings.xml .npm/c .npmrc .ssh/id .netrc'
+run . -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path "./.cache/remuda/*" | sort | xargs'
+#> ./.cargo/mine ./.cargo/registry/a ./.m2/mine ./.m2/repository/b ./.npm/c
+
+## another clone of the repository, as each job of a CI system makes one
+echo built > .gitignore; cp -r . ../clone; git remote add origin git@git.example:web/shop.git; run . -- touch built
+cd ../clone; git remote add origin https://job:secret@git.example/web/shop; run . -- ls -m
+#> README, built
+
+## a job with a key and no project has its caches, and an empty directory
+run --job-label job-key=nightly -- sh -c 'mkdir ~/.npm; touch ~/.npm/kept here'
+run --job-label job-key=nightly -- sh -c 'ls; ls ~/.npm/*'
+#> {}/.npm/kept
+
+## --no-cache replaces them
+echo '*.o' > .gitignore; run . -- touch a.o; run . --no-cache -- sh -c 'ls; touch b.o'
+#> README
+run . -- ls -m
+#> README, b.o
+
+## the next line of a script finds the worker clean, unless that takes over a second
+remuda pool update default --set 'cleaning.hooks.post_clean.command=["sleep", "0.4"]' > /dev/null
+began=${EPOCHREALTIME/./}; remuda run . -- true; took=$((${EPOCHREALTIME/./} - began))
+[ $took -ge 1000000 ] || ! remuda worker list | grep Cleaning
+#> [exit 0]

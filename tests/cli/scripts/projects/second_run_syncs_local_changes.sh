@@ -1,0 +1,34 @@
+# Tests changes between two runs, with cases from the bug reports against other tools in parentheses.
+#: dev --workers 1
+
+## deleted and renamed (skypilot-org/skypilot#8096)
+echo out/ > .gitignore; touch old gone; commit; remuda run . -- sh -c 'mkdir out; touch out/cache stray'
+rm gone; git mv old renamed; remuda run . -- find . -type f | sort | xargs
+#> ./.gitignore ./README ./out/cache ./renamed
+
+## a directory becomes a file, and a directory again (skypilot-org/skypilot#5056)
+mkdir x; touch x/f; commit; remuda run . -- touch x/by-job; rm -r x; echo file > x; remuda run . -- cat x
+#> file
+rm x; mkdir x; echo back > x/g; remuda run . -- cat x/g
+#> back
+
+## a directory becomes a link to another (syncthing/syncthing#2571)
+mkdir A B; touch A/a B/a B/b; commit; remuda run . -- true
+rm -r A; ln -s B A; remuda run . -- sh -c 'readlink A; ls -m B'
+#> B
+#> a, b
+
+## the same size and time (moby/buildkit#2592)
+for text in AAA BBB BBB; do
+  echo $text > f; touch -t 202001010000 f; remuda run . -- sh -c 'cat f; cp -p f g; echo JOB > f; touch -r g f'
+done | xargs
+#> AAA BBB BBB
+
+## a file that grows meanwhile (mholt/archiver#387)
+head -c 20M /dev/zero > log; while :; do echo x >> log; done & remuda run . -- true 2> /dev/null
+#> [exit 0]
+kill $!; wait; remuda run . -- cat log | cmp - log
+
+## a job has made its directories inaccessible
+mkdir d; echo 1 > d/f; remuda run . -- chmod 0 d/f d; echo 2 > d/f; remuda run . -- cat d/f
+#> 2

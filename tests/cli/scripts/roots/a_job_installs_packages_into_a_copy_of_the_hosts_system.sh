@@ -1,0 +1,35 @@
+# Tests `--root host` with a Debian package that the test builds.
+#: requires has_fresh_roots
+#: use roots
+#: timeout 240
+#: unshare
+
+## apt-get and a user of the package's, but none of the host's secrets
+mkdir -p tool/DEBIAN tool/usr/bin; printf '#!/bin/sh\nid -un\n' > tool/usr/bin/made-up
+printf '#!/bin/sh\nuseradd -m made-up\n' > tool/DEBIAN/postinst
+printf 'Package: made-up\nVersion: 1\nArchitecture: all\nMaintainer: a <a@example.com>\nDescription: x\n' \
+  > tool/DEBIAN/control
+chmod -R 755 tool; dpkg-deb -b tool made-up.deb > /dev/null; commit
+
+# Copying all of a developer's software can take minutes, so hide what neither apt nor Remuda needs.
+program=$(realpath ~/bin/remuda)
+for directory in /opt /usr/{include,src} /usr/{lib,local,share}/* /var/lib/apt/lists; do
+  case ${directory##*/} in
+    *-linux-gnu* | *bin | apt | cargo | debconf | dpkg | git-core | pam* | perl*) continue ;;
+  esac
+  if [[ -d $directory && ! -L $directory && $program != "$directory"/* ]]; then
+    mount -t tmpfs -o mode=755 hidden "$directory"
+  fi
+done
+dev --root host
+
+job 'apt-get install -y ./made-up.deb > log 2>&1 || cat log; su - made-up -c made-up' .
+#> made-up
+job 'command -v made-up || id made-up || dpkg -s made-up' 2> /dev/null
+#> [exit 1]
+command -v made-up || id made-up 2> /dev/null
+#> [exit 1]
+job "grep -vc '^[^:]*:\*:' /etc/shadow; ls -A /root /home /etc/ssl/private | grep -vc '^/\|^$'
+  ! ls $HOME/dev" 2> /dev/null
+#> 0
+#> 0

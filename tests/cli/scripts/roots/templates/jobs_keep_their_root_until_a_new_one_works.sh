@@ -1,0 +1,63 @@
+# Tests `root.prepare` and `root.start`, including commands that are slow or fail.
+#: requires has_fresh_roots
+#: use roots
+#: timeout 240
+#: dev --workers 1 --root ~/system
+
+## prepare runs once, and each job can change what it leaves
+prepare='echo db:x:7:7::/: >> /etc/passwd; mkdir -p /home/db /run/db; chown db /home/db /run/db; echo 7 > /run/db.pid'
+set_root "root.prepare=['sh', '-c', '$prepare; head -c 9 /dev/urandom > /home/db/seed; rm /bin/vi; sleep 999 &']"
+for turn in first second; do
+  job 'md5sum /home/db/seed; echo >> /home/db/seed; stat -c %U /home/db /run/db; ls /run/db.pid /bin/vi' > $turn
+done 2> /dev/null
+diff first second && xargs < first
+#> {} /home/db/seed db db
+fact root
+#> {}prepared in{}
+
+## a prepare that takes its time, and one that fails
+hosts() { remuda pool get default --toml | grep '^# root' | sed 's/([^)]*)/(..)/; s/ (see.*//'; }
+mkdir -m 755 ~/gate
+remuda pool update default --set "root.show=['$HOME/gate']" \
+  --set "root.prepare=['sh', '-c', 'until [ -e $HOME/gate/open ]; do sleep .1; done; touch /new']" > /dev/null
+free; hosts
+#> # root on 1 host (..): outdated; the new root is being built
+job 'ls /new /home' 2> /dev/null | xargs
+#> /home: db
+touch ~/gate/open; when 'hosts | grep "up to date"'; job 'ls /new'
+#> /new
+
+set_root 'root.prepare=["sh", "-c", "echo Unable to locate package; exit 100"]'; hosts
+#> # root on 1 host (..): outdated; building the new root failed: root.prepare has failed with 100: Unable to locate package
+job 'ls /new'
+#> /new
+cat ~/dev/agent-1/workers/*/kept/prepare.log
+#> Unable to locate package
+set_root 'root.prepare=["sleep", "99"]' root.timeout=1s; fact root
+#> {}longer than root.timeout{}
+set_root 'root.prepare=[]' 'root.show=[]' root.timeout=1m
+
+## start has run before the job comes, unless roots are made on demand
+started() { cat ~/dev/agent-1/workers/default.w-1/leases/*/root/disk/upper/started; }
+set_root 'root.start=["sh", "-c", "cat /proc/sys/kernel/random/uuid > /new; mv /new /started"]'
+when started; ahead=$(started); job "grep -qx $ahead /started"
+#> [exit 0]
+job "grep -qx $ahead /started"
+#> [exit 1]
+set_root root.on_demand=true; left
+#> 0
+job 'wc -l < /started'
+#> 1
+left
+#> 0
+
+## a start that begins to fail refuses its job, and takes the worker out of use
+touch ~/gate/open; set_root "root.show=['$HOME/gate']" "root.start=['cat', '$HOME/gate/open']" cleaning.attempts=1
+rm ~/gate/open; remuda run -- echo never
+#> {}no root: root.start has failed (exit status: 1): cat: can't open{}
+#> [exit 125]
+when 'fact state | grep Maintenance'; fact about; fact evidence
+#> CLEANING_FAILED root{}
+#> root.start has failed{}
+set_root 'root.start=[]'; job 'echo back'
+#> back
