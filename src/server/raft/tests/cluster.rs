@@ -11,12 +11,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remuda_registry::{Command, ReplicaId, Request, Revision};
+use remuda_testbed::{Ports, Proxy};
 use remuda_wire::raft::v1 as peer;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use super::ports::Ports;
-use super::proxy::Proxy;
 use crate::raft::data_dir::DataDir;
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::propose::{Committed, Proposed};
@@ -96,7 +95,7 @@ impl Cluster {
     /// Creates a cluster of three replicas without starting any.
     pub(super) fn new(snapshot_threshold: u64) -> Cluster {
         let directory = TempDir::new().unwrap();
-        let ports = Ports::take();
+        let ports = Ports::take().unwrap();
         let cluster = Cluster::at(directory.path(), ports.first(), snapshot_threshold);
         Cluster { _own: Some((directory, ports)), ..cluster }
     }
@@ -156,7 +155,7 @@ impl Cluster {
         for id in 1..=self.size {
             let target = self.settings(id).peer_listen;
             let address = SocketAddr::new(target.ip(), target.port() + MOVED_PORT_OFFSET);
-            self.proxies.insert(id, Proxy::start(address, target).await);
+            self.proxies.insert(id, Proxy::start(address, target).await.unwrap());
         }
     }
 

@@ -13,10 +13,10 @@ use std::process::{Command as Process, ExitStatus, Stdio};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use remuda_registry::{Command, Revision};
+use remuda_testbed::Ports;
 use tempfile::TempDir;
 
 use super::cluster::{Cluster, commit, eventually};
-use super::ports::Ports;
 use crate::failpoint;
 use crate::raft::Node;
 
@@ -111,7 +111,7 @@ fn assert_finished(directory: &Path, status: ExitStatus, what: &str) {
 
 fn die_at(name: &str, hit: u64) {
     let directory = TempDir::new().unwrap();
-    let ports = Ports::take();
+    let ports = Ports::take().unwrap();
     let what = format!("{name}=abort*{hit}");
     let status = run(directory.path(), ports.first(), &what);
     assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process dies there, not {status:?}");
@@ -184,7 +184,7 @@ fn crash_while_installing_a_snapshot_loses_nothing() {
 #[test]
 fn slow_snapshot_installation_is_not_treated_as_a_stall() {
     let directory = TempDir::new().unwrap();
-    let ports = Ports::take();
+    let ports = Ports::take().unwrap();
     let status = run(directory.path(), ports.first(), "state.install.before_keep=sleep(8000)*1");
     let marks = fs::read_to_string(directory.path().join("marks")).unwrap();
     assert_eq!(marks.lines().count(), 1, "one installation was long: {marks}");

@@ -125,7 +125,7 @@ async fn the_survivor_with_the_longest_log_takes_over_and_requests_wait_for_it()
     });
     let mut requests = std::pin::pin!(futures_util::future::join_all(requests));
     assert!(futures_util::poll!(&mut requests).is_pending());
-    cluster.proxy(behind).accept().await;
+    cluster.proxy(behind).accept().await.unwrap();
     for (committed, read) in tokio::time::timeout(TEST_TIMEOUT, requests).await.expect("a leader is elected") {
         assert_eq!(committed.term, before + 1);
         assert!(read >= written.revision);
@@ -158,7 +158,7 @@ async fn followers_that_a_firewall_rejects_in_turn_cause_no_election() {
         let clock = cluster.nodes[&leader].clock();
         let lost_at = clock.now();
         eventually("the leader keeps its quorum", || clock.now().since(lost_at).0 >= 300).await;
-        cluster.proxy(follower).accept().await;
+        cluster.proxy(follower).accept().await.unwrap();
         replicate(&cluster).await;
         assert!(!has_lost_leader(&cluster.nodes[&follower]));
     }

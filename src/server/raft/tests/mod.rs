@@ -11,8 +11,6 @@ mod joined;
 pub(super) mod machine;
 mod moved;
 mod new_cluster;
-mod ports;
-mod proxy;
 mod renewals;
 mod replicas;
 mod snapshots;

@@ -16,8 +16,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Forwards connections from `address` to `target`. Like most proxies, it accepts a connection and then closes it if the target
 /// is down.
-pub(super) struct Proxy {
-    pub(super) address: SocketAddr,
+pub struct Proxy {
+    /// The address on which the proxy listens.
+    pub address: SocketAddr,
     target: SocketAddr,
     listener: JoinSet<()>,
     /// Each connection ends when this token is cancelled.
@@ -39,7 +40,7 @@ struct Link {
 
 impl Proxy {
     /// Starts a proxy.
-    pub(super) async fn start(address: SocketAddr, target: SocketAddr) -> Proxy {
+    pub async fn start(address: SocketAddr, target: SocketAddr) -> std::io::Result<Proxy> {
         let mut proxy = Proxy {
             address,
             target,
@@ -48,13 +49,13 @@ impl Proxy {
             to_target: Arc::default(),
             from_target: Arc::default(),
         };
-        proxy.accept().await;
-        proxy
+        proxy.accept().await?;
+        Ok(proxy)
     }
 
     /// Starts to accept connections.
-    pub(super) async fn accept(&mut self) {
-        let listener = TcpListener::bind(self.address).await.unwrap();
+    pub async fn accept(&mut self) -> std::io::Result<()> {
+        let listener = TcpListener::bind(self.address).await?;
         let target = self.target;
         let reset = self.reset.clone();
         let to_target = self.to_target.clone();
@@ -70,31 +71,32 @@ impl Proxy {
                 )));
             }
         });
+        Ok(())
     }
 
     /// Makes a connection hang from the moment that it carries more than `bytes` at once to the target.
-    pub(super) fn lose_packets_above(&self, bytes: usize) {
+    pub fn lose_packets_above(&self, bytes: usize) {
         self.to_target.lock().mtu = Some(bytes);
     }
 
     /// Delays every packet, in both directions.
-    pub(super) fn delay_packets(&self, delay: Duration) {
+    pub fn delay_packets(&self, delay: Duration) {
         self.to_target.lock().delay = delay;
         self.from_target.lock().delay = delay;
     }
 
     /// Limits how fast each connection carries data to the target. The excess waits in an unbounded queue.
-    pub(super) fn limit_bandwidth(&self, bytes_per_second: u32) {
+    pub fn limit_bandwidth(&self, bytes_per_second: u32) {
         self.to_target.lock().bytes_per_second = Some(bytes_per_second);
     }
 
     /// Resets all open connections.
-    pub(super) fn reset_connections(&self) {
+    pub fn reset_connections(&self) {
         std::mem::take(&mut *self.reset.lock()).cancel();
     }
 
     /// Resets all open connections and refuses new ones, like a firewall that rejects packets.
-    pub(super) async fn reject(&mut self) {
+    pub async fn reject(&mut self) {
         self.listener.shutdown().await;
         self.reset_connections();
     }
