@@ -30,7 +30,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // Messages between replicas get a separate descriptor set, so that gRPC reflection does not expose them.
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
-    let descriptors = protox::compile(public, [root])?;
+    let mut descriptors = protox::compile(public, [root])?;
+
+    // Every replica and agent decodes these at startup. Reflection needs the position and comments of each declaration,
+    // whose path has an even length, but not the positions of its name, type and number.
+    for source in descriptors.file.iter_mut().filter_map(|file| file.source_code_info.as_mut()) {
+        source.location.retain(|location| location.path.len() == 1 || location.path.len().is_multiple_of(2));
+    }
     std::fs::write(out.join("remuda.bin"), descriptors.encode_to_vec())?;
     let config = || {
         let shared_buffers = [".remuda.raft.v1", ".remuda.v1.RelayToAgentRequest", ".remuda.v1.RelayToAgentResponse"];
