@@ -386,7 +386,7 @@ async fn worker_is_cleaned_after_a_crash_at_any_failpoint() {
     let (cache_failpoints, places): (Vec<_>, Vec<&'static str>) =
         failpoint::places::AGENT.iter().copied().partition(|place| place.starts_with("agent.cache."));
     assert_eq!(cache_failpoints.len(), 4);
-    // The ten fresh root failpoints need the real executables, and are tested in `tests/cli/roots/faults.rs`.
+    // The ten fresh root failpoints need the real executables, and are tested in `tests/cli/scripts/roots`.
     let (root_failpoints, places): (Vec<_>, Vec<_>) =
         places.into_iter().partition(|place| place.starts_with("agent.root.") || place.starts_with("agent.template."));
     assert_eq!(root_failpoints.len(), 10);

@@ -33,6 +33,21 @@ dev() {
   export REMUDA_ENDPOINTS
 }
 
+# Hides the software that neither apt nor Remuda needs, because `--root host` could take minutes to copy it. Call this only
+# in a private mount namespace.
+hide_unrelated_software() {
+  local program directory
+  program=$(realpath ~/bin/remuda)
+  for directory in /opt /usr/{include,src} /usr/{lib,local,share}/* /var/lib/apt/lists; do
+    case ${directory##*/} in
+      *-linux-gnu* | *bin | apt | cargo | debconf | dpkg | git-core | pam* | perl*) continue ;;
+    esac
+    if [[ -d $directory && ! -L $directory && $program != "$directory"/* ]]; then
+      mount -t tmpfs -o mode=755 hidden "$directory"
+    fi
+  done
+}
+
 # The conditions for the `requires` directive.
 is_root() { [ "$(id -u)" = 0 ]; }
 has_namespaces() { if is_root; then unshare -mp true; else unshare -Urmp true; fi; }

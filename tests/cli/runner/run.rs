@@ -29,12 +29,17 @@ pub(crate) fn run(script: &Script, path: &Path) -> Result<Completion> {
 
     for step in &script.steps {
         match step {
-            Step::Requires(condition) => {
-                if run.shell(condition).is_err() && failures.is_empty() {
-                    let reason = format!("the test requires `{condition}`");
-                    tools::skip(&reason);
-                    return Ok(Completion::ignored_with(reason));
+            Step::Requires(condition) | Step::OnlyIf(condition) if run.shell(condition).is_err() => {
+                if !failures.is_empty() {
+                    break;
                 }
+
+                let reason = format!("the test requires `{condition}`");
+                match step {
+                    Step::Requires(_) => tools::skip(&reason),
+                    _ => eprintln!("skipped: {reason}"),
+                }
+                return Ok(Completion::ignored_with(reason));
             }
             Step::Case(case) => {
                 if let Err(error) = run.case(script, case, path) {
@@ -86,7 +91,7 @@ impl Run {
             Step::Agent(settings) => self.agents.push(self.machine.agent(settings)?),
             Step::Timeout(timeout) => self.machine.script_timeout = *timeout,
             Step::Unshare => self.unshares = true,
-            Step::Requires(_) | Step::Case(_) => {}
+            Step::Requires(_) | Step::OnlyIf(_) | Step::Case(_) => {}
         }
         Ok(())
     }

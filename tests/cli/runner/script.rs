@@ -20,8 +20,10 @@ pub(crate) struct Script {
 pub(crate) enum Step {
     /// Loads this file from `tests/cli/helpers` in all later steps.
     Use(String),
-    /// Skips the test unless this shell command succeeds.
+    /// Skips the test unless this shell command succeeds. In CI, the test fails instead.
     Requires(String),
+    /// Skips the test unless this shell command succeeds, even in CI.
+    OnlyIf(String),
     /// Sets these `NAME=VALUE` shell words as environment variables.
     Env(String),
     /// Runs this shell command in the home directory.
@@ -103,6 +105,7 @@ impl Script {
         let step = match name {
             "use" => Step::Use(argument),
             "requires" => Step::Requires(argument),
+            "only-if" => Step::OnlyIf(argument),
             "env" => Step::Env(argument),
             "setup" => Step::Setup(argument),
             "dev" => Step::Dev(argument),

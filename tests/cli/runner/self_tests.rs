@@ -31,7 +31,8 @@ const WRONG_SCRIPTS: &[(&str, &str, &str)] = &[
 ];
 
 pub(crate) fn all() -> Vec<Trial> {
-    let test = |&(name, script, error)| Trial::test(format!("runner_rejects::{name}"), move || fails_with(script, error));
+    let test =
+        |&(name, script, error)| Trial::test(format!("runner_rejects::{name}"), move || fails_with(script, error));
     WRONG_SCRIPTS.iter().map(test).collect()
 }
 

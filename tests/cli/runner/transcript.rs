@@ -27,7 +27,11 @@ pub(crate) fn check(case: &Case, output: &str) -> Result<()> {
 
     for (index, block) in case.blocks.iter().enumerate() {
         let Some((printed, rest)) = remaining.split_once(MARKER) else {
-            write!(differences, "\nline {}: the shell exited in\n{}after printing\n{remaining}", block.line, block.commands)?;
+            write!(
+                differences,
+                "\nline {}: the shell exited in\n{}after printing\n{remaining}",
+                block.line, block.commands
+            )?;
             break;
         };
         let (status, rest) = rest.split_once('\n').unwrap_or((rest, ""));
@@ -71,7 +75,9 @@ fn matches_lines(lines: &[String], patterns: &[String]) -> bool {
             (0..=skippable).any(|skipped| matches_lines(&lines[skipped..], later_patterns))
         }
         ([line, later_lines @ ..], [pattern, later_patterns @ ..]) => {
-            is_status(line) == is_status(pattern) && matches_line(line, pattern) && matches_lines(later_lines, later_patterns)
+            is_status(line) == is_status(pattern)
+                && matches_line(line, pattern)
+                && matches_lines(later_lines, later_patterns)
         }
         _ => lines.is_empty() && patterns.is_empty(),
     }

@@ -1,7 +1,7 @@
 //! Tests that a job cannot read the caches of another job key, team or pool. Covers each containment mode, symlinks,
 //! and an agent crash at each rename.
 //!
-//! Which files are cached, and the size limits, are tested in `tests/cli/caches.rs`.
+//! Which files are cached, and the size limits, are tested in `tests/cli/scripts/caches`.
 
 use std::path::{Path, PathBuf};
 

@@ -192,17 +192,27 @@ fn leases_and_waiters_from_before_an_upgrade_count_once_a_pool_is_shared() {
     });
 }
 
+/// Upgrades, downgrades and upgrades again a follower and then the leader, under load.
+async fn upgrade_and_roll_back(cluster: &mut Cluster, earlier: &'static Path) -> Result<()> {
+    let [first, _, leader] = upgrade_order(cluster).await?;
+    for replica in [first, leader] {
+        for program in [program::path(), earlier, program::path()] {
+            replace(cluster, replica, program, earlier).await?;
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn replica_can_be_downgraded_until_the_upgrade_is_finished() {
-    on_every_release(async |cluster, earlier| {
-        let [first, _, leader] = upgrade_order(cluster).await?;
-        for replica in [first, leader] {
-            for program in [program::path(), earlier, program::path()] {
-                replace(cluster, replica, program, earlier).await?;
-            }
-        }
-        Ok(())
-    });
+    on_release(&releases::all().pop().expect("there is an earlier release"), upgrade_and_roll_back);
+}
+
+#[test]
+#[ignore = "slow; `make test-upgrades` runs it"]
+fn replica_can_be_downgraded_to_the_releases_before_the_last() {
+    let releases = releases::all();
+    on_releases(&releases[..releases.len() - 1], upgrade_and_roll_back);
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Tests the lookups and the downloader against a mock registry, with skopeo as the reference for what can be pulled.
-//! `tests/cli/images` covers the processes, the store and real registries.
+//! `tests/cli/scripts/images` covers the processes, the store and real registries.
 
 mod faults;
 mod mock;

@@ -3,7 +3,7 @@
 #: use roots
 #: timeout 240
 #: env CGROUP=/sys/fs/cgroup/memory$(sed -n 's/^[0-9]*:memory://p' /proc/self/cgroup)
-#: requires test -w $CGROUP/cgroup.procs && test -r /dev/kmsg
+#: only-if test -w $CGROUP/cgroup.procs && test -r /dev/kmsg
 
 ## a full host
 small=$CGROUP/remuda-test-$$; mkdir $small

@@ -1,5 +1,5 @@
 # Tests `job_cpus`.
-#: requires [ $(nproc) -gt 1 ]
+#: only-if [ $(nproc) -gt 1 ]
 #: requires has_fresh_roots
 #: use roots
 #: timeout 240

@@ -10,18 +10,7 @@ printf '#!/bin/sh\nuseradd -m made-up\n' > tool/DEBIAN/postinst
 printf 'Package: made-up\nVersion: 1\nArchitecture: all\nMaintainer: a <a@example.com>\nDescription: x\n' \
   > tool/DEBIAN/control
 chmod -R 755 tool; dpkg-deb -b tool made-up.deb > /dev/null; commit
-
-# Copying all of a developer's software can take minutes, so hide what neither apt nor Remuda needs.
-program=$(realpath ~/bin/remuda)
-for directory in /opt /usr/{include,src} /usr/{lib,local,share}/* /var/lib/apt/lists; do
-  case ${directory##*/} in
-    *-linux-gnu* | *bin | apt | cargo | debconf | dpkg | git-core | pam* | perl*) continue ;;
-  esac
-  if [[ -d $directory && ! -L $directory && $program != "$directory"/* ]]; then
-    mount -t tmpfs -o mode=755 hidden "$directory"
-  fi
-done
-dev --root host
+hide_unrelated_software; dev --root host
 
 job 'apt-get install -y ./made-up.deb > log 2>&1 || cat log; su - made-up -c made-up' .
 #> made-up
