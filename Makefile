@@ -7,7 +7,7 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 ## Start three replicas, run jobs, fail a health check and kill the leader (VERBOSE=1 for details)
 demo: deps
 	@[ -e "$(TARGET)/debug/remuda-demo" ] || echo "The first build also compiles all Rust dependencies, which takes several more minutes. Later builds take seconds."
-	cargo build
+	cargo build --bin remuda --bin remuda-supervisor --bin remuda-demo
 	@"$(TARGET)/debug/remuda-demo" $(if $(VERBOSE),--verbose)
 
 ## Run the core tests; needs no root, browser, CI server or conda
@@ -28,7 +28,7 @@ check:
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets -- -D warnings
 	@# As in releases, which have no failpoints.
-	CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false cargo clippy --workspace -- -D warnings
+	CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false cargo clippy --bin remuda --bin remuda-supervisor -- -D warnings
 	@# The client-only build.
 	cargo clippy --package remuda --no-default-features -- -D warnings
 	"$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/buf" lint
@@ -37,9 +37,10 @@ check:
 	src/clients/python/check
 	src/clients/node-example/check
 	src/server/console/check
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items
-	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly.
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items --lib
+	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly. With the
+	@# variables that `cargo clippy` sets, Cargo reuses its results instead of checking every crate again.
+	RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
+	  RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --document-private-items --lib --bin 'remuda-*'
 
 ## List the targets
 help:
@@ -65,7 +66,7 @@ reference: deps
 
 ## Write the golden log that later releases must replay; once per release
 golden:
-	REMUDA_WRITE_GOLDEN=1 cargo test --package remuda-registry --test properties golden
+	REMUDA_WRITE_GOLDEN=1 cargo test --test properties golden
 
 ## Install the build dependencies and compile RocksDB
 deps:
@@ -74,23 +75,25 @@ deps:
 ## Upgrade, repair, resize, move and restore a cluster under load
 demo-operations: deps
 	.ci/releases
-	cargo build
+	cargo build --bin remuda --bin remuda-supervisor --bin remuda-demo
 	"$(TARGET)/debug/remuda-demo" operate "$$(.ci/releases find 23df20b)"
 
 ##@ Longer tests
 
-## Run in full what CI only samples: all seeds, slow cluster tests, runners and dirty jobs; as root
+## Run in full what CI only samples: all seeds, slow cluster tests, the console, runners and dirty jobs; as root
 test-long:
 	.ci/deps integration
 	.ci/releases
 	.ci/test seeds
+	.ci/test chaos --minimum-calls
+	packaging/load "$(TARGET)/debug" 1 >/dev/null
 	$(MAKE) --keep-going test-clusters test-runners test-cleanup test-console
 
 ## Run every cluster test, including the slow ones
 test-clusters:
 	.ci/deps integration
-	cargo build --profile test --workspace --test cluster --test cli --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --no-fail-fast --test cluster --test cli -- \
+	cargo build --profile test --workspace --test cluster --test cli --test cli-scripts --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --no-fail-fast --test cluster --test cli --test cli-scripts -- \
 	  --include-ignored --skip given_to_two --skip planted_host_bug
 
 ## Test upgrades from every release (REMUDA_RELEASES names their executables)
@@ -120,14 +123,14 @@ test-runners:
 	.ci/deps deployments
 	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
 	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/runners/test -n 4 -m 'not release'
-	PYTHONPATH=tests/console "$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/python" -B tests/runners/latency.py "$(TARGET)/debug/remuda"
+	PYTHONPATH=cluster/testbed/python "$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/python" -B tests/runners/latency.py "$(TARGET)/debug/remuda"
 
 ## Run Docker, Podman and PostgreSQL in fresh roots, then compare with Podman; as root
 test-roots:
 	.ci/deps integration
 	.ci/deps roots
-	cargo build --profile test --workspace --test cli --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cli roots:: -- --ignored
+	cargo build --profile test --workspace --test cli-scripts --bin remuda --bin remuda-supervisor
+	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cli-scripts roots/ -- --ignored
 	cargo build --release --bin remuda --bin remuda-supervisor
 	cluster/bench/roots "$(TARGET)/release"
 	cluster/bench/images "$(TARGET)/release"
@@ -259,7 +262,7 @@ bench-delete:
 ## Build a Debian package and a tar archive (EXECUTABLES=DIR packs existing executables)
 package:
 	.ci/deps package
-	$(if $(EXECUTABLES),,cargo build --release --bins)
+	$(if $(EXECUTABLES),,cargo build --release --bin remuda --bin remuda-supervisor)
 	packaging/build "$(or $(EXECUTABLES),$(TARGET)/release)" "$(TARGET)/package"
 
 ## Build profile-guided executables in target/optimized; takes half an hour
