@@ -30,7 +30,8 @@ dev() {
 
   when "grep -q ready ~/ready || ! kill -0 $DEV"
   REMUDA_ENDPOINTS=$(head -n 1 ~/ready)
-  export REMUDA_ENDPOINTS
+  # An empty value would select the default ports, where the developer's own cluster may be running.
+  export REMUDA_ENDPOINTS=${REMUDA_ENDPOINTS:-unix:$HOME/dev-did-not-start}
 }
 
 # Hides the software that neither apt nor Remuda needs, because `--root host` could take minutes to copy it. Call this only

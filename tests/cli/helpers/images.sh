@@ -107,7 +107,7 @@ private_podman() {
 }
 
 # Keeps the files that Podman and Skopeo write outside their own directories in the case's mount namespace.
-isolate_podman() { mount -t tmpfs podman /var/lib; mount -t tmpfs podman /dev/shm; }
+isolate_podman() { reserve_user_ids; mount -t tmpfs podman /var/lib; mount -t tmpfs podman /dev/shm; }
 
 # same_as_podman IMAGE: compares a job's listing with that of Podman's copy of the image, which it saves in ~/theirs.
 same_as_podman() {

@@ -44,10 +44,14 @@ add_lan() {
 # The remaining functions are for cases that start their own agent, whose state directory is $STATE.
 STATE=~/state
 
+# Gives agents user IDs that no other test uses. Call this if a private mount hides their state or the host's ID claims.
+reserve_user_ids() { export REMUDA_AGENT__UIDS_FROM=$((1900000000 + (FIRST_PORT / 200 << 16))); }
+
 # small_disk SIZE: mounts a new disk at ~/disk, and makes $STATE a directory on it.
 small_disk() {
   truncate -s "$1" ~/disk.img; mkfs.ext4 -q ~/disk.img; mkdir ~/disk; mount -o loop ~/disk.img ~/disk
   STATE=~/disk/state
+  reserve_user_ids
 }
 
 # add_agent AGENT_SETTINGS WORKER_SETTINGS...: adds an agent to the cluster of `dev`, with one worker for each argument

@@ -1,4 +1,5 @@
 # Tests what `remuda dev` prints if its ports or its directory are in use, and if a replica exits.
+#: requires type jq python3
 #: use basics
 #: dev --workers 0
 cd

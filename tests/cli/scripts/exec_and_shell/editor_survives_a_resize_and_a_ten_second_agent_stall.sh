@@ -1,6 +1,7 @@
 # Tests a full-screen program in `remuda shell`, through a private tmux server.
+#: timeout 180
 #: slow it pauses the agent for ten seconds
-#: requires type tmux vi
+#: requires type jq tmux vi
 #: use basics
 #: dev --workers 1
 tmux() { command tmux -S socket -f /dev/null "$@"; }

@@ -1,4 +1,5 @@
 # Tests that an interrupted command ends although its agent is paused and its lease continues.
+#: requires type jq
 #: use basics
 #: use exec_and_shell
 #: dev --workers 1

@@ -1,4 +1,5 @@
 # Tests that `remuda acquire` skips a worker with a dead agent, so that later commands work on the leased worker.
+#: requires type jq
 #: use basics
 #: use dead_agent
 #: dev --no-restart

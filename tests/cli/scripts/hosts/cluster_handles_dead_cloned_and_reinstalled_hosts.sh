@@ -1,4 +1,6 @@
 # Tests common events in a host's life, with unique names because the workers of earlier cases are still listed.
+#: requires type jq
+#: timeout 180
 #: use basics
 #: use dead_agent
 #: dev --no-restart

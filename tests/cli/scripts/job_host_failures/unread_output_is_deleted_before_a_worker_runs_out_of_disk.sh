@@ -5,6 +5,7 @@
 #: unshare
 
 ## three jobs, and then an unrelated file
+reserve_user_ids
 mkdir ~/disk; mount -t tmpfs -o size=20m,mode=755 disk ~/disk; WORKERS=0 dev; STATE=~/disk/agent add_agent '' ''
 for n in 1 2 3; do
   remuda run -d --wait 20s --job unread-$n -- head -c 4000000 /dev/zero > /dev/null

@@ -1,4 +1,6 @@
 # Tests holding a worker with `remuda acquire`, at a terminal and in scripts.
+#: requires type jq
+#: timeout 180
 #: use basics
 #: dev
 exec 2>> ~/stderr.log; acquire='remuda acquire --pool default'

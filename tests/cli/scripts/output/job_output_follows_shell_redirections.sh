@@ -1,4 +1,6 @@
 # Tests a job's output in pipes and files, such as `> log`, `| head` and `2>&1`.
+#: requires type jq
+#: timeout 180
 #: use basics
 #: dev
 exec 2>> ~/stderr.log; set -o pipefail

@@ -69,7 +69,8 @@ yes | $RUN head -n 1
 #> y
 
 ## a command under nohup outlives its terminal
-nohup $RUN sh -c 'echo begin; sleep 1; echo end' > out & when 'grep begin out'; kill -HUP $!; wait $! && cat out
+{ when '[ -e signaled ]'; echo; } | nohup $RUN sh -c 'echo begin; read line; sleep 1; echo end' > out &
+when 'grep begin out'; kill -HUP $! || echo 'the command ended early'; touch signaled; wait $! && cat out
 #> begin
 #> end
 

@@ -1,4 +1,5 @@
 # Tests how a pool's limits are explained to the jobs that they hold back.
+#: requires type jq
 #: use sharing
 #: dev --workers 3
 

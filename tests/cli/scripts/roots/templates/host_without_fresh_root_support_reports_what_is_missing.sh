@@ -20,5 +20,6 @@ kill $DEV; wait
 
 mkdir ~/{upper,work,merged}
 mount -t overlay -o lowerdir=$HOME/system,upperdir=$HOME/upper,workdir=$HOME/work x ~/merged
+reserve_user_ids
 remuda dev --data-dir ~/merged/dev --base-port 0 --replicas 1 --workers 1 --root ~/system |& grep -o 'no fresh root.*'
 #> no fresh root: the file system of state_dir {}: put it on ext4, xfs or btrfs
