@@ -11,7 +11,7 @@ function number_before(word) {
 /^---- .* stdout ----$/ { in_passed_test = !in_failures; is_counted = 0 }
 /^successes:$/ { in_failures = 0 }
 /^failures:$/ { in_failures = 1 }
-/^ *<testcase / { passed++; in_passed_test = 1; is_counted = 0 }
+/^ *<testcase / { is_junit = 1; passed++; in_passed_test = 1; is_counted = 0 }
 /^ *<(failure|error)[ >\/]/ { passed--; failed++; in_passed_test = 0 }
 { sub(/^ *<system-(out|err)>/, "") }
 
@@ -23,8 +23,8 @@ function number_before(word) {
 }
 /^SKIPPED / { print name ": " substr($0, 9) >> reasons }
 
-# Only the last summary counts, because a test may run its own executable.
-/^test result: / || /^[0-9]+ (passed|failed|skipped|error).* in [0-9.]+s/ {
+# Only the last summary counts, because a test may run its own executable. A JUnit report contains one for each test.
+!is_junit && (/^test result: / || /^[0-9]+ (passed|failed|skipped|error).* in [0-9.]+s/) {
   passed = number_before("passed")
   failed = number_before("failed") + number_before("error")
   skipped_in_summary = number_before("skipped")
