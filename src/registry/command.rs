@@ -339,6 +339,8 @@ pub enum Command {
         /// The host's name.
         host: Arc<str>,
     },
+    /// Returns a worker without the secret of its lease. Requires [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
+    ReturnJob(Box<ReturnJob>),
 }
 
 impl Command {
@@ -358,6 +360,8 @@ impl Command {
             Self::CreateAccount(account) | Self::CreateTeamAccount { account, .. } if account.role == Role::Hosts => {
                 limits::HOSTS_LEVEL
             }
+            Self::ReturnJob(_) => limits::SCHEDULERS_LEVEL,
+            Self::OpenSession(open) if open.endpoint.is_empty() => limits::SCHEDULERS_LEVEL,
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
             Self::RecheckWorker { .. } => limits::ROOTS_LEVEL,
             Self::StopJob { .. } | Self::VisitJob { .. } | Self::DescribeJob { .. } => limits::JOBS_LEVEL,
@@ -379,6 +383,7 @@ impl Command {
             | Self::AcquireWorkers { .. }
             | Self::CancelAcquire { .. }
             | Self::BeginReturn { .. }
+            | Self::ReturnJob(_)
             | Self::EndLease { .. }
             | Self::CompleteCleaning { .. }
             | Self::EndRun { .. }
@@ -502,6 +507,23 @@ pub struct AcquireWorker {
     pub priority: u32,
 }
 
+/// A request to return a worker on behalf of its holder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReturnJob {
+    /// The worker to return.
+    pub worker: WorkerId,
+    /// The epoch of the job's lease, which keeps a repeated command from ending a later lease.
+    pub epoch: Token,
+    /// The job's outcome.
+    pub outcome: JobOutcome,
+    /// The job's exit code, which the pool's `faults.exit_codes` may interpret.
+    pub exit_code: Option<u8>,
+    /// Whether the caller confirms that nothing uses the worker any more.
+    pub work_stopped: bool,
+    /// The name of the caller.
+    pub actor: Arc<str>,
+}
+
 /// An agent's report of how far a cleaning run has progressed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunProgress {
@@ -566,6 +588,12 @@ pub enum Operation {
         /// Whether to end the current lease immediately.
         now: bool,
     },
+    /// Ends the wait of a lease-only worker for its former holders. Requires
+    /// [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
+    ConfirmStopped {
+        /// The deadline of the wait that the operator means, or `None` for any wait.
+        deadline: Option<crate::time::LogTime>,
+    },
 }
 
 impl Operation {
@@ -573,6 +601,7 @@ impl Operation {
         match self {
             Self::OfLease { operation, .. } => limits::LEASE_ORDERS_LEVEL.max(operation.feature_level()),
             Self::Depart { .. } => limits::DEPARTURES_LEVEL,
+            Self::ConfirmStopped { .. } => limits::SCHEDULERS_LEVEL,
             _ => 0,
         }
     }

@@ -423,6 +423,13 @@ pub enum Note {
         /// The job's complete labels after the change.
         labels: Arc<crate::scheduling::selector::Labels>,
     },
+    /// Somebody other than the former holder of a lease-only worker confirmed that the holder has stopped.
+    HolderStopped {
+        /// The name of the caller.
+        actor: Arc<str>,
+        /// The reason that the caller gave.
+        because: Arc<str>,
+    },
 }
 
 /// The details of a finished return, which is the cleaning of a worker for reuse.

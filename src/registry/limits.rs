@@ -168,6 +168,9 @@ pub const HOSTS_LEVEL: u32 = 5;
 /// settings reach the workers that are already waiting, and a failed health check is repeated on the host's other
 /// free workers.
 pub const SETTINGS_LEVEL: u32 = 6;
+/// The feature level from which workers can be returned by their job's ID, agents need no execution endpoint, every
+/// cleaning of a lease-only worker waits for its former holders, and such a worker is not judged by its agent's host.
+pub const SCHEDULERS_LEVEL: u32 = 6;
 /// The maximum number of workers whose deadlines one update of a pool moves, which bounds the work of its log entry.
 /// The others follow the new settings from their next change of state.
 pub(crate) const RESCHEDULED_WORKERS_MAX: usize = 10_000;

@@ -6,7 +6,8 @@
 //!
 //! # Invariants
 //!
-//! * The work per pool grows with its waiting selectors, label sets, agents and job keys, but not with its workers.
+//! * The work per pool grows with its waiting selectors, label sets, agents, job keys and former holders, but not with
+//!   its workers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -83,6 +84,8 @@ pub enum NeedKind {
     HostsFailing,
     /// The cluster was restored from a backup, and leaves the pool's managed hosts alone.
     HostsAwaitAdoption,
+    /// Lease-only workers are not cleaned, because former holders may still be using them.
+    HandoverWaiting,
 }
 
 /// Additional details about a problem.
@@ -99,6 +102,8 @@ pub enum Detail {
     Ordered(AuditInfo),
     /// A description of the problem, such as a provider's error.
     Text(Arc<str>),
+    /// The time at which the problem ends by itself.
+    Until(LogTime),
 }
 
 /// A problem that needs an operator's attention.
@@ -132,7 +137,7 @@ impl Need {
             NeedKind::AgentSilent | NeedKind::WorkersRefused | NeedKind::AgentUnreachable => 5,
             NeedKind::ProbeSuspended => 4,
             NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
-            NeedKind::WorkersOutOfService => 2,
+            NeedKind::WorkersOutOfService | NeedKind::HandoverWaiting => 2,
             NeedKind::WorkersHeldBack => 1,
         };
         kind * 1_000_000 + self.count.min(999_999)
@@ -144,6 +149,7 @@ impl State {
     pub fn needs_of(&self, pool: &PoolId) -> Vec<Need> {
         let mut found = self.waiting_job_problems(pool);
         found.extend(self.host_problems(pool));
+        found.extend(self.handover_problem(pool));
         let need = |kind, subject: &Arc<str>, count, since| Need {
             kind,
             pool: pool.clone(),
@@ -172,6 +178,23 @@ impl State {
         let absent = absent.filter_map(|(absence, workers)| self.out_of_service_problem(pool, absence, workers));
         found.extend(absent.take(MAX_LISTED_PROBLEMS));
         found
+    }
+
+    /// Reports the workers that wait for a former holder. Such a wait can last for a day unless an operator ends it.
+    fn handover_problem(&self, pool: &PoolId) -> Option<Need> {
+        let waiting = self.handovers_in(pool);
+        let last_deadline = *waiting.values().max()?;
+        let only_worker = waiting.keys().next().filter(|_| waiting.len() == 1).map(|id| (*id).clone());
+
+        Some(Need {
+            kind: NeedKind::HandoverWaiting,
+            pool: pool.clone(),
+            subject: only_worker.as_ref().map(|worker| worker.name.clone()).unwrap_or_default(),
+            detail: Detail::Until(last_deadline),
+            worker: only_worker,
+            count: waiting.len() as u64,
+            since: waiting.keys().filter_map(|id| self.workers.get(id)).map(|worker| worker.entered.at).min(),
+        })
     }
 
     /// Returns the problems of waiting jobs: too few workers, or requests that cannot be met. The first waiter of each

@@ -49,7 +49,7 @@ pub enum Refusal {
         /// The existing pool.
         pool: PoolId,
     },
-    /// The pool cannot be deleted because it has workers that are not Retired.
+    /// The pool cannot be deleted because it has workers that are not Retired, or that wait for a former holder.
     #[error("pool {pool} has {workers} workers that are not retired")]
     PoolNotEmpty {
         /// The pool that was to be deleted.
@@ -260,7 +260,7 @@ pub enum Refusal {
         /// The fencing token of the closed cleaning run.
         run: Token,
     },
-    /// The cleaning run may not start yet because its backoff has not elapsed.
+    /// The cleaning run may not start yet because of its backoff or a former holder.
     #[error("cleaning run {run} on {worker} must not start before {not_before}")]
     RunBacksOff {
         /// The worker to be cleaned.

@@ -212,7 +212,7 @@ impl Entry<'_> {
                     None => PriorState::Over,
                     Some(Some(_)) => PriorState::Held { worker, epoch },
                     Some(None) => {
-                        self.end_lease(&worker, Cause::Returned, LeaseEndDetails::default());
+                        self.end_lease(&worker, Cause::Returned, LeaseEndDetails::by_holder());
                         self.update_outcome(request, Record::Cancelled, self.now() + limits::REQUEST_LINGER);
                         PriorState::Unclaimed { worker }
                     }
@@ -233,7 +233,7 @@ impl Entry<'_> {
                 None => {}
                 Some(Some(_)) => held = Some(PriorState::Held { worker, epoch }),
                 Some(None) => {
-                    self.end_lease(&worker, Cause::Returned, LeaseEndDetails::default());
+                    self.end_lease(&worker, Cause::Returned, LeaseEndDetails::by_holder());
                     unclaimed.get_or_insert(PriorState::Unclaimed { worker });
                 }
             }

@@ -269,8 +269,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Replaces a delayed cleaning run with one that starts immediately. The old run does not count as an attempt.
-    pub(super) fn restart_run_without_delay(&mut self, id: &WorkerId) {
+    /// Replaces a cleaning run with one that waits only for the worker's former holders. The old run does not count as an
+    /// attempt.
+    pub(super) fn restart_run_at_earliest_time(&mut self, id: &WorkerId) {
         let spec = self.spec(id).clone();
         let now = self.now();
         let run_result = CleaningRunResult::without_report(Verdict::Overtaken);
@@ -289,8 +290,8 @@ impl Entry<'_> {
         let mut cleaning = cleaning.clone();
         self.state.cold.add_closed_run(id, cleaning.return_id, run);
         change(&mut cleaning);
-        if let Some(holder) = self.state.former_holders.get(id) {
-            cleaning.not_before = cleaning.not_before.max(holder.stops_by);
+        if let Some(deadline) = self.state.handover_deadline(id) {
+            cleaning.not_before = cleaning.not_before.max(deadline);
         }
         // Declarations made during the previous run may limit the new run to the stop step.
         cleaning.stop_only = self.state.workers.get(id).and_then(Worker::stop_only);

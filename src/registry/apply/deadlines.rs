@@ -87,6 +87,17 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         self.check_deadline_passed(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
+
+        // Without its row, the worker could be registered again and cleaned while its former holder is using it.
+        if let Some(handover_deadline) = self.enforced_handover_deadline(id) {
+            self.state.change_worker(id, |worker| {
+                if let WorkerState::Retired { remove_at, .. } = &mut worker.state {
+                    *remove_at = handover_deadline;
+                }
+            });
+            return Ok(self.state_change_outcome(id));
+        }
+
         self.remove_retired_worker(id);
         Ok(Outcome::WorkerRemoved { worker: id.clone() })
     }

@@ -6,15 +6,17 @@
 //!
 //! # Invariants
 //!
-//! * A missing step, probe or measurement counts as failed.
+//! * A missing step, probe or measurement counts as failed, unless the [`ReceiptSource`] does not provide it.
 //! * A worker with the verdict `Clean` missed no threshold.
 
 use std::borrow::Cow;
 
 use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
-use crate::model::health::{HealthAssessment, MissedMeasurement};
-use crate::model::plan::{CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepView};
+use crate::model::health::{HealthAssessment, Measures, MissedMeasurement};
+use crate::model::plan::{
+    CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepOutcome, StepView,
+};
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
 use crate::store::row::encode;
@@ -49,19 +51,38 @@ pub(super) struct ReceiptCriteria<'a> {
     pub(super) breakers: &'a Breakers,
     /// The health thresholds that the worker missed in earlier cleaning runs.
     pub(super) missed: MissedThresholds,
+    /// The kind of agent that wrote the receipt.
+    pub(super) source: ReceiptSource,
+}
+
+/// The kind of agent that wrote a receipt, which decides what the receipt must contain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReceiptSource {
+    /// The agent runs the jobs, so its host is the worker.
+    Host,
+    /// The agent's host is not the worker, so its measurements are ignored.
+    LeaseOnlyAgent,
+    /// The agent is lease-only and the user's own. It performs no built-in steps, and may add steps and probes.
+    CustomAgent,
 }
 
 /// Evaluates a cleaning receipt against `criteria` and returns the verdict with its evidence.
 pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
     let good = |verdict| ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
     // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
-    if let Some(unclean) = evaluate_cleaning_steps(receipt, criteria) {
+    if let Some(unclean) = evaluate_cleaning_steps(receipt, criteria).or_else(|| failed_custom_step(receipt, criteria))
+    {
         return unclean;
     }
     if criteria.stop_only.is_some() {
         return good(Verdict::Stopped);
     }
-    let HealthAssessment { first, missed } = criteria.spec.thresholds.assess_health(&receipt.measures, criteria.missed);
+
+    let HealthAssessment { first, missed } = if criteria.source == ReceiptSource::Host {
+        criteria.spec.thresholds.assess_health(&receipt.measures, criteria.missed)
+    } else {
+        HealthAssessment { first: None, missed: MissedThresholds::default() }
+    };
     let unhealthy = failed_probe(receipt, criteria).or_else(|| first.map(|miss| threshold_failure(miss, criteria)));
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
@@ -73,7 +94,10 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
         return Some(ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
     }
-    let is_skipped = |step: &PlanStep| criteria.stop_only.is_some() && step.kind != StepKind::Stop;
+    let is_skipped = |step: &PlanStep| {
+        (criteria.stop_only.is_some() && step.kind != StepKind::Stop)
+            || (criteria.source == ReceiptSource::CustomAgent && !matches!(step.kind, StepKind::Hook | StepKind::Reset))
+    };
     let required = criteria
         .spec
         .plan
@@ -101,21 +125,41 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
     None
 }
 
+/// Returns a failing evaluation if a custom agent reports any step as not done, including one of its own.
+fn failed_custom_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
+    if criteria.source != ReceiptSource::CustomAgent {
+        return None;
+    }
+
+    let failed = receipt.steps.iter().find(|step| step_failed(step) || step.outcome != StepOutcome::Done)?;
+    Some(ReceiptEvaluation {
+        verdict: Verdict::Unclean(MaintenanceReason::CleaningFailed { step: failed.name.into() }),
+        evidence: Some(Evidence(failed.evidence.to_owned())),
+        culprit: None,
+        missed: criteria.missed,
+    })
+}
+
 /// Returns `true` if the agent did not observe a cleaning step's post-condition, or if the step reports leftovers
 /// despite the observation.
 fn step_failed(seen: &StepView<'_>) -> bool {
     !seen.observed || seen.left > 0
 }
 
-/// Returns a failing evaluation for the first health probe of the cleaning plan that did not pass, ignoring suspended
-/// probes.
+/// Returns a failing evaluation for the first health probe of the cleaning plan, or of a custom agent, that did not pass.
+/// Suspended probes are ignored.
 fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
-    let mut active = criteria.spec.plan.probes.iter().filter(|probe| !is_suspended(criteria.breakers, &probe.name));
-    active.find_map(|probe| {
-        let mut named = receipt.checks.iter().filter(|seen| *seen.name == *probe.name);
+    let planned = criteria.spec.plan.probes.iter().map(|probe| (probe.name.clone(), true));
+    let custom = receipt.checks.iter().filter(|_| criteria.source == ReceiptSource::CustomAgent);
+    let probes = planned.chain(custom.map(|check| (check.name.into(), false)));
+
+    probes.filter(|(name, _)| !is_suspended(criteria.breakers, name)).find_map(|(name, is_planned)| {
+        let mut named = receipt.checks.iter().filter(|seen| *seen.name == *name);
         let first = named.clone().next();
         let seen = named.find(|seen| seen.outcome != CheckOutcome::Passed).or(first);
-        let name = probe.name.clone();
+
+        // Only the pool's own probes have circuit breakers.
+        let culprit = is_planned.then(|| Culprit::Probe(name.clone()));
         let reason = match seen.map(|seen| seen.outcome) {
             Some(CheckOutcome::Passed) => return None,
             Some(CheckOutcome::Unknown) => MaintenanceReason::ProbeUnknown { name },
@@ -124,7 +168,6 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Opt
             }
         };
         let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
-        let culprit = Some(Culprit::Probe(probe.name.clone()));
         Some(ReceiptEvaluation { verdict: Verdict::Unhealthy(reason), evidence, culprit, missed: criteria.missed })
     })
 }
@@ -160,14 +203,20 @@ fn threshold_failure(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> 
     }
 }
 
-/// Returns the cleaning receipt's bytes for storage, with each evidence text truncated to the size limit.
-pub(super) fn truncate_evidence(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
+/// Returns the cleaning receipt's bytes for storage, with each evidence text truncated to the size limit. Measurements
+/// that do not describe the worker are left out.
+pub(super) fn receipt_for_storage(receipt: &EncodedReceipt, source: ReceiptSource) -> Cow<'_, [u8]> {
     let whole = receipt.bytes();
-    if whole.len() < limits::EVIDENCE_BYTES_MAX {
+    if whole.len() < limits::EVIDENCE_BYTES_MAX && source == ReceiptSource::Host {
         // The whole receipt is below the limit, so each of its texts is too.
         return whole.into();
     }
+
     let mut receipt = receipt.decode();
+    if source != ReceiptSource::Host {
+        receipt.measures = Measures::default();
+    }
+
     let texts = receipt.steps.iter_mut().map(|step| &mut step.evidence);
     for text in texts.chain(receipt.checks.iter_mut().map(|check| &mut check.evidence)) {
         *text = Evidence::new(std::mem::take(&mut text.0));
@@ -178,7 +227,7 @@ pub(super) fn truncate_evidence(receipt: &EncodedReceipt) -> Cow<'_, [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::plan::{CheckReceipt, Measures, Receipt, StepOutcome, StepReceipt};
+    use crate::model::plan::{CheckReceipt, Receipt, StepReceipt};
     use crate::time::Millis;
 
     fn passing_receipt(spec: &PoolSpec) -> Receipt {
@@ -219,7 +268,16 @@ mod tests {
         let stop_only = None;
         let cause = Cause::Returned;
         let missed = MissedThresholds::default();
-        ReceiptCriteria { spec, generation: 1, stop_only, attempt: 1, cause, breakers: NO_BREAKERS, missed }
+        ReceiptCriteria {
+            spec,
+            generation: 1,
+            stop_only,
+            attempt: 1,
+            cause,
+            breakers: NO_BREAKERS,
+            missed,
+            source: ReceiptSource::Host,
+        }
     }
 
     fn verdict(receipt: &Receipt, generation: u64, spec: &PoolSpec, stop_only: Option<StopOnly>) -> Verdict {

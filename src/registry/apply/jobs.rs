@@ -29,7 +29,8 @@ impl Entry<'_> {
         let lease = worker.lease()?;
         let was_preempted = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
         let preemption = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| was_preempted);
-        let end = match ending.audit.as_ref().or(preemption) {
+        let stopped_by = ending.audit.as_ref().filter(|_| cause != Cause::Returned);
+        let end = match stopped_by.or(preemption) {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
             None => JobEnd::from_lease_end(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
         };

@@ -1,6 +1,6 @@
 //! Applies the commands that renew, return and end leases.
 //!
-//! A lease is ended by its holder, by an operator or by its deadline. For deadlines, `due` finds the expired leases and
+//! A lease is ended by its holder, by a caller who may stop its job or by its deadline. For deadlines, `due` finds the expired leases and
 //! the leader proposes their end. The job itself is stopped by the cleaning run that follows.
 //!
 //! # Invariants
@@ -9,6 +9,7 @@
 //!   superseded it. The exception is a return that a lease-only worker waits for (see `handover.rs`).
 //! * A renewal never extends a lease past `lease.max` or a drain's deadline, and never shortens it.
 
+use crate::command::ReturnJob;
 use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
 use crate::limits;
@@ -20,7 +21,7 @@ use crate::outcome::{GrantedRenewal, Outcome};
 use crate::refusal::{LeaseEnd, Refusal};
 
 use super::cleaning::CleaningStartDetails;
-use super::entry::Entry;
+use super::entry::{Entry, validate_actor_and_reason};
 
 /// The job's result and the operator details that accompany the end of a lease.
 #[derive(Default)]
@@ -28,6 +29,15 @@ pub(super) struct LeaseEndDetails {
     pub(super) outcome: Option<JobOutcome>,
     pub(super) exit_code: Option<u8>,
     pub(super) audit: Option<AuditInfo>,
+    /// Whether the holder is known to have stopped using the worker. Otherwise a lease-only worker waits for it.
+    pub(super) holder_stopped: bool,
+}
+
+impl LeaseEndDetails {
+    /// Returns the details of a lease that its own holder gives up.
+    pub(super) fn by_holder() -> Self {
+        Self { holder_stopped: true, ..Self::default() }
+    }
 }
 
 impl Entry<'_> {
@@ -91,16 +101,48 @@ impl Entry<'_> {
         let lease = worker.lease();
         let is_its_job = |lease: &Lease| lease.job == *job || self.state.acquired_as(lease) == *job;
         let held = lease.is_some_and(|lease| lease.epoch == epoch && is_its_job(lease) && lease.secret == *secret);
-        let spec = self.spec(id);
-        let outcome = outcome.and(exit_code.and_then(|code| spec.faults.exit_codes.get(&code)).copied());
+        let outcome = self.outcome_with_exit_code(id, outcome, exit_code);
+
         if !held {
             let refusal = stale_lease_refusal(worker, epoch, secret);
-            let return_id = self.accept_late_return(id, epoch, secret, outcome).ok_or(refusal)?;
+            let was_holder = matches!(refusal, Refusal::LeaseEnded { .. });
+            let return_id = was_holder.then(|| self.accept_late_return(id, epoch, outcome)).flatten().ok_or(refusal)?;
             return Ok(Outcome::ReturnBegun { worker: id.clone(), return_id });
         }
-        let return_id =
-            self.end_lease(id, Cause::Returned, LeaseEndDetails { outcome: Some(outcome), exit_code, audit: None });
+
+        let details = LeaseEndDetails { outcome: Some(outcome), exit_code, ..LeaseEndDetails::by_holder() };
+        let return_id = self.end_lease(id, Cause::Returned, details);
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
+    }
+
+    /// Returns a worker for a caller that lacks the lease's secret. The server has checked that the caller may stop the job.
+    pub(super) fn return_job(&mut self, request: &ReturnJob) -> Result<Outcome, Refusal> {
+        let ReturnJob { epoch, exit_code, work_stopped, .. } = *request;
+        self.require_feature_level(limits::SCHEDULERS_LEVEL)?;
+        validate_actor_and_reason(&request.actor, "")?;
+
+        let id = &self.state.intern_worker_id(&request.worker);
+        let is_held = self.worker(id)?.lease().is_some_and(|lease| lease.epoch == epoch);
+        let outcome = self.outcome_with_exit_code(id, request.outcome, exit_code);
+        let actor = request.actor.clone();
+
+        if !is_held {
+            let return_id = work_stopped.then(|| self.accept_late_return(id, epoch, outcome)).flatten();
+            let return_id = return_id.ok_or_else(|| Refusal::LeaseEnded { worker: id.clone(), epoch, end: None })?;
+            self.emit_worker_note(id, Note::HolderStopped { actor, because: "".into() });
+            return Ok(Outcome::ReturnBegun { worker: id.clone(), return_id });
+        }
+
+        let reason = if work_stopped { "returned by job, and the work has stopped" } else { "returned by job" };
+        let audit = Some(AuditInfo { actor, reason: reason.into(), at: self.now() });
+        let details = LeaseEndDetails { outcome: Some(outcome), exit_code, audit, holder_stopped: work_stopped };
+        let return_id = self.end_lease(id, Cause::Returned, details);
+        Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
+    }
+
+    /// Combines a reported outcome with the meaning that the pool gives to the job's exit code.
+    fn outcome_with_exit_code(&self, id: &WorkerId, outcome: JobOutcome, exit_code: Option<u8>) -> JobOutcome {
+        outcome.and(exit_code.and_then(|code| self.spec(id).faults.exit_codes.get(&code)).copied())
     }
 
     /// Ends a lease that has expired or reached its drain deadline.
@@ -122,7 +164,7 @@ impl Entry<'_> {
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEndDetails) -> Token {
         let now = self.now();
         let ended_job = self.ended_job(id, cause, &end);
-        self.begin_handover(id, cause);
+        self.begin_handover(id, cause, end.holder_stopped);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("a lease is only ended while its worker has one");
         let epoch = lease.epoch;

@@ -143,6 +143,7 @@ impl Entry<'_> {
             Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code } => {
                 self.begin_return(worker, *epoch, job, secret, *outcome, *exit_code)
             }
+            Command::ReturnJob(request) => self.return_job(request),
             Command::EndLease { worker, epoch } => self.end_due_lease(worker, *epoch),
             Command::ReportProgress { runs } => Ok(self.report_progress(runs)),
             Command::CompleteCleaning { worker, run, session, receipt } => {

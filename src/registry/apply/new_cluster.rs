@@ -10,6 +10,7 @@
 //! | deadlines | shifted to keep their remaining time |
 //! | leases | kept until the worker's agent reports whether they are still current (`registration.rs`) |
 //! | other workers | Lost, and therefore cleaned before they are offered |
+//! | lease-only workers | not cleaned while a holder of the old cluster may be using them (`handover/restore.rs`) |
 //! | managed hosts | left alone until an administrator adopts them (`hosts.rs`) |
 //! | sessions, waiters, recorded outcomes, events, digest marks | deleted |
 //!
@@ -77,6 +78,7 @@ pub fn renew(state: &mut State, new: &NewCluster) -> Result<(), ClockBehind> {
     entry.postpone_deadlines(shift);
     entry.suspend_fleets();
     entry.end_all_sessions();
+    entry.await_holders_after_restore(shift);
     entry.renew_etags();
     entry.grant_in_changed_pools();
     while state.cold.trim_events(&mut state.pending, LogTime::MAX).is_some() {}

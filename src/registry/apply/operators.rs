@@ -69,6 +69,7 @@ impl Entry<'_> {
             Operation::Hold { now } => self.request_state_change(id, TargetState::Held, *now, audit),
             Operation::Depart { now, .. } => self.depart_worker(id, *now, audit),
             Operation::Resume => self.resume_worker(id, audit),
+            Operation::ConfirmStopped { .. } => self.override_handover(id, audit),
             Operation::Release => {
                 self.state
                     .change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.released = Some(audit.clone())));
@@ -239,6 +240,9 @@ fn is_operation_allowed(state: &State, worker: &Worker, operation: &Operation) -
             kind == StateKind::Maintenance
                 || pending
                 || (is_free(worker) && state.feature_level() >= limits::HANDOVER_LEVEL)
+        }
+        Operation::ConfirmStopped { deadline } => {
+            state.handover(&worker.id).is_some_and(|handover| deadline.is_none_or(|at| at == handover.deadline))
         }
         Operation::Release => state.may_release(worker),
         Operation::OfLease { operation, .. } => is_operation_allowed(state, worker, operation),

@@ -178,9 +178,15 @@ impl Entry<'_> {
         if non_retired > 0 {
             return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: non_retired });
         }
+        if self.has_feature_level(limits::SCHEDULERS_LEVEL)
+            && let waiting @ 1.. = self.state.handovers_in(id).len()
+        {
+            return Err(Refusal::PoolNotEmpty { pool: id.clone(), workers: waiting as u64 });
+        }
         if let hosts @ 1.. = self.state.host_count(id) {
             return Err(Refusal::PoolHasHosts { pool: id.clone(), hosts });
         }
+
         self.state.mark_pool_deleted(id, actor.clone());
         self.remove_pool_contents(id);
         Ok(Outcome::PoolDeleted { pool: id.clone() })

@@ -127,6 +127,7 @@ impl Entry<'_> {
                 let moment = self.moment;
                 let owner = self.state.workers.get(id).expect("the registration check has found the row").agent.clone();
                 if registration == RegistrationKind::Takeover {
+                    self.keep_wait_through_takeover(id);
                     self.state.transfer_worker(id, &open.agent);
                 }
                 self.state.change_worker(id, |worker| {
@@ -195,6 +196,9 @@ impl Entry<'_> {
         };
         self.state.add_worker(worker.clone());
         self.emit_worker_added_or_removed(&worker, Some(StateKind::BORN), detail);
+
+        // The first run was created before the worker had an agent whose holders it could wait for.
+        self.await_moved_resources(id);
     }
 
     /// Updates a worker's labels and annotations to those that its agent reported.
@@ -268,15 +272,20 @@ impl Entry<'_> {
         let epoch: Token = lease.epoch;
         let interrupted: bool = lease.interrupted;
         let deadline = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
+        // The agent of a lease-only worker cannot see the job, so it must not shorten the holder's time.
+        let sees_job = !(self.needs_handover(worker) && self.has_feature_level(limits::SCHEDULERS_LEVEL));
         if was_silent {
             self.emit_worker_note(id, Note::AgentBack { epoch, session });
         }
+
         let superseded = presence.epoch != Some(epoch) && self.state.is_epoch_from_before_restore(epoch);
         if superseded {
             self.end_lease(id, Cause::Reconnected, LeaseEndDetails::default());
             return;
         }
-        if interrupted || presence.epoch != Some(epoch) || presence.job != JobPresence::Lost {
+        self.identify_restored_holder(id, epoch);
+
+        if interrupted || !sees_job || presence.epoch != Some(epoch) || presence.job != JobPresence::Lost {
             return;
         }
         let deadline = self.state.change_worker(id, |worker| {

@@ -297,6 +297,7 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::CreateTeamAccount { .. }
         | Command::RemoveAccount { .. }
         | Command::StopJob { .. }
+        | Command::ReturnJob(_)
         | Command::VisitJob { .. }
         | Command::AskToMakeWay { .. }
         | Command::ManageHosts { .. }

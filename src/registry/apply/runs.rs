@@ -20,7 +20,9 @@ use crate::violation::Violations;
 
 use super::cleaning::{CleaningRunReport, CleaningRunResult, CleaningStartDetails};
 use super::entry::Entry;
-use super::evaluate_receipt::{ReceiptCriteria, ReceiptEvaluation, evaluate_receipt, truncate_evidence};
+use super::evaluate_receipt::{
+    ReceiptCriteria, ReceiptEvaluation, ReceiptSource, evaluate_receipt, receipt_for_storage,
+};
 use super::roots::is_free;
 
 /// The information that decides what happens after a run is closed. It is collected while the run is still open.
@@ -95,6 +97,9 @@ impl Entry<'_> {
         }
         let cleaning = require_open_run(worker, run)?;
         validate_receipt_size(receipt.view())?;
+        if let Some(not_before) = self.enforced_handover_deadline(id) {
+            return Err(Refusal::RunBacksOff { worker: id.clone(), run, not_before });
+        }
 
         let criteria = self.receipt_criteria(worker, cleaning);
         let evaluation = evaluate_receipt(receipt.view(), criteria);
@@ -157,7 +162,8 @@ impl Entry<'_> {
             self.record_declaration(id, cleaning, declared);
         }
         let evidence = evidence.map(|evidence| crate::model::plan::Evidence::new(evidence.0));
-        let report = Some(CleaningRunReport { receipt, kept: truncate_evidence(encoded), digest });
+        let source = self.receipt_source(self.state.workers.get(id).expect("the caller has found the worker"));
+        let report = Some(CleaningRunReport { receipt, kept: receipt_for_storage(encoded, source), digest });
         self.close_run_with_receipt(id, CleaningRunResult { verdict: verdict.clone(), report, evidence });
 
         let revision = self.moment.revision;
@@ -206,6 +212,15 @@ impl Entry<'_> {
             cause: open.cause,
             breakers: &self.state.pools.get(pool).expect("every worker has a pool").breakers,
             missed: worker.missed_thresholds(),
+            source: self.receipt_source(worker),
+        }
+    }
+
+    fn receipt_source(&self, worker: &Worker) -> ReceiptSource {
+        match self.state.agents.get(&worker.agent).filter(|_| self.has_feature_level(limits::SCHEDULERS_LEVEL)) {
+            Some(agent) if agent.is_custom() => ReceiptSource::CustomAgent,
+            Some(agent) if agent.is_lease_only() => ReceiptSource::LeaseOnlyAgent,
+            Some(_) | None => ReceiptSource::Host,
         }
     }
 

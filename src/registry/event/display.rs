@@ -75,6 +75,7 @@ impl Note {
             Self::NextOrdered { .. } => "NextOrdered",
             Self::Released { .. } => "WorkerReleased",
             Self::LabelsChanged { .. } => "LabelsChanged",
+            Self::HolderStopped { .. } => "HolderStopped",
             Self::LabelsKept => "LabelsKept",
             Self::RetiredAcknowledged => "RetiredAcknowledged",
             Self::Declared { .. } => "WorkerDeclared",
@@ -174,7 +175,10 @@ impl fmt::Display for Note {
             Self::LeaseClaimed { epoch } | Self::AgentSilent { epoch } => write!(f, " epoch={epoch}"),
             Self::AgentBack { epoch, session } => write!(f, " epoch={epoch} session={session}"),
             Self::JobInterrupted { epoch, deadline } => write!(f, " epoch={epoch} deadline={deadline}"),
-            Self::Cordoned { actor, .. } | Self::Uncordoned { actor, .. } | Self::Released { actor, .. } => {
+            Self::Cordoned { actor, .. }
+            | Self::Uncordoned { actor, .. }
+            | Self::Released { actor, .. }
+            | Self::HolderStopped { actor, .. } => {
                 write!(f, " actor={actor}")
             }
             Self::Draining { deadline, then, actor, .. } => {

@@ -50,6 +50,17 @@ impl Agent {
     /// Returns `true` if the agent's workers can be leased but run no commands.
     #[doc(hidden)]
     pub fn is_lease_only(&self) -> bool {
-        self.missing_capabilities.iter().any(|name| &**name == COMMANDS_CAPABILITY)
+        lacks_commands(&self.missing_capabilities)
     }
+
+    /// Returns `true` if this is a lease-only agent of the user's own, which performs none of the built-in cleaning steps.
+    #[doc(hidden)]
+    pub fn is_custom(&self) -> bool {
+        self.endpoint.is_empty() && self.is_lease_only()
+    }
+}
+
+/// Returns `true` if an agent with these missing capabilities is lease-only.
+pub(crate) fn lacks_commands(missing_capabilities: &[Arc<str>]) -> bool {
+    missing_capabilities.iter().any(|name| &**name == COMMANDS_CAPABILITY)
 }

@@ -53,15 +53,6 @@ pub struct Lease {
     pub probation: bool,
 }
 
-/// A holder that has lost its lease of a lease-only worker, and may still be using the resource that the worker stands for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FormerHolder {
-    /// The epoch of the lease whose return ends the wait early. It is `None` if the resource was leased as another worker.
-    pub(crate) epoch: Option<Token>,
-    /// The time by which the holder must have stopped.
-    pub(crate) stops_by: LogTime,
-}
-
 /// The outcome that a holder reports when it returns a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum JobOutcome {

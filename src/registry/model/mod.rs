@@ -4,6 +4,7 @@ pub mod account;
 pub mod agent;
 pub mod failure_policy;
 pub mod group;
+pub(crate) mod handover;
 pub mod health;
 pub mod host;
 pub mod job;

@@ -65,6 +65,17 @@ impl State {
             let is_delayed = worker.cleaning().is_none_or(|cleaning| cleaning.not_before >= holder.stops_by);
             ensure(is_delayed, || format!("{id} may be cleaned before its former holder has stopped"))?;
         }
+
+        for (agent, moved) in self.moved_resources.iter() {
+            ensure(self.agents.get(agent).is_some(), || format!("{agent} has moved resources but is not an agent"))?;
+            for id in &moved.successors {
+                let cleaning = self.workers.get(id).and_then(|worker| worker.cleaning());
+                let is_delayed =
+                    cleaning.is_none_or(|cleaning| Some(cleaning.not_before) >= self.handover_deadline(id));
+                ensure(is_delayed, || format!("{id} may be cleaned while a moved resource is in use"))?;
+            }
+        }
+
         for (id, _) in self.next_annotations.iter() {
             let is_leased = self.workers.get(id).is_some_and(|worker| worker.lease().is_some());
             ensure(is_leased, || format!("{id} has postponed annotations but no lease"))?;

@@ -114,6 +114,10 @@ impl StateLoader {
             load_table_row(&mut state.visits, parts.worker(), row)
         } else if is(Tag::FormerHolder) {
             load_table_row(&mut state.former_holders, parts.worker(), row)
+        } else if is(Tag::MovedResources) {
+            load_table_row(&mut state.moved_resources, parts.text().map(AgentId), row)
+        } else if is(Tag::RestoredAt) {
+            load_table_row(&mut state.restored_at, Some(()), row)
         } else if is(Tag::NextAnnotations) {
             load_table_row(&mut state.next_annotations, parts.worker(), row)
         } else if is(Tag::Since) {

@@ -108,6 +108,10 @@ pub enum Table {
     Evidence = 35,
     /// Ended jobs by return ID, newest first. This table is kept only on disk.
     Job = 36,
+    /// The resources in use that a lease-only agent may have moved between its workers, by agent.
+    MovedResources = 37,
+    /// The time at which the cluster was restored from a backup.
+    RestoredAt = 38,
 }
 
 /// The stored record of a return, which is the cleaning of a worker for reuse. It is written when the return ends, and

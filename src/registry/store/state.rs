@@ -22,9 +22,9 @@ use crate::model::account::Account;
 use crate::model::agent::Agent;
 use crate::model::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
 use crate::model::group::{ClusterState, Mark};
+use crate::model::handover::{FormerHolder, MovedResources};
 use crate::model::host::{Fleet, Host, HostId};
 use crate::model::job::Visit;
-use crate::model::lease::FormerHolder;
 use crate::model::lineage::Lineage;
 use crate::model::pool::{Pool, PoolSpec};
 use crate::model::request::{ClientRow, OutcomeRow};
@@ -52,7 +52,7 @@ macro_rules! each_table {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
             visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders next_annotations
-            hosts fleets)
+            hosts fleets moved_resources restored_at)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -92,6 +92,9 @@ pub struct State {
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
     /// The former holder that may still be using each lease-only worker. An expired row is removed when the worker's next lease ends.
     pub(crate) former_holders: Table<WorkerId, FormerHolder>,
+    pub(crate) moved_resources: Table<AgentId, MovedResources>,
+    /// The time at which the cluster was restored from a backup, if it was.
+    pub(crate) restored_at: Table<(), LogTime>,
     /// The annotations that the agent of a lease-only worker reported during a lease, which apply once that lease ends.
     pub(crate) next_annotations: Table<WorkerId, Labels>,
     /// The effective arrival time of each team's queued requests in a pool with fair sharing, keyed by the first of
@@ -170,6 +173,8 @@ impl Default for State {
             warm: Table::new(Tag::Warm),
             visits: Table::new(Tag::Visit),
             former_holders: Table::new(Tag::FormerHolder),
+            moved_resources: Table::new(Tag::MovedResources),
+            restored_at: Table::new(Tag::RestoredAt),
             next_annotations: Table::new(Tag::NextAnnotations),
             since: Table::new(Tag::Since),
             asked: Table::new(Tag::Asked),
@@ -343,6 +348,7 @@ impl State {
         let gone = self.agents.get(id).is_some_and(|agent| agent.session.is_none());
         if gone && !self.index.agent_workers.contains_key(id) {
             self.agents.remove(id);
+            self.moved_resources.remove(id);
             self.set_agent_account_expiry(id, Some(self.log_time() + limits::AGENT_ACCOUNT_KEPT));
         }
     }

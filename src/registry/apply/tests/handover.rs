@@ -1,7 +1,7 @@
 //! Tests when a lease-only worker is cleaned, for every way in which its lease can end and its identity can change.
 
 use super::{Group, acquire, named, worker};
-use crate::command::{Command, Operation};
+use crate::command::{Command, OpenSession, Operation};
 use crate::id::{SecretHash, Token};
 use crate::limits::{self, HOLDER_STOP_TIME_MIN};
 use crate::model::agent::COMMANDS_CAPABILITY;
@@ -9,6 +9,7 @@ use crate::model::job::LiveJob;
 use crate::model::lease::{JobOutcome, Renewal};
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{StateKind, StopOnly, TargetState};
+use crate::needs::NeedKind;
 use crate::outcome::Outcome;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
@@ -38,12 +39,17 @@ impl Group {
 
     /// Opens a session of a lease-only agent whose workers stand for these databases.
     fn open_databases(&mut self, databases: Databases<'_>) {
+        let open = self.databases_opening(databases);
+        self.ok(Command::OpenSession(Box::new(open)));
+    }
+
+    fn databases_opening(&mut self, databases: Databases<'_>) -> OpenSession {
         let mut open = self.opening(&databases.iter().map(|(name, _)| (*name, Labels::new())).collect::<Vec<_>>());
         open.missing_capabilities = vec![COMMANDS_CAPABILITY.into()];
         for (presence, (_, database)) in open.workers.iter_mut().zip(databases) {
             presence.annotations = [("db".into(), (*database).into())].into();
         }
-        self.ok(Command::OpenSession(Box::new(open)));
+        open
     }
 
     fn stop(&mut self, name: &str) {
@@ -234,17 +240,90 @@ fn lease_keeps_its_annotations_until_it_ends() {
 }
 
 #[test]
-fn resource_in_use_is_not_cleaned_as_another_worker() {
-    let moves: [(&str, &[Databases<'_>]); 3] = [
-        ("w9", &[&[("w9", "one"), ("w2", "two")]]),
-        ("w2", &[&[("w1", "two"), ("w2", "one")]]),
-        ("w9", &[&[("w1", "nine")], &[("w1", "nine"), ("w9", "one")]]),
+fn new_workers_wait_for_the_holder_of_an_omitted_one() {
+    let renames: [&[Databases<'_>]; 3] = [
+        &[&[("w9", "one"), ("w2", "two")]],
+        &[&[("w9", "another name for one"), ("w2", "two")]],
+        &[&[("w2", "two")], &[("w8", "one"), ("w2", "two")], &[("w9", "one"), ("w2", "two")]],
     ];
+    for sessions in renames {
+        let (mut group, epoch) = leased(PoolSpec::default());
+        sessions.iter().for_each(|databases| group.open_databases(databases));
+        group.reload();
+        assert!(!group.renew(epoch), "{sessions:?}");
+        assert_eq!(group.delay("w9"), TTL, "{sessions:?}");
+        assert_eq!(group.kind("w2"), StateKind::Available, "{sessions:?}");
+
+        group.return_worker(&worker("w1"), epoch, JobOutcome::Success).expect("the holder is awaited");
+        assert_eq!(group.delay("w9"), Millis(0), "{sessions:?}");
+    }
+}
+
+#[test]
+fn changed_workers_wait_for_the_lease_of_a_changed_one() {
+    let moves: [(&str, &[Databases<'_>]); 2] =
+        [("w2", &[&[("w1", "two"), ("w2", "one")]]), ("w9", &[&[("w1", "nine")], &[("w1", "nine"), ("w9", "one")]])];
     for (successor, sessions) in moves {
         let (mut group, epoch) = leased(PoolSpec::default());
         sessions.iter().for_each(|databases| group.open_databases(databases));
-        assert!(!group.renew(epoch), "{sessions:?}");
+        assert!(group.renew(epoch), "{sessions:?}");
+        assert_eq!(group.delay(successor), PoolSpec::default().lease.max.plus(HOLDER_STOP_TIME_MIN), "{sessions:?}");
+
+        group.stop("w1");
         assert_eq!(group.delay(successor), TTL, "{sessions:?}");
+
+        group.return_worker(&worker("w1"), epoch, JobOutcome::Success).expect("the holder is awaited");
+        assert_eq!(["w1", successor].map(|name| group.delay(name)), [Millis(0); 2], "{sessions:?}");
+    }
+}
+
+#[test]
+fn operator_ends_the_wait_that_they_saw() {
+    let (mut group, _) = leased(PoolSpec::default());
+    group.stop("w1");
+    let deadline = group.state.handover(&worker("w1")).expect("the worker waits").deadline;
+    assert_eq!(group.need_kinds(), [NeedKind::HandoverWaiting]);
+
+    let mut confirm = |deadline| {
+        let operation = Operation::ConfirmStopped { deadline };
+        let command =
+            Command::Operate { worker: worker("w1"), operation, actor: "".into(), reason: "".into(), etag: None };
+        group.run(command).map(drop).map_err(|refusal| refusal.code())
+    };
+    assert_eq!(confirm(Some(deadline - Millis(1))), Err(RefusalCode::WrongState));
+    assert_eq!(confirm(Some(deadline)), Ok(()));
+    assert_eq!(confirm(None), Err(RefusalCode::WrongState));
+
+    assert_eq!(group.delay("w1"), Millis(0));
+    assert_eq!(group.need_kinds(), []);
+}
+
+#[test]
+fn restored_workers_wait_unless_their_last_holder_returns_them() {
+    let (mut group, epoch) = leased(PoolSpec::default());
+    group.restore();
+    group.reload();
+    let mut open = group.databases_opening(&[("w1", "one"), ("w2", "two"), ("w3", "three")]);
+    open.workers[0].epoch = Some(epoch);
+    group.ok(Command::OpenSession(Box::new(open)));
+
+    group.return_worker(&worker("w1"), epoch, JobOutcome::Success).expect("the agent has confirmed the lease");
+    let longest = PoolSpec::default().lease.max.plus(HOLDER_STOP_TIME_MIN);
+    assert_eq!(["w1", "w2", "w3"].map(|name| group.delay(name)), [Millis(0), longest, longest]);
+}
+
+#[test]
+fn device_is_not_judged_by_its_agents_disk() {
+    for (level, expected) in
+        [(limits::HANDOVER_LEVEL, StateKind::Maintenance), (limits::FEATURE_LEVEL, StateKind::Available)]
+    {
+        let mut group = Group::with_databases(level, PoolSpec::default());
+        group.operate("w1", Operation::Resume);
+
+        let mut receipt = group.receipt("w1");
+        receipt.measures.disk_free_bytes = Some(0);
+        group.report_with("w1", receipt).expect("the run is open");
+        assert_eq!(group.kind("w1"), expected);
     }
 }
 

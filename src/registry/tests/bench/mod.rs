@@ -300,6 +300,7 @@ fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
             if named { vec![Step::Acquire] } else { Vec::new() }
         }
         Command::BeginReturn { worker, .. } | Command::EndLease { worker, .. } => it(worker, &[Step::EndLease]),
+        Command::ReturnJob(request) => it(&request.worker, &[Step::EndLease]),
         Command::CompleteCleaning { worker, .. } => it(worker, &[Step::Pass, Step::Fail, Step::Spend, Step::Rerun]),
         Command::EndRun { worker, .. } => it(worker, &[Step::Rerun, Step::Fail]),
         Command::Admit { worker, .. } => it(worker, &[Step::Admit, Step::Recheck]),
@@ -350,7 +351,7 @@ fn operation_steps(operation: &remuda_registry::command::Operation) -> &'static 
         Operation::Maintain { .. } | Operation::Hold { .. } => &[Step::Maintain],
         Operation::Resume => &[Step::Resume],
         Operation::Retire { .. } | Operation::Depart { .. } => &[Step::Retire],
-        Operation::Uncordon | Operation::Release => &[],
+        Operation::Uncordon | Operation::Release | Operation::ConfirmStopped { .. } => &[],
         Operation::OfLease { operation, .. } => operation_steps(operation),
     }
 }

@@ -67,6 +67,8 @@ kinds! {
     // These require feature level 5.
     ManageHosts >= 100,
     AdvanceHost >= 10,
+    // This requires feature level 6.
+    ReturnJob >= 30,
 }
 
 kinds! {
@@ -82,6 +84,8 @@ kinds! {
     OfLease >= 100,
     // This requires feature level 4.
     Depart >= 50,
+    // This requires feature level 6.
+    ConfirmStopped >= 10,
 }
 
 /// The kind under which individual renewals are counted, in addition to the commands that carry them.

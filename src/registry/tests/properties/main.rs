@@ -8,6 +8,7 @@
 mod bench;
 mod chaos;
 mod golden;
+mod handover;
 mod kinds;
 mod sharing;
 

@@ -340,6 +340,25 @@ impl Chaos {
         Some(Command::StopJob { job, actor, reason: "".into() })
     }
 
+    pub(super) fn return_job(&mut self) -> Option<Command> {
+        let worker = self.worker(&[StateKind::Busy])?;
+        Some(Command::ReturnJob(Box::new(remuda_registry::command::ReturnJob {
+            epoch: worker.token,
+            worker: worker.id,
+            outcome: if self.rng.chance(300) { JobOutcome::Failure } else { JobOutcome::Success },
+            exit_code: None,
+            work_stopped: self.rng.chance(500),
+            actor: "test".into(),
+        })))
+    }
+
+    pub(super) fn confirm_stopped(&self) -> Option<Command> {
+        let state = &self.bench.state;
+        let worker = state.workers().find(|worker| state.handover(&worker.id).is_some())?.id.clone();
+        let operation = Operation::ConfirmStopped { deadline: None };
+        Some(Command::Operate { worker, operation, actor: "test".into(), reason: "".into(), etag: None })
+    }
+
     pub(super) fn drop_waiter(&mut self) -> Option<Command> {
         let live: Vec<_> = self.bench.state.waiters().map(|waiter| waiter.id).collect();
         let ended = self.rng.chance(100);

@@ -1,0 +1,52 @@
+//! Finds the lease-only workers that wait for a former holder, and their deadlines.
+
+use std::collections::BTreeMap;
+
+use crate::id::{PoolId, WorkerId};
+use crate::model::handover::{FormerHolder, Handover};
+use crate::time::LogTime;
+
+use super::state::State;
+
+impl State {
+    /// Returns the wait that keeps a worker from being cleaned, or `None` if it has none or is leased.
+    pub fn handover(&self, id: &WorkerId) -> Option<Handover> {
+        let deadline = self.handover_deadline(id)?;
+        let worker = self.workers.get(id).filter(|worker| worker.lease().is_none())?;
+
+        let epoch = self.awaited_holder(id).and_then(|holder| holder.epoch);
+        let lease = worker.last_lease.as_ref().filter(|lease| Some(lease.epoch) == epoch);
+        Some(Handover { deadline, lease: lease.map(|lease| (lease.job.clone(), lease.epoch)) })
+    }
+
+    /// Returns the deadline of each worker of a pool that has a [`Self::handover`].
+    pub(crate) fn handovers_in(&self, pool: &PoolId) -> BTreeMap<&WorkerId, LogTime> {
+        let first = WorkerId { pool: pool.clone(), name: "".into() };
+        let with_holder = self.former_holders.range(first..).map(|(id, _)| id).take_while(|id| id.pool == *pool);
+        let successors = self.moved_resources.iter().flat_map(|(_, moved)| &moved.successors);
+
+        let candidates = with_holder.chain(successors.filter(|id| id.pool == *pool));
+        candidates.filter_map(|id| Some((id, self.handover(id)?.deadline))).collect()
+    }
+
+    /// Returns the time by which everyone who may still be using the worker's resource must have stopped, apart from the
+    /// worker's current holder. Returns `None` if that time has passed.
+    pub(crate) fn handover_deadline(&self, id: &WorkerId) -> Option<LogTime> {
+        let own = self.awaited_holder(id).map(|holder| holder.stops_by);
+        own.max(self.moved_resources_deadline(id))
+    }
+
+    /// Returns the worker's own former holder, unless its time to stop has passed.
+    pub(crate) fn awaited_holder(&self, id: &WorkerId) -> Option<FormerHolder> {
+        self.former_holders.get(id).copied().filter(|holder| holder.stops_by > self.log_time())
+    }
+
+    /// Returns the time until which the worker waits for holders that leased its resource as another worker.
+    pub(crate) fn moved_resources_deadline(&self, id: &WorkerId) -> Option<LogTime> {
+        let moved = self.moved_resources.get(&self.workers.get(id)?.agent)?;
+        if !moved.successors.contains(id) {
+            return None;
+        }
+        moved.holders.values().copied().max().filter(|deadline| *deadline > self.log_time())
+    }
+}
