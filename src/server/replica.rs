@@ -147,7 +147,11 @@ impl Replica {
     /// # Errors
     /// Fails with `UPGRADE_UNFINISHED` if replicas of an earlier release might still have to read the command.
     pub fn check_level(&self, command: &Command) -> Result<(), Failure> {
-        let needed = command.feature_level();
+        self.require_level(command.feature_level())
+    }
+
+    /// Fails with `UPGRADE_UNFINISHED` if the cluster's feature level is below `needed`.
+    pub(crate) fn require_level(&self, needed: u32) -> Result<(), Failure> {
         if needed > 0 && self.node.read(|state| state.feature_level()) < needed {
             let why = "this works once the upgrade of the cluster is finished";
             return Err(Failure::new(reasons::UPGRADE_UNFINISHED, why));

@@ -9,7 +9,7 @@ use remuda_registry::row::{self, Table};
 use remuda_registry::selector::{Labels, Selector};
 use remuda_registry::worker::{StateKind, Worker, WorkerState};
 use remuda_registry::{LogTime, PoolId, Revision, WorkerId};
-use remuda_wire::convert::worker::{WorkerContext, worker_out};
+use remuda_wire::convert::worker::{WorkerContext, handover_out, worker_out};
 use remuda_wire::mask::ReadMask;
 use remuda_wire::name::Parent;
 use remuda_wire::v1;
@@ -33,16 +33,17 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
         let worker = state.worker(id)?.clone();
         let labels = state.labels(&worker).clone();
         let agent = state.agent(&worker.agent).cloned();
-        Some((worker, labels, agent, node.log_time(state), state.revision()))
+        let handover = handover_out(state, &worker);
+        Some((worker, labels, agent, handover, node.log_time(state), state.revision()))
     });
-    let Some((worker, labels, agent, now, shown)) = found else { return Ok(None) };
+    let Some((worker, labels, agent, handover, now, shown)) = found else { return Ok(None) };
     let mut evidence = String::new();
     if matches!(worker.state, WorkerState::Maintenance(_)) {
         let rows = node.rows().await?;
         evidence = read_maintenance_evidence(&rows, &worker).await?;
     }
     let context = worker_context(&worker, agent.as_ref(), labels, evidence, now);
-    Ok(Some((shown, worker_out(&worker, context))))
+    Ok(Some((shown, v1::Worker { handover, ..worker_out(&worker, context) })))
 }
 
 /// Returns the fields in `mask` of the given workers, from the in-memory state. Omits workers that no longer exist, and
@@ -55,7 +56,8 @@ pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker
             let message = |id| {
                 let worker = state.worker(id)?;
                 let labels = state.labels(worker).clone();
-                Some(worker_out(worker, worker_context(worker, state.agent(&worker.agent), labels, String::new(), now)))
+                let context = worker_context(worker, state.agent(&worker.agent), labels, String::new(), now);
+                Some(v1::Worker { handover: handover_out(state, worker), ..worker_out(worker, context) })
             };
             some.iter().filter_map(message).collect::<Vec<_>>()
         }));
@@ -149,10 +151,11 @@ impl WorkerList<'_> {
             evidence = read_maintenance_evidence(rows, worker).await?;
         }
         // Read the agent from memory, because only its current endpoint is useful.
-        let context = self.node.read(|state| {
-            worker_context(worker, state.agent(&worker.agent), labels, evidence, self.node.log_time(state))
+        let (context, handover) = self.node.read(|state| {
+            let now = self.node.log_time(state);
+            (worker_context(worker, state.agent(&worker.agent), labels, evidence, now), handover_out(state, worker))
         });
-        Ok(Some(self.mask.keep(worker_out(worker, context))))
+        Ok(Some(self.mask.keep(v1::Worker { handover, ..worker_out(worker, context) })))
     }
 }
 

@@ -205,6 +205,9 @@ reasons! {
     JOB_NOT_FOUND NotFound Absent 0
         "The job does not exist, or it has ended and the call requires a waiting or running job."
         "`remuda jobs` lists the jobs. Up to 100,000 ended jobs are kept, for one day each."
+    EPOCH_NEEDED FailedPrecondition Absent 0
+        "The worker ran more than one job with this id within the last hour, so the call could be a retry for an earlier one."
+        "Pass the epoch of the lease that you mean, or give each job its own id."
     OUTPUT_NOT_KEPT NotFound Absent 0
         "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has expired."
         "Check the `keep_output_seconds` and `job_output_bytes` settings of the host's agent."
@@ -296,8 +299,8 @@ reasons! {
         "A pool with this name already exists."
         "Choose another name, or update the pool."
     POOL_NOT_EMPTY(PoolNotEmpty) FailedPrecondition Absent 0
-        "The pool has workers that are not Retired."
-        "Retire its workers first, with `remuda worker retire`."
+        "The pool has workers that are not Retired, or that a former holder may still be using."
+        "Retire its workers first, with `remuda worker retire`. `remuda needs` lists those that wait for a former holder."
     POOL_DELETED(PoolDeleted) NotFound Absent 0
         "The pool was deleted while the acquire was waiting."
         "Use another pool."
@@ -368,7 +371,7 @@ reasons! {
         "A different result has already been reported for this cleaning run."
         "Discard the cleaning report and follow the cluster's current instructions for the worker; Remuda's agent does this automatically."
     RUN_BACKS_OFF(RunBacksOff) FailedPrecondition Absent 0
-        "The cleaning run must not start yet, because an earlier attempt failed."
+        "The cleaning run must not start yet, because an earlier attempt failed or a former holder may still be using the worker."
         "Wait for the delay given in the worker's assignment; Remuda's agent does this automatically."
     WAITER_NOT_FOUND(WaiterNotFound) NotFound Absent 0
         "There is no such waiting acquire."

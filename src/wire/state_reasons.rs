@@ -264,6 +264,9 @@ state_reasons! {
         HostsAwaitAdoption HOSTS_AWAIT_ADOPTION
             "This cluster was restored from a backup, so it neither creates nor deletes the pool's managed hosts."
             "If the original cluster is gone for good, run `remuda hosts adopt`. In a drill, do not: it would delete the original cluster's machines."
+        HandoverWaiting HANDOVER_WAITING
+            "Lease-only workers are not cleaned yet, because a former holder may still be using them. The DETAIL column of `remuda needs` has the deadline."
+            "Wait for the holder's return or the deadline. If you know that nobody uses a worker, run `remuda worker confirm-stopped`."
     }
 }
 

@@ -351,10 +351,14 @@ impl Caller {
                 *actor = self.signed(actor);
                 self.authorize(state, now, self.rule, About::Worker(worker))
             }
-            // The job service has already checked the job's team.
+            // For these three, the service has already checked the job's team.
             Command::StopJob { actor, .. } => {
                 *actor = self.signed(actor);
                 self.authorize(state, now, Rule::Team, About::None)
+            }
+            Command::ReturnJob(request) => {
+                request.actor = self.signed(&request.actor);
+                self.authorize(state, now, Rule::Team, About::Worker(&request.worker))
             }
             Command::VisitJob { worker, visitor, .. } => {
                 visitor.actor = self.signed(&visitor.actor);

@@ -58,6 +58,7 @@ impl AgentService {
             self.replica.check_disk()?;
         }
         let command = Command::OpenSession(Box::new(open));
+        self.replica.check_level(&command)?;
         let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
         let Outcome::SessionOpened(opened) = &done.outcome else { return Err(Failure::unexpected(&done.outcome)) };
         // For a retry, report the earlier revision at which the session was opened, since the agent waits for that

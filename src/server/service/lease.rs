@@ -4,6 +4,7 @@
 //! to build the proposal and the response. Only the response header differs.
 
 mod acquire;
+mod by_job;
 mod calls;
 
 use std::sync::Arc;
@@ -237,6 +238,16 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         v1::ReturnWorkerRequest,
         v1::ReturnWorkerResponse,
         |service, request, deadline| service.return_worker(request, deadline)
+    );
+    method!(
+        LeaseService,
+        return_worker_to_pool,
+        v1::ReturnWorkerToPoolRequest,
+        v1::ReturnWorkerToPoolResponse,
+        |service, request| {
+            let deadline = Deadline::of(&request, requested_wait_time(request.get_ref().wait.as_ref()));
+            service.replica.respond(by_job::return_worker(&service.replica, request.into_inner(), deadline).await)
+        }
     );
 
     type StreamCallsStream = CallResponses;

@@ -28,7 +28,7 @@ mod limits {
     use std::time::Duration;
 
     /// The longest time that a call may wait for a returned worker's cleaning to end.
-    pub(super) const MAX_WAIT_TIME: Duration = Duration::from_secs(600);
+    pub(super) const MAX_WAIT_TIME: Duration = Duration::from_millis(remuda_wire::convert::lease::MAX_RETURN_WAIT.0);
     /// How long before its deadline a waiting call responds.
     pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
     /// The number of rows read from storage at a time.

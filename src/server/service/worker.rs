@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use remuda_registry::command::Operation;
 use remuda_registry::limits::DEPARTURES_LEVEL;
 use remuda_registry::refusal::Refusal;
-use remuda_registry::{Command, Outcome, Revision, SessionId};
+use remuda_registry::{Command, LogTime, Outcome, Revision, SessionId};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::request::marked;
 use remuda_wire::convert::worker::{OperatorRequest, drain_in, of_lease, operate_in, states_in};
@@ -198,4 +198,12 @@ impl v1::worker_service_server::WorkerService for WorkerService {
     });
 
     operation!(release_worker, "ReleaseWorker", ReleaseWorkerRequest, ReleaseWorkerResponse, |_| Operation::Release);
+
+    operation!(
+        confirm_holder_stopped,
+        "ConfirmHolderStopped",
+        ConfirmHolderStoppedRequest,
+        ConfirmHolderStoppedResponse,
+        |request| Operation::ConfirmStopped { deadline: Some(LogTime(request.deadline_ms)).filter(|at| at.0 > 0) }
+    );
 }

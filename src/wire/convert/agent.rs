@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use remuda_registry::agent::Agent;
 use remuda_registry::command::{JobPresence, OpenSession, RunProgress, WorkerPresence};
 use remuda_registry::outcome::Registration;
 use remuda_registry::warm::cache_name;
@@ -42,15 +43,22 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     found.require(request.agent_key.len() == 32, "agent_key", "must have 32 bytes");
     let key = found.secret("agent_key", &request.agent_key);
     found.require(request.incarnation > 0, "incarnation", "must be above zero");
-    let machine = found.needed_text("machine_id", &request.machine_id, limits::TEXT_BYTES_MAX);
-    let boot = found.needed_text("boot_id", &request.boot_id, limits::TEXT_BYTES_MAX);
-    let endpoint = found.text("execution_endpoint", &request.execution_endpoint, limits::TEXT_BYTES_MAX);
-    let form = "must have the form http://host:port or https://host:port#sha256:FINGERPRINT";
-    found.require(ExecutionEndpoint::parse(&endpoint).is_some(), "execution_endpoint", form);
+
+    let [machine, boot] = [("machine_id", &request.machine_id), ("boot_id", &request.boot_id)].map(|(field, id)| {
+        if request.lease_only {
+            found.text(field, id, limits::TEXT_BYTES_MAX)
+        } else {
+            found.needed_text(field, id, limits::TEXT_BYTES_MAX)
+        }
+    });
+    let endpoint = execution_endpoint_from_proto(&mut found, request);
     let version = found.text("version", &request.version, limits::TEXT_BYTES_MAX);
+
     let capabilities = capabilities_from_proto(&mut found, "capabilities", &request.capabilities);
-    let missing_capabilities =
-        capabilities_from_proto(&mut found, "missing_capabilities", &request.missing_capabilities);
+    let mut missing = request.missing_capabilities.clone();
+    missing.extend(request.lease_only.then(|| COMMANDS_CAPABILITY.to_owned()));
+    let missing_capabilities = capabilities_from_proto(&mut found, "missing_capabilities", &missing);
+
     let count = request.workers.len();
     found.require(count > 0, "workers", "must not be empty");
     found.require(count <= limits::SESSION_WORKERS_MAX, "workers", "must have at most 1000 entries");
@@ -75,6 +83,20 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
         workers,
     });
     found.finish(made)
+}
+
+fn execution_endpoint_from_proto(violations: &mut Violations, request: &v1::OpenSessionRequest) -> Arc<str> {
+    let field = "execution_endpoint";
+    let endpoint = violations.text(field, &request.execution_endpoint, limits::TEXT_BYTES_MAX);
+
+    if request.lease_only {
+        violations.require(endpoint.is_empty(), field, "must be empty if lease_only is set");
+    } else {
+        let form =
+            "must have the form http://host:port or https://host:port#sha256:FINGERPRINT, unless lease_only is set";
+        violations.require(ExecutionEndpoint::parse(&endpoint).is_some(), field, form);
+    }
+    endpoint
 }
 
 fn session_worker_from_proto(
@@ -196,6 +218,10 @@ pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignme
     if let Some(plan) = assignment.run.as_mut().and_then(|run| run.plan.as_mut()) {
         // Below this level, a probe that never set its period may still have the former default of ten seconds.
         plan.honor_probe_periods &= state.feature_level() >= remuda_registry::limits::SETTINGS_LEVEL;
+
+        if state.agent(&worker.agent).is_some_and(Agent::is_custom) {
+            plan.steps.retain(|step| matches!(step.kind(), v1::step::Kind::Hook | v1::step::Kind::Reset));
+        }
     }
     assignment
 }
@@ -219,6 +245,7 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
                 epoch: cleaning.epoch.map_or(0, |epoch| epoch.0),
                 phase: phase_out(cleaning.stage),
                 job_id: last.map(|last| last.job.to_string()).unwrap_or_default(),
+                stop_only: cleaning.stop_only.is_some(),
             });
         }
         WorkerState::Busy(lease) => {

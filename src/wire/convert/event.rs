@@ -177,9 +177,10 @@ fn fill_worker_event_details(message: &mut v1::Event, worker: &WorkerId, note: &
             message.detail = format!("session {session}");
         }
         Note::JobInterrupted { epoch, .. } => message.epoch = epoch.0,
-        Note::Cordoned { actor, because } | Note::Uncordoned { actor, because } | Note::Released { actor, because } => {
-            set_actor_and_reason(actor, because)
-        }
+        Note::Cordoned { actor, because }
+        | Note::Uncordoned { actor, because }
+        | Note::Released { actor, because }
+        | Note::HolderStopped { actor, because } => set_actor_and_reason(actor, because),
         Note::Draining { then, actor, because, .. } | Note::NextOrdered { then, actor, because } => {
             set_actor_and_reason(actor, because);
             message.cause = state_reasons::then(then).to_owned();

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use remuda_registry::command::AcquireWorker;
+use remuda_registry::command::{AcquireWorker, ReturnJob};
 use remuda_registry::lease::{JobOutcome, Renewal};
 use remuda_registry::limits::{COUNT_MAX, WAIT_MAX};
 use remuda_registry::outcome::{Grant, GrantedRenewal, PriorState};
@@ -16,6 +16,8 @@ use crate::{name, reasons, selector, v1};
 
 /// The longest TTL that a request may ask for. A pool may set a lower limit.
 const MAX_TTL: Millis = Millis::hours(24);
+/// The longest time that a call may wait for a returned worker's cleaning to end.
+pub const MAX_RETURN_WAIT: Millis = Millis::mins(10);
 /// Clients are told to renew after the TTL divided by this number, that is, after a third of it.
 const RENEWAL_TTL_DIVISOR: u64 = 3;
 
@@ -110,23 +112,50 @@ pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violation
     let job = job_id_from_proto(&mut found, "job_id", &request.job_id);
     let epoch = epoch_from_proto(&mut found, "epoch", request.epoch);
     let secret = found.secret("secret", &request.secret);
-    let outcome = match v1::JobOutcome::try_from(request.outcome) {
+    let outcome = outcome_from_proto(&mut found, request.outcome);
+    let exit_code = exit_code_from_proto(&mut found, request.exit_code);
+    let reports_a_job = request.exit_code.is_some() || outcome.declares().is_some();
+    let contradiction = "cannot be combined with `exit_code`, BROKEN or DO_NOT_REUSE";
+    found.require(!(request.not_started && reports_a_job), "not_started", contradiction);
+    found.finish(worker.map(|worker| Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }))
+}
+
+/// Validates a `ReturnWorkerToPool` request. If it has no epoch, the result's epoch is zero, and the caller must find it.
+///
+/// # Errors
+/// Returns a violation for every invalid field.
+pub fn return_to_pool_in(request: &v1::ReturnWorkerToPoolRequest) -> Result<ReturnJob, Violations> {
+    let mut found = Violations::default();
+    let worker = found.take("worker", name::worker(&request.worker));
+    job_id_from_proto(&mut found, "job_id", &request.job_id);
+    let outcome = outcome_from_proto(&mut found, request.outcome);
+    let exit_code = exit_code_from_proto(&mut found, request.exit_code);
+    let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
+    let wait = found.duration("wait", request.wait.as_ref()).unwrap_or_default();
+    found.require(wait <= MAX_RETURN_WAIT, "wait", "must be at most ten minutes");
+
+    let epoch = Token(request.epoch);
+    let work_stopped = request.work_stopped;
+    found.finish(worker.map(|worker| ReturnJob { worker, epoch, outcome, exit_code, work_stopped, actor }))
+}
+
+fn outcome_from_proto(violations: &mut Violations, outcome: i32) -> JobOutcome {
+    match v1::JobOutcome::try_from(outcome) {
         Ok(v1::JobOutcome::Unspecified | v1::JobOutcome::Success) => JobOutcome::Success,
         Ok(v1::JobOutcome::Failure) => JobOutcome::Failure,
         Ok(v1::JobOutcome::Broken) => JobOutcome::Broken,
         Ok(v1::JobOutcome::DoNotReuse) => JobOutcome::DoNotReuse,
         Err(_) => {
-            found.add("outcome", "must be SUCCESS, FAILURE, BROKEN or DO_NOT_REUSE");
+            violations.add("outcome", "must be SUCCESS, FAILURE, BROKEN or DO_NOT_REUSE");
             JobOutcome::Success
         }
-    };
-    let exit_code = request.exit_code.map(u8::try_from);
-    found.require(!matches!(exit_code, Some(Err(_))), "exit_code", "must be at most 255");
-    let exit_code = exit_code.and_then(Result::ok);
-    let reports_a_job = request.exit_code.is_some() || outcome.declares().is_some();
-    let contradiction = "cannot be combined with `exit_code`, BROKEN or DO_NOT_REUSE";
-    found.require(!(request.not_started && reports_a_job), "not_started", contradiction);
-    found.finish(worker.map(|worker| Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }))
+    }
+}
+
+fn exit_code_from_proto(violations: &mut Violations, exit_code: Option<u32>) -> Option<u8> {
+    let exit_code = u8::try_from(exit_code?);
+    violations.require(exit_code.is_ok(), "exit_code", "must be at most 255");
+    exit_code.ok()
 }
 
 /// Validates a `CancelAcquire` request and converts it to a registry command.

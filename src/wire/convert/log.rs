@@ -87,6 +87,14 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             exit_code: exit_code.map_or(0, u32::from),
             ..log_command_for_worker(worker)
         },
+        Command::ReturnJob(request) => v1::LogCommand {
+            epoch: request.epoch.0,
+            outcome: outcome_out(request.outcome).into(),
+            exit_code: request.exit_code.map_or(0, u32::from),
+            now: request.work_stopped,
+            actor: request.actor.to_string(),
+            ..log_command_for_worker(&request.worker)
+        },
         Command::EndLease { worker, epoch } => v1::LogCommand { epoch: epoch.0, ..log_command_for_worker(worker) },
         Command::ReportProgress { runs } => {
             v1::LogCommand { parts: runs.iter().map(run_progress_to_proto).collect(), ..none() }
@@ -240,6 +248,7 @@ fn open_session_to_proto(open: &OpenSession) -> v1::LogCommand {
         missing_capabilities: texts(&open.missing_capabilities),
         workers: open.workers.iter().map(worker).collect(),
         version: open.version.to_string(),
+        lease_only: open.endpoint.is_empty(),
     };
     v1::LogCommand { secret_sha256: open.key.0.to_vec(), open: Some(request), ..Default::default() }
 }
@@ -276,6 +285,7 @@ fn operation_to_proto(operation: &Operation) -> v1::LogCommand {
         Operation::Resume => verb("RESUME", false),
         Operation::Retire { now } => verb("RETIRE", *now),
         Operation::Depart { session, now } => v1::LogCommand { session: session.0, ..verb("DEPART", *now) },
+        Operation::ConfirmStopped { .. } => verb("CONFIRM_STOPPED", false),
         Operation::Release => verb("RELEASE", false),
         Operation::Hold { now } => verb("HOLD", *now),
         Operation::OfLease { epoch, operation } => v1::LogCommand { epoch: epoch.0, ..operation_to_proto(operation) },

@@ -1,5 +1,6 @@
 //! Converts problems that need an operator's attention to their protobuf form.
 
+use prost_types::Timestamp;
 use remuda_registry::State;
 use remuda_registry::needs::{Detail, Need};
 use remuda_registry::waiter::WaitKey;
@@ -20,6 +21,7 @@ fn describe_wanted_workers((name, selector): &WaitKey, count: u64) -> String {
 /// cluster's replicated clock to wall-clock time.
 pub fn need_out(state: &State, need: &Need) -> v1::Need {
     let harm = u32::try_from(need.harm()).unwrap_or(u32::MAX);
+    let until = if let Detail::Until(at) = need.detail { timestamp(state.wall_ms(at)) } else { None };
     let detail = match &need.detail {
         Detail::Nothing => String::new(),
         Detail::Wanted(key, count) => describe_wanted_workers(key, *count),
@@ -27,6 +29,7 @@ pub fn need_out(state: &State, need: &Need) -> v1::Need {
             let (reason, subject) = reason_out(reason);
             if subject.is_empty() { reason } else { format!("{reason} {subject}") }
         }
+        Detail::Until(_) => until.map(|at| format!("until {}", Timestamp { nanos: 0, ..at })).unwrap_or_default(),
         Detail::Text(text) => text.to_string(),
         Detail::Ordered(audit) => state_reasons::with(&audit.actor, &audit.reason),
     };
@@ -39,6 +42,7 @@ pub fn need_out(state: &State, need: &Need) -> v1::Need {
         worker: need.worker.as_ref().map(name::worker_name).unwrap_or_default(),
         count: u32::try_from(need.count).unwrap_or(u32::MAX),
         since: need.since.and_then(|since| timestamp(state.wall_ms(since))),
+        until,
     }
 }
 
@@ -72,6 +76,7 @@ mod tests {
             worker: "pools/ci/workers/w-1".into(),
             count: 1,
             since: timestamp(7_000),
+            until: None,
         };
         assert_eq!(need_out(&State::new(), &need), expected);
     }

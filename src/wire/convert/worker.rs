@@ -8,7 +8,7 @@ use remuda_registry::selector::Labels;
 use remuda_registry::worker::{
     Maintenance, MaintenanceReason, RetiredReason, StateKind, TargetState, Worker, WorkerState,
 };
-use remuda_registry::{Command, LogTime, Millis, Token};
+use remuda_registry::{Command, LogTime, Millis, State, Token};
 
 use super::{Violations, failure_policy, limits, map_of, timestamp, word};
 use crate::{name, state_reasons, v1};
@@ -140,7 +140,17 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         falls: failure_policy::failure_causes_to_proto(&failures.outages),
         suspected: worker.suspected(),
         recovering: worker.missed_thresholds().measures().map(|measure| measure.name().replace(' ', "_")).collect(),
+        handover: None,
     }
+}
+
+/// Describes a worker's wait for its former holders, which [`worker_out`] cannot find in the worker's own record.
+pub fn handover_out(state: &State, worker: &Worker) -> Option<v1::Handover> {
+    // The record may be older than the state.
+    let handover = state.handover(&worker.id).filter(|_| worker.lease().is_none())?;
+    let (job_id, epoch) = handover.lease.map(|(job, epoch)| (job.to_string(), epoch.0)).unwrap_or_default();
+    let deadline = timestamp(state.wall_ms(handover.deadline));
+    Some(v1::Handover { deadline_ms: handover.deadline.0, deadline, job_id, epoch })
 }
 
 /// Returns the API code for the stage that a cleaning run has reached.

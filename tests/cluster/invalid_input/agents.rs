@@ -82,6 +82,7 @@ fn open(world: &Fixture) -> Method {
         .refused("AGENT_DUPLICATED", &[("machine_id", "another".into())])
         .bad("boot_id", ["".into(), long_string(257), "a\nb".into()])
         .bad("execution_endpoint", endpoints.map(Value::from))
+        .invalid_alone("lease_only", &["execution_endpoint"], [true.into()])
         .bad("version", [long_string(257), "a\nb".into()])
         .bad("capabilities", names())
         .bad("missing_capabilities", names())

@@ -75,6 +75,21 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .invalid_alone("waiter", &["waiter"], [7.into()])
             .bad("reason", [long_string(257), "a\nb".into()])
             .actor(),
+        method(
+            "remuda.v1.LeaseService/ReturnWorkerToPool",
+            json!({"worker": held.worker.as_str(), "job_id": held.job.as_str()}),
+        )
+        .bad("worker", invalid_worker_names())
+        .refused("WORKER_NOT_FOUND", &[("worker", "pools/default/workers/nobody".into())])
+        .bad("job_id", ["".into(), long_string(129), "a\nb".into()])
+        .refused("JOB_NOT_FOUND", &[("job_id", "another".into()), ("work_stopped", true.into())])
+        .refused("JOB_NOT_FOUND", &[("job_id", "another".into()), ("epoch", held.epoch.into())])
+        .refused("JOB_NOT_FOUND", &[("epoch", (held.epoch + 1).into())])
+        .bad("outcome", [99.into(), (-1).into()])
+        .bad("exit_code", [256.into()])
+        .invalid_duration("wait")
+        .bad("wait", ["601s".into()])
+        .actor(),
         job_method("VisitJob").refused("ACCOUNTS_NOT_REQUIRED", &[("enter", true.into())]).actor(),
         method("remuda.v1.JobService/CheckVisit", proof.clone())
             .bad("worker", invalid_worker_names())

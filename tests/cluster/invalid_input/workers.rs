@@ -48,6 +48,9 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .refused("SESSION_ENDED", &[("session", u64::MAX.into())])
             .refused("STALE_LEASE", &[another()])
             .refused("WRONG_STATE", &[retired()]),
+        worker_action("ConfirmHolderStopped")
+            .refused("WRONG_STATE", &[retired()])
+            .refused("WRONG_STATE", &[("deadline_ms", 1.into())]),
         worker_action("ReleaseWorker")
             .refused("WRONG_STATE", &[retired()])
             .refused("WRONG_STATE", &[("actor", "me".into())]),

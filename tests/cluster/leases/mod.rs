@@ -1,6 +1,7 @@
 //! Tests of leasing, cleaning and health checks with real agents.
 
 pub(crate) mod agent_restarts;
+pub(crate) mod by_job;
 pub(crate) mod caches;
 pub(crate) mod containment;
 pub(crate) mod failure_policy;

@@ -1,0 +1,171 @@
+//! Implements `ReturnWorkerToPool`, which returns a worker by its name and its job's ID.
+//!
+//! The call first finds the one lease that the caller means, and then proposes a command with that lease's epoch. The
+//! history of ended jobs answers retries, so callers need no request IDs.
+//!
+//! # Invariants
+//! * A call that is repeated within [`REUSED_ID_WINDOW`] of its job's end never affects a later lease.
+
+use std::time::Instant;
+
+use remuda_registry::command::ReturnJob;
+use remuda_registry::limits::SCHEDULERS_LEVEL;
+use remuda_registry::refusal::{LeaseEnd, Refusal};
+use remuda_registry::warm::TEAM_LABEL;
+use remuda_registry::worker::Cause;
+use remuda_registry::{Command, EndedJobFilter, LogTime, Millis, Outcome, Request, Revision, Token, WorkerId, row};
+use remuda_wire::convert::lease::return_to_pool_in;
+use remuda_wire::{name, reasons, v1};
+
+use crate::access::{self, About};
+use crate::failure::Failure;
+use crate::raft::Rows;
+use crate::replica::Replica;
+use crate::service::job::find_job;
+use crate::service::returns;
+
+/// How long after a job's end a call without an epoch may still be meant for that job. This is far longer than clients
+/// retry, but lets a nightly job keep its ID.
+const REUSED_ID_WINDOW: Millis = Millis::hours(1);
+/// The number of ended jobs that are looked up per lock of the state.
+const JOBS_PER_LOOKUP: usize = 128;
+
+/// Returns the worker, and waits for its cleaning if the request asks for that.
+pub(super) async fn return_worker(
+    replica: &Replica,
+    request: v1::ReturnWorkerToPoolRequest,
+    deadline: Instant,
+) -> Result<v1::ReturnWorkerToPoolResponse, Failure> {
+    let mut command = return_to_pool_in(&request)?;
+    let worker = &command.worker.clone();
+    replica.prepare_read(About::Worker(worker), None, deadline).await?;
+    replica.require_level(SCHEDULERS_LEVEL)?;
+
+    if request.epoch == 0 {
+        command.epoch = find_epoch(replica, worker, &request.job_id).await?;
+    }
+    let epoch = command.epoch;
+    let (job, _) = find_job(replica, worker, epoch).await?;
+    if job.job_id != request.job_id {
+        return Err(not_busy_with_job_error(replica, worker, &request.job_id));
+    }
+    access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
+
+    let (revision, new_return) = propose(replica, command, deadline).await?;
+    let return_id = match new_return {
+        Some(return_id) => return_id,
+        None => find_earlier_return(replica, worker, epoch).await?,
+    };
+
+    let mut response = v1::ReturnWorkerToPoolResponse {
+        header: Some(replica.header(revision, false)),
+        return_name: name::return_name(worker, return_id),
+        epoch: epoch.0,
+        already_returned: new_return.is_none(),
+        ret: None,
+    };
+    if request.wait.is_some() {
+        let read = v1::GetReturnRequest { name: response.return_name.clone(), read: None, wait: request.wait };
+        // The lease has ended, so a failed read must not claim that the call had no effect.
+        response.ret = returns::get(replica, read, deadline).await.map_err(Failure::outcome_unknown)?.ret;
+    }
+    Ok(response)
+}
+
+/// Finds the epoch of the worker's running or recently ended job with this ID, and fails unless there is exactly one.
+async fn find_epoch(replica: &Replica, worker: &WorkerId, job_id: &str) -> Result<Token, Failure> {
+    let (mut latest, mut before, now) = replica.node.read(|state| {
+        let lease = state.worker(worker).and_then(|row| row.lease()).filter(|lease| lease.job.as_str() == job_id);
+        // Jobs that end from now on get higher return IDs, so the running one is not found a second time.
+        (lease.map(|lease| lease.epoch), Token(state.group().next_token), replica.node.log_time(state))
+    });
+
+    let rows = replica.node.rows().await?;
+    let filter = EndedJobFilter { job: Some(job_id), pool: Some(worker.pool.as_str()), ..Default::default() };
+    'search: loop {
+        let return_ids = replica.node.read(|state| state.find_ended_jobs(filter, before, JOBS_PER_LOOKUP));
+        let Some(oldest) = return_ids.last() else { break };
+        before = *oldest;
+
+        for key in return_ids.into_iter().map(row::ended_job_key) {
+            let Some(value) = rows.get(key.clone()).await.map_err(Failure::unreadable)? else { continue };
+            let (return_id, ended) = row::decode_ended_job(&key, &value).map_err(Failure::unreadable)?;
+            if ended_at(&rows, &ended.worker, return_id).await?.is_some_and(|at| now.since(at) > REUSED_ID_WINDOW) {
+                break 'search;
+            }
+            if ended.worker != *worker || ended.job.as_str() != job_id {
+                continue;
+            }
+
+            if let Some(epoch) = latest {
+                return Err(epoch_needed_error(worker, job_id, epoch));
+            }
+            latest = Some(ended.epoch);
+        }
+    }
+
+    latest.ok_or_else(|| not_busy_with_job_error(replica, worker, job_id))
+}
+
+/// Returns the log time at which a job ended and its return began. The job's own row has only a wall clock, which can jump.
+async fn ended_at(rows: &Rows, worker: &WorkerId, return_id: Token) -> Result<Option<LogTime>, Failure> {
+    let value = rows.get(row::return_key(worker, return_id)).await.map_err(Failure::unreadable)?;
+    let row = value.map(|value| row::decode_return(&value)).transpose().map_err(Failure::unreadable)?;
+    Ok(row.map(|row| row.began.at))
+}
+
+/// Proposes the return. Returns its revision, and the ID of the return unless the lease had already ended.
+async fn propose(
+    replica: &Replica,
+    command: ReturnJob,
+    deadline: Instant,
+) -> Result<(Revision, Option<Token>), Failure> {
+    match replica.propose(Request::unmarked(Command::ReturnJob(Box::new(command))), deadline).await {
+        Ok(done) => match done.outcome {
+            Outcome::ReturnBegun { return_id, .. } => Ok((done.revision, Some(return_id))),
+            other => Err(Failure::unexpected(&other)),
+        },
+        Err(Failure { reason, revision: Some(revision), .. })
+            if [reasons::LEASE_ENDED, reasons::WORKER_NOT_FOUND].contains(&reason) =>
+        {
+            // The caller reads how the lease ended from this replica's rows.
+            replica.node.wait_applied(revision, deadline).await?;
+            Ok((revision, None))
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Returns the ID of the return that ended a lease, or fails with `LEASE_ENDED` if the lease ended in another way.
+async fn find_earlier_return(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<Token, Failure> {
+    let from = row::return_key(worker, epoch);
+    let until = row::return_key(worker, Token(u64::MAX));
+    let next = replica.node.rows().await?.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop();
+    let next = next.map(|(_, value)| row::decode_return(&value)).transpose().map_err(Failure::unreadable)?;
+
+    let of_lease = next.filter(|next| next.epoch == Some(epoch));
+    match of_lease.and_then(|row| Some(LeaseEnd { job: row.job?, cause: row.cause, return_id: row.return_id })) {
+        Some(end) if end.cause == Cause::Returned => Ok(end.return_id),
+        end => Err(Refusal::LeaseEnded { worker: worker.clone(), epoch, end }.into()),
+    }
+}
+
+fn epoch_needed_error(worker: &WorkerId, job_id: &str, latest: Token) -> Failure {
+    let message = format!("worker {worker} recently ran several jobs named {job_id}; the latest has epoch {latest}");
+    Failure::new(reasons::EPOCH_NEEDED, message)
+        .with("epoch", latest)
+        .about("remuda.v1.Worker", name::worker_name(worker))
+}
+
+fn not_busy_with_job_error(replica: &Replica, worker: &WorkerId, job_id: &str) -> Failure {
+    let status = replica.node.read(|state| {
+        let row = state.worker(worker)?;
+        Some(match row.lease() {
+            Some(lease) => format!("busy with job {}, whose epoch is {}", lease.job, lease.epoch),
+            None => row.state.kind().to_string(),
+        })
+    });
+    let Some(status) = status else { return Refusal::WorkerNotFound { worker: worker.clone() }.into() };
+
+    Failure::new(reasons::JOB_NOT_FOUND, format!("cannot return worker {worker} for job {job_id}: it is {status}"))
+}
