@@ -43,6 +43,8 @@ pub struct Client {
     pub(crate) holder: Arc<str>,
     /// The function that tells the user why a call is taking long.
     pub(crate) warn: fn(&str),
+    /// Whether calls carry the client's access token, if it has one.
+    sends_token: bool,
 }
 
 pub(crate) struct ClientInner {
@@ -115,7 +117,13 @@ impl Client {
     }
 
     pub(crate) fn from_inner(inner: Arc<ClientInner>) -> Self {
-        Self { inner, streams: None, holder: Arc::default(), warn: |message| tracing::warn!("{message}") }
+        let warn = |message: &str| tracing::warn!("{message}");
+        Self { inner, streams: None, holder: Arc::default(), warn, sends_token: true }
+    }
+
+    /// Returns a clone of this client that sends no access token. Its calls are unary, because streams need an account.
+    pub(crate) fn without_token(&self) -> Self {
+        Self { streams: None, sends_token: false, ..self.clone() }
     }
 
     /// Returns a clone of this client that calls `warn` when a worker's agent has not responded for a few
@@ -327,7 +335,7 @@ impl Client {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        retry::call(&self.inner.endpoints, &self.inner.clock, purpose, timeouts, send).await
+        retry::call(&self.inner.endpoints, &self.inner.clock, purpose, timeouts, self.sends_token, send).await
     }
 
     /// Allocates a request id for a write. The cluster rejects the request once `lifetime` has elapsed on its

@@ -19,6 +19,9 @@ use tonic_types::StatusExt as _;
 /// The `google.rpc.ErrorInfo` domain of all errors that replicas and agents return.
 pub const DOMAIN: &str = "remuda";
 
+/// The reasons with which the cluster denies a client access.
+pub(crate) const ACCESS_DENIED_REASONS: [&str; 4] = ["ROLE_MISSING", "TOKEN_EXPIRED", "TOKEN_NEEDED", "TOKEN_UNKNOWN"];
+
 /// The error reasons that this library generates itself. All other reasons come from the cluster.
 pub mod reason {
     macro_rules! reasons {
@@ -254,6 +257,16 @@ impl Error {
             | Code::DataLoss
             | Code::Unauthenticated => false,
         }
+    }
+
+    /// Returns `true` if the cluster rejected the access token itself, because its account was removed or has expired.
+    pub(crate) fn is_token_rejected(&self) -> bool {
+        self.is("TOKEN_UNKNOWN") || self.is("TOKEN_EXPIRED")
+    }
+
+    /// Returns `true` if the cluster, rather than a proxy, denied the caller access.
+    pub(crate) fn is_access_denied(&self) -> bool {
+        ACCESS_DENIED_REASONS.contains(&self.reason())
     }
 
     /// Prefixes the message with the endpoint's URL, unless the error came from a replica or an agent.

@@ -26,6 +26,7 @@
 //! | [`Client`] | A connection to a cluster. Use [`ClientBuilder`] for TLS and access tokens, or a saved [`Login`]. |
 //! | [`Acquire`] | A request to lease a worker. |
 //! | [`Lease`] | A leased worker, with its current [`LeaseStatus`]. Its [`LeaseKey`] lets another process use it. |
+//! | [`ReturnOptions`] | The options of [`Client::return_worker_by_job`], which returns a worker without its lease. |
 //! | [`Execution`](execution::Execution) | A command on a leased worker, with its input and output. |
 //! | [`WatchStream`] | The cluster's events from a [`WatchStart`] on, delivered as [`WatchItem`]s. |
 //! | [`Error`] | A failed call. Its [`Outcome`] tells whether the call may have taken effect. |
@@ -94,7 +95,7 @@ pub use name::{JobId, WorkerId};
 pub use remuda_wire as wire;
 pub use remuda_wire::token::AccessToken;
 pub use retry::{Attempt, CallOptions, CallResponse, HasHeader};
-pub use returning::WorkerReturnError;
+pub use returning::{ReturnOptions, ReturnedWorker, WorkerReturnError};
 pub use rpc::{Call, Paged, Write};
 pub use signal::worker_signal_number;
 pub use token::with_access_token;

@@ -169,12 +169,14 @@ pub struct CallResponse<T> {
     pub attempt: u32,
 }
 
-/// Invokes `send` for one endpoint after another until the call succeeds, is refused or times out.
+/// Invokes `send` for one endpoint after another until the call succeeds, is refused or times out. The attempts carry
+/// the client's access token if `sends_token` is `true`.
 pub(crate) async fn call<T, F, Fut>(
     endpoints: &Endpoints,
     clock: &LogClock,
     purpose: Purpose,
     timeouts: &CallOptions,
+    sends_token: bool,
     mut send: F,
 ) -> Result<CallResponse<T>, Error>
 where
@@ -219,7 +221,7 @@ where
         let number = attempt.number;
         let timeout = attempt.timeout;
         let sent = BootInstant::now();
-        let token = endpoints.token();
+        let token = endpoints.token().filter(|_| sends_token);
         let sending = with_task_token(token.clone(), async { send(attempt).await });
         let is_free_to_repeat = !timeouts.effect && timeouts.attempts == u32::MAX;
         let timing = timing(is_free_to_repeat && !endpoints.has_served_within(&url, Duration::MAX));

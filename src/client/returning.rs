@@ -3,6 +3,8 @@
 //! The return is committed by the time `ReturnWorker` responds, and from then on it proceeds without the client. A
 //! client that missed every response can still find it as the worker's latest return.
 
+mod by_job;
+
 use std::time::{Duration, Instant};
 
 use remuda_wire::state_reasons;
@@ -13,7 +15,8 @@ use crate::clock::deadline_after;
 use crate::error::{Error, Outcome};
 use crate::lease::{LeaseKey, duration_to_proto};
 use crate::name::{JobId, WorkerId};
-use crate::retry::CallOptions;
+use crate::retry::{CallOptions, CallResponse};
+pub use by_job::{ReturnOptions, ReturnedWorker};
 
 /// Timeouts for returning a worker.
 mod limits {
@@ -33,7 +36,7 @@ mod limits {
 /// The error returned when a worker could not be returned to its pool.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WorkerReturnError {
-    /// This client holds no lease of the worker for the given job.
+    /// This client holds no lease of the worker for the given job. [`Client::return_worker_by_job`] needs none.
     #[error("this client holds no lease of {worker} for job {job}")]
     NotHeld {
         /// The worker that the caller tried to return.
@@ -86,6 +89,8 @@ impl Client {
     /// `Ok` means that the worker was found clean. It is then Available, already leased to the next job, Ready but
     /// cordoned, or retired because it has reached its pool's limit on uses or age.
     ///
+    /// To return a worker that another client acquired, use [`Client::return_worker_by_job`].
+    ///
     /// # Errors
     /// See [`WorkerReturnError`] for the ways in which a return can fail.
     pub async fn return_worker_to_pool(&self, worker: &WorkerId, job: &JobId) -> Result<(), WorkerReturnError> {
@@ -99,6 +104,9 @@ impl Client {
 
     /// Ends a lease and starts returning its worker, without waiting for the cleaning. The key may come from another
     /// process.
+    ///
+    /// This confirms that the holder has stopped using the worker. The key alone authorizes the call, so it also works
+    /// after the client's account was removed.
     ///
     /// Returns the resource name of the return, which can be passed to [`Client::finish_return`].
     ///
@@ -145,7 +153,7 @@ impl Client {
     }
 
     async fn send_return(&self, key: &LeaseKey, request: v1::ReturnWorkerRequest) -> Result<String, WorkerReturnError> {
-        match self.write_with(CallOptions::within(limits::RETURN_COMMIT_TIMEOUT), request).await {
+        match self.write_return(request).await {
             Ok(answered) => {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
                 Ok(answered.answer.return_name)
@@ -161,11 +169,32 @@ impl Client {
                 // If the return was resent under a new request id, this error does not tell whether the first request
                 // was committed.
                 let unknown = error.outcome() == Outcome::Unknown;
-                Err(if unknown { commit_unknown_error(key, error) } else { WorkerReturnError::Stale(error) })
+                Err(if unknown { commit_unknown_error(&key.worker, error) } else { WorkerReturnError::Stale(error) })
             }
-            Err(error) if error.outcome() == Outcome::Unknown => Err(commit_unknown_error(key, error)),
+            Err(error) if error.outcome() == Outcome::Unknown => Err(commit_unknown_error(&key.worker, error)),
             Err(error) => Err(WorkerReturnError::Refused(error)),
         }
+    }
+
+    /// Sends a return. If the cluster rejects the access token, sends it again with only the lease's secret.
+    async fn write_return(
+        &self,
+        request: v1::ReturnWorkerRequest,
+    ) -> Result<CallResponse<v1::ReturnWorkerResponse>, Error> {
+        let options = CallOptions::within(limits::RETURN_COMMIT_TIMEOUT);
+        let rejection = match self.write_with(options.clone(), request.clone()).await {
+            Err(error) if error.is_token_rejected() => error,
+            result => return result,
+        };
+
+        // This path is rare, so keep its future out of that of every return.
+        let error = match Box::pin(self.without_token().write_with(options, request)).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let outcome = if rejection.outcome() == Outcome::Unknown { Outcome::Unknown } else { error.outcome() };
+        let cause = if error.is_access_denied() { rejection } else { error };
+        Err(cause.with_outcome(outcome))
     }
 
     /// Waits up to `timeout` for a returned worker to be cleaned and checked, and fails unless it was found clean.
@@ -238,8 +267,8 @@ fn ended_by_return(error: &Error, job: &JobId) -> bool {
 }
 
 /// Returns the error for a return that may or may not have been committed.
-fn commit_unknown_error(key: &LeaseKey, last: Error) -> WorkerReturnError {
-    WorkerReturnError::Unfinished { return_name: key.worker.to_string(), committed: false, last }
+fn commit_unknown_error(worker: &WorkerId, last: Error) -> WorkerReturnError {
+    WorkerReturnError::Unfinished { return_name: worker.to_string(), committed: false, last }
 }
 
 fn still_in_progress_error(name: &str, timeout: Duration) -> Error {

@@ -149,12 +149,14 @@ calls! {
         ResumeWorkerRequest => resume_worker, ResumeWorkerResponse;
         RetireWorkerRequest => retire_worker, RetireWorkerResponse;
         ReleaseWorkerRequest => release_worker, ReleaseWorkerResponse;
+        ConfirmHolderStoppedRequest => confirm_holder_stopped, ConfirmHolderStoppedResponse;
     }
     v1::lease_service_client::LeaseServiceClient<Channel> {
         AcquireWorkerRequest => acquire_worker, AcquireWorkerResponse, AcquireWorker for |r| if r.wait.is_some() { Purpose::Wait } else { Purpose::Other };
         CancelAcquireRequest => cancel_acquire, CancelAcquireResponse, CancelAcquire for |_| Purpose::Lease;
         RenewLeasesRequest => renew_leases, RenewLeasesResponse, RenewLeases for |_| Purpose::Lease;
         ReturnWorkerRequest => return_worker, ReturnWorkerResponse, ReturnWorker for |_| Purpose::Lease;
+        ReturnWorkerToPoolRequest => return_worker_to_pool, ReturnWorkerToPoolResponse;
         GetLeaseRequest => get_lease, GetLeaseResponse;
         GetReturnRequest => get_return, GetReturnResponse;
         ListReturnsRequest => list_returns, ListReturnsResponse;
@@ -234,6 +236,7 @@ writes! {
     ResumeWorkerRequest;
     RetireWorkerRequest;
     ReleaseWorkerRequest;
+    ConfirmHolderStoppedRequest;
     AcquireWorkerRequest waits wait;
     CancelAcquireRequest;
     ReturnWorkerRequest fenced by epoch;

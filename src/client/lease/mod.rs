@@ -5,8 +5,8 @@
 //! status. Leases are acquired in `acquire.rs` and renewed in `renewal.rs`.
 //!
 //! # Invariants
-//! * A lease is removed from the table when the cluster says that it has ended, never because the cluster is
-//!   unreachable.
+//! * A lease is removed from the table when the cluster says that it has ended or keeps denying this client access,
+//!   never because the cluster is unreachable.
 //! * `held_until` is only set by a renewal that the cluster has applied.
 
 mod renewal;
@@ -23,7 +23,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use crate::clock::BootInstant;
-use crate::error::Error;
+use crate::error::{ACCESS_DENIED_REASONS, Error};
 use crate::name::{JobId, WorkerId};
 
 /// Safety margins and other constants for held leases.
@@ -39,6 +39,13 @@ mod limits {
     /// The renewal interval for a lease whose job is gone, for example because its host restarted. These renewals only
     /// serve to find out when the lease ends.
     pub(super) const INTERRUPTED_JOB_RENEW_INTERVAL: Duration = Duration::from_secs(5);
+    /// The shortest time for which renewals must be denied before a lease is given up. The token file may be in the
+    /// middle of being replaced.
+    pub(super) const MIN_DENIAL_GRACE: Duration = Duration::from_secs(1);
+    /// The longest such time, which lets a script remove an account and create it again.
+    pub(super) const MAX_DENIAL_GRACE: Duration = Duration::from_secs(5);
+    /// Between those limits, the grace period is a quarter of the lease's remaining time. The holder needs the rest to stop.
+    pub(super) const DENIAL_GRACE_DIVISOR: u32 = 4;
     /// The number of leading bytes of a lease secret that identify the cluster that it is for. The remaining 192 bits
     /// are random.
     pub(super) const SECRET_CLUSTER_PREFIX_BYTES: usize = 8;
@@ -154,10 +161,22 @@ pub struct LeaseStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
     /// A machine-readable reason. The cluster reports `LEASE_ENDED`, `STALE_LEASE` or `WORKER_NOT_FOUND`. The reason is
-    /// `RETURNED` if this client returned the worker, and `LET_GO` if it stopped renewing the lease.
+    /// `RETURNED` if this client returned the worker, and `LET_GO` if it stopped renewing the lease. See also
+    /// [`Ended::is_access_denied`].
     pub reason: String,
     /// A human-readable explanation, such as which job holds the worker now.
     pub detail: String,
+}
+
+impl Ended {
+    /// Returns `true` if the client gave the lease up because the cluster kept denying it access, for example with
+    /// `TOKEN_UNKNOWN` or `TOKEN_EXPIRED`.
+    ///
+    /// The cluster then lets the lease expire. Stop the work before [`LeaseStatus::held_until`], and call
+    /// [`Client::begin_return`](crate::Client::begin_return), which needs no account.
+    pub fn is_access_denied(&self) -> bool {
+        ACCESS_DENIED_REASONS.contains(&self.reason.as_str())
+    }
 }
 
 /// A handle to a leased worker.
@@ -232,6 +251,12 @@ impl Lease {
         self.held.status.borrow().clone()
     }
 
+    /// Returns the time at which the next renewal is due. It stays in the past for as long as renewals fail, which gives
+    /// a warning well before [`LeaseStatus::held_until`].
+    pub fn renewal_due(&self) -> BootInstant {
+        self.held.schedule.lock().due
+    }
+
     /// Waits until the lease's status changes, and returns the new status. A renewal that only extends
     /// [`LeaseStatus::held_until`] does not count as a change.
     pub async fn changed(&mut self) -> LeaseStatus {
@@ -261,20 +286,36 @@ impl fmt::Debug for Lease {
 pub(crate) struct HeldLease {
     pub(crate) key: LeaseKey,
     status: watch::Sender<LeaseStatus>,
-    renew_at: Mutex<BootInstant>,
+    schedule: Mutex<RenewalSchedule>,
+}
+
+/// The timing of a lease's next renewal.
+struct RenewalSchedule {
+    /// The time at which the cluster asked for the renewal.
+    due: BootInstant,
+    /// The time of the next attempt, which is later than `due` after a failure.
+    next_attempt: BootInstant,
+    /// The time from which another denial of access ends the lease. `None` if no attempt has been denied.
+    give_up_at: Option<BootInstant>,
+}
+
+impl RenewalSchedule {
+    fn at(due: BootInstant) -> Self {
+        Self { due, next_attempt: due, give_up_at: None }
+    }
 }
 
 impl HeldLease {
     fn new(key: LeaseKey) -> Arc<Self> {
         let status = watch::Sender::new(LeaseStatus::default());
-        Arc::new(Self { key, status, renew_at: Mutex::new(BootInstant::now()) })
+        Arc::new(Self { key, status, schedule: Mutex::new(RenewalSchedule::at(BootInstant::now())) })
     }
 
     /// Applies the result of a renewal that was sent at `sent`. Returns `true` if the lease has ended.
     fn apply_renewal(&self, result: &v1::RenewalResult, sent: BootInstant, now: BootInstant) -> bool {
         if result.interrupted {
             // The renewal was refused, but this client still has to return the worker.
-            *self.renew_at.lock() = now.after(limits::INTERRUPTED_JOB_RENEW_INTERVAL);
+            *self.schedule.lock() = RenewalSchedule::at(now.after(limits::INTERRUPTED_JOB_RENEW_INTERVAL));
             self.status.send_if_modified(|status| {
                 status.held_until = None;
                 !std::mem::replace(&mut status.interrupted, true)
@@ -287,7 +328,7 @@ impl HeldLease {
         }
         let granted = duration_from_proto(result.granted);
         let renew_after = duration_from_proto(result.renew_after).min(granted / 2);
-        *self.renew_at.lock() = now.after(renew_after);
+        *self.schedule.lock() = RenewalSchedule::at(now.after(renew_after));
         self.status.send_if_modified(|status| {
             let before = status.clone();
             status.held_until = status.held_until.max(Some(safe_lease_deadline(sent, granted)));
@@ -298,6 +339,14 @@ impl HeldLease {
                 != (&status.agent_silent, &status.draining, true)
         });
         false
+    }
+
+    /// Records that the cluster denied access to a renewal. Returns `true` if the denials have outlasted their grace period.
+    fn record_denial(&self, now: BootInstant) -> bool {
+        let remaining = self.status.borrow().held_until.map(|until| until.left(now)).unwrap_or_default();
+        let grace =
+            (remaining / limits::DENIAL_GRACE_DIVISOR).clamp(limits::MIN_DENIAL_GRACE, limits::MAX_DENIAL_GRACE);
+        *self.schedule.lock().give_up_at.get_or_insert(now.after(grace)) <= now
     }
 
     fn mark_ended(&self, reason: &str, detail: &str) {
@@ -440,8 +489,22 @@ mod tests {
         let first = lease.status().held_until.expect("a renewal sets held_until");
         assert!(!held.apply_renewal(&granted(10), sent, sent));
         assert_eq!(lease.status().held_until, Some(first));
-        let due = held.renew_at.lock().left(sent);
+        let due = lease.renewal_due().left(sent);
         assert!(due <= Duration::from_secs(5), "never later than half of what was granted: {due:?}");
+    }
+
+    #[test]
+    fn denials_get_a_grace_period_that_each_renewal_resets() {
+        let start = BootInstant::now();
+        let at = |millis| start.after(Duration::from_millis(millis));
+        for (ttl, tolerated, too_long) in [(1, 999, 1_000), (12, 2_900, 3_000), (3_600, 4_999, 5_000)] {
+            let held = HeldLease::new(key(1));
+            held.apply_renewal(&granted(ttl), start, start);
+            assert_eq!([0, tolerated, too_long].map(|millis| held.record_denial(at(millis))), [false, false, true]);
+
+            held.apply_renewal(&granted(ttl), at(too_long), at(too_long));
+            assert!(!held.record_denial(at(too_long)));
+        }
     }
 
     #[tokio::test]

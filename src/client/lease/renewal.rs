@@ -4,6 +4,9 @@
 //! The task holds only a weak reference to the client, so it stops when the last handle is dropped. If a renewal gets
 //! no response, the leases are left unchanged and the task retries shortly; their `held_until` times pass by
 //! themselves. The cluster's responses determine how long each lease lasts.
+//!
+//! A denial of access ends the lease if it persists for a short grace period, during which every attempt reloads the
+//! token file. A lagging replica cannot cause one, because it catches up with the leader before it denies a renewal.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -129,7 +132,7 @@ async fn renewal_loop(client: Weak<ClientInner>, added: Arc<Notify>, closed: Can
     loop {
         let due = {
             let Some(inner) = client.upgrade() else { return };
-            inner.leases.snapshot().iter().map(|held| *held.renew_at.lock()).min()
+            inner.leases.snapshot().iter().map(|held| held.schedule.lock().next_attempt).min()
         };
         tokio::select! {
             () = closed.cancelled() => return,
@@ -156,16 +159,38 @@ async fn sleep_until(due: Option<BootInstant>) {
 
 async fn renew_all_leases_once(client: &Client) {
     for leases in client.inner.leases.snapshot().chunks(limits::MAX_LEASES_PER_CALL) {
-        let renewals = leases.iter().map(|held| renewal_for_lease(&held.key)).collect();
-        match client.send_renewals(renewals, LeaseTable::time_until_first_expiry(leases)).await {
-            Ok(answered) => client.apply_renewal_results(leases, &answered),
-            Err(error) => {
-                tracing::warn!(%error, leases = leases.len(), "renewal failed; trying again");
-                let retry_at = BootInstant::now().after(limits::RENEWAL_RETRY_DELAY);
-                for held in leases {
-                    *held.renew_at.lock() = retry_at;
+        match renew_batch(client, leases).await {
+            Ok(()) => {}
+            // Without a suitable account, one outdated secret makes the cluster deny the whole batch.
+            Err(error) if leases.len() > 1 && error.is_access_denied() && !error.is_token_rejected() => {
+                for lease in leases.chunks(1) {
+                    if let Err(error) = renew_batch(client, lease).await {
+                        handle_failed_renewal(client, lease, &error);
+                    }
                 }
             }
+            Err(error) => handle_failed_renewal(client, leases, &error),
+        }
+    }
+}
+
+async fn renew_batch(client: &Client, leases: &[Arc<HeldLease>]) -> Result<(), Error> {
+    let renewals = leases.iter().map(|held| renewal_for_lease(&held.key)).collect();
+    let answered = client.send_renewals(renewals, LeaseTable::time_until_first_expiry(leases)).await?;
+    client.apply_renewal_results(leases, &answered);
+    Ok(())
+}
+
+/// Schedules another attempt for each lease, or ends it if the cluster keeps denying access.
+fn handle_failed_renewal(client: &Client, leases: &[Arc<HeldLease>], error: &Error) {
+    tracing::warn!(%error, leases = leases.len(), "renewal failed");
+
+    let now = BootInstant::now();
+    for held in leases {
+        if error.is_access_denied() && held.record_denial(now) {
+            client.inner.leases.remove(&held.key.worker, held.key.epoch, error.reason(), error.message());
+        } else {
+            held.schedule.lock().next_attempt = now.after(limits::RENEWAL_RETRY_DELAY);
         }
     }
 }

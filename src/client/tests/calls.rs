@@ -1,8 +1,10 @@
 //! Tests the requests that a client sends and how it handles the responses: retries, request ids, leader hints, leases
 //! and returns. The other tests against a fake replica are modules of this one, so that the fake is compiled only once.
 
+mod by_job;
 mod clusters;
 mod crowded;
+mod denied;
 mod executions;
 mod failover;
 mod fake;

@@ -28,12 +28,14 @@ type Parts = Vec<Result<v1::WatchEventsResponse, Status>>;
 pub(crate) struct Script<Q, A> {
     handler: Mutex<Handler<Q, A>>,
     seen: Mutex<Vec<Q>>,
+    /// The authorization header that is refused with `TOKEN_UNKNOWN`.
+    rejected_token: Mutex<Option<String>>,
 }
 
 impl<Q: Clone, A> Default for Script<Q, A> {
     fn default() -> Self {
         let handler: Handler<Q, A> = Box::new(|_, _| Err(Status::unimplemented("not scripted")));
-        Self { handler: Mutex::new(handler), seen: Mutex::default() }
+        Self { handler: Mutex::new(handler), seen: Mutex::default(), rejected_token: Mutex::default() }
     }
 }
 
@@ -48,13 +50,23 @@ impl<Q: Clone, A> Script<Q, A> {
         self.seen.lock().unwrap().clone()
     }
 
+    /// Refuses the requests that carry `token`, as if its account had been removed.
+    pub(crate) fn reject(&self, token: &remuda_client::AccessToken) {
+        *self.rejected_token.lock().unwrap() = Some(token.header());
+    }
+
     fn answer(&self, request: Request<Q>) -> Result<A, Status> {
+        let token = request.metadata().get("authorization").map(|token| token.to_str().unwrap().to_owned());
         let request = request.into_inner();
         let call_index = {
             let mut seen = self.seen.lock().unwrap();
             seen.push(request.clone());
             seen.len() - 1
         };
+
+        if token.is_some() && token == *self.rejected_token.lock().unwrap() {
+            return Err(error(Code::Unauthenticated, "TOKEN_UNKNOWN", "absent"));
+        }
         (self.handler.lock().unwrap())(&request, call_index)
     }
 }
@@ -66,6 +78,7 @@ pub(crate) struct Scripts {
     pub(crate) cancel: Script<v1::CancelAcquireRequest, v1::CancelAcquireResponse>,
     pub(crate) renew: Script<v1::RenewLeasesRequest, v1::RenewLeasesResponse>,
     pub(crate) return_worker: Script<v1::ReturnWorkerRequest, v1::ReturnWorkerResponse>,
+    pub(crate) return_by_job: Script<v1::ReturnWorkerToPoolRequest, v1::ReturnWorkerToPoolResponse>,
     pub(crate) get_lease: Script<v1::GetLeaseRequest, v1::GetLeaseResponse>,
     pub(crate) get_return: Script<v1::GetReturnRequest, v1::GetReturnResponse>,
     pub(crate) list_pools: Script<v1::ListPoolsRequest, v1::ListPoolsResponse>,
@@ -223,6 +236,13 @@ impl lease::LeaseService for FakeService {
         request: Request<v1::ReturnWorkerRequest>,
     ) -> Result<Response<v1::ReturnWorkerResponse>, Status> {
         self.0.return_worker.answer(request).map(Response::new)
+    }
+
+    async fn return_worker_to_pool(
+        &self,
+        request: Request<v1::ReturnWorkerToPoolRequest>,
+    ) -> Result<Response<v1::ReturnWorkerToPoolResponse>, Status> {
+        self.0.return_by_job.answer(request).map(Response::new)
     }
 
     type StreamCallsStream = ReceiverStream<Result<v1::StreamCallsResponse, Status>>;

@@ -1,0 +1,150 @@
+//! Returns a worker by its name and its job's id, for callers that do not have the lease's secret.
+//!
+//! The lease's epoch is looked up once and sent with every attempt, so that a delayed attempt cannot end a later lease
+//! with the same job id.
+
+use std::time::Duration;
+
+use remuda_wire::v1::{self, JobOutcome};
+use tonic::Code;
+
+use super::{STALE_LEASE_REASONS, WorkerReturnError, commit_unknown_error, limits};
+use crate::client::Client;
+use crate::error::{Error, Outcome};
+use crate::name::{JobId, WorkerId};
+use crate::retry::CallOptions;
+
+/// The options of [`Client::return_worker_by_job`].
+///
+/// By default the job is reported as successful, and the call waits up to five minutes for the worker to be cleaned.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct ReturnOptions {
+    outcome: JobOutcome,
+    exit_code: Option<u8>,
+    epoch: Option<u64>,
+    work_stopped: bool,
+    wait: Option<Duration>,
+}
+
+impl Default for ReturnOptions {
+    fn default() -> Self {
+        let wait = Some(limits::CLEANING_TIMEOUT);
+        Self { outcome: JobOutcome::Success, exit_code: None, epoch: None, work_stopped: false, wait }
+    }
+}
+
+impl ReturnOptions {
+    /// Sets how the job ended, and whether the worker can be used again.
+    pub fn outcome(self, outcome: JobOutcome) -> Self {
+        Self { outcome, ..self }
+    }
+
+    /// Reports the job's exit code, as [`Client::begin_return_with_exit_code`] does.
+    pub fn exit_code(self, exit_code: impl Into<Option<u8>>) -> Self {
+        Self { exit_code: exit_code.into(), ..self }
+    }
+
+    /// Restricts the return to the lease with this epoch. Otherwise it applies to the worker's latest job with the given
+    /// id, so set this if you reuse job ids and your call may be late or repeated.
+    pub fn epoch(self, epoch: impl Into<Option<u64>>) -> Self {
+        Self { epoch: epoch.into(), ..self }
+    }
+
+    /// Declares whether you know that nothing uses the worker any more. If not, a lease-only worker is cleaned only once
+    /// its holder has returned it too, or has had time to stop.
+    pub fn work_stopped(self, work_stopped: bool) -> Self {
+        Self { work_stopped, ..self }
+    }
+
+    /// Sets how long to wait for the worker to be cleaned and checked.
+    pub fn wait(self, timeout: Duration) -> Self {
+        Self { wait: Some(timeout), ..self }
+    }
+
+    /// Makes the call complete as soon as the lease has ended. [`Client::finish_return`] can wait for the result later.
+    pub fn no_wait(self) -> Self {
+        Self { wait: None, ..self }
+    }
+}
+
+/// The result of [`Client::return_worker_by_job`].
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct ReturnedWorker {
+    /// The resource name of the return, `pools/{pool}/workers/{worker}/returns/{return}`.
+    pub return_name: String,
+    /// The epoch of the lease that was returned.
+    pub epoch: u64,
+    /// Whether the worker had already been returned, possibly by an attempt of this call whose response was lost.
+    pub already_returned: bool,
+    /// The record of the successful cleaning, or `None` with [`ReturnOptions::no_wait`].
+    pub finished: Option<v1::Return>,
+}
+
+impl Client {
+    /// Returns the worker that `job` holds, without the lease's secret. The client's account must be allowed to stop the job.
+    ///
+    /// Unless you use [`ReturnOptions::no_wait`], `Ok` means that the worker was found clean. If the job's worker was
+    /// already returned, the call reports that return. The name from [`Client::held_by`] is recorded as the actor.
+    ///
+    /// # Errors
+    /// Fails with [`WorkerReturnError::Stale`] if the job was stopped or its lease expired. The error is
+    /// [`WorkerReturnError::Refused`] with `JOB_NOT_FOUND` if the worker has not run such a job, and with
+    /// `UPGRADE_UNFINISHED` or `UNKNOWN_METHOD` if the cluster is too old. The other variants describe the cleaning.
+    pub async fn return_worker_by_job(
+        &self,
+        worker: &WorkerId,
+        job: &JobId,
+        options: ReturnOptions,
+    ) -> Result<ReturnedWorker, WorkerReturnError> {
+        let epoch = match options.epoch {
+            None | Some(0) => self.find_latest_epoch(worker, job).await.map_err(WorkerReturnError::Refused)?,
+            Some(epoch) => epoch,
+        };
+
+        let request = v1::ReturnWorkerToPoolRequest {
+            worker: worker.to_string(),
+            job_id: job.to_string(),
+            outcome: options.outcome.into(),
+            exit_code: options.exit_code.map(u32::from),
+            epoch,
+            work_stopped: options.work_stopped,
+            wait: None,
+            actor: self.holder.to_string(),
+        };
+        let timeouts = CallOptions::within(limits::RETURN_COMMIT_TIMEOUT).with_effect();
+        let response = self.request_with(timeouts, request).await.map_err(|error| classify_error(worker, error))?;
+        let v1::ReturnWorkerToPoolResponse { return_name, epoch, already_returned, .. } = response.answer;
+        self.inner.leases.remove(worker, epoch, "RETURNED", "the worker was returned");
+
+        let finished = match options.wait {
+            Some(timeout) => Some(self.finish_return(&return_name, timeout).await?),
+            None => None,
+        };
+        Ok(ReturnedWorker { return_name, epoch, already_returned, finished })
+    }
+
+    /// Returns the epoch of the worker's latest job with this id, or zero if the cluster lists none.
+    async fn find_latest_epoch(&self, worker: &WorkerId, job: &JobId) -> Result<u64, Error> {
+        match self.lease(worker).await {
+            Ok(lease) if lease.job_id == job.as_str() => return Ok(lease.epoch),
+            Err(error) if error.code() != Code::NotFound => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+
+        let request =
+            v1::ListEndedJobsRequest { parent: worker.to_string(), job_id: job.to_string(), ..Default::default() };
+        Ok(self.list(request).await?.jobs.first().map_or(0, |ended| ended.epoch))
+    }
+}
+
+fn classify_error(worker: &WorkerId, error: Error) -> WorkerReturnError {
+    if error.outcome() == Outcome::Unknown {
+        commit_unknown_error(worker, error)
+    } else if STALE_LEASE_REASONS.contains(&error.reason()) {
+        WorkerReturnError::Stale(error)
+    } else {
+        WorkerReturnError::Refused(error)
+    }
+}
