@@ -390,6 +390,7 @@ mod tests {
             "remuda worker resume w",
             "remuda worker retire w --now",
             "remuda worker release w",
+            "remuda worker confirm-stopped --pool db",
             "remuda events --since 1 --follow -o jsonl",
             "remuda events --last 20 --pool p",
             "remuda hosts serve --pool ci --provider p --workers 4 --label gpu=a100",

@@ -99,7 +99,7 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         }
         Command::Acquire(args) => run_until_signal(commands::leases::run_acquire_command(&context, args)).await,
         Command::Renew(args) => run_until_signal(commands::leases::renew_lease(&context, args)).await,
-        Command::Return(args) => run_until_signal(commands::leases::return_worker(&context, args)).await,
+        Command::Return(args) => run_until_signal(commands::returning::return_worker(&context, args)).await,
         Command::Jobs(args) => run_until_signal(commands::jobs::run_jobs_command(&context, args)).await,
         Command::Logs(args) => return commands::run::run_logs_command(&context, args).await,
         Command::Stop(args) => run_until_signal(commands::jobs::stop_jobs(&context, args)).await,

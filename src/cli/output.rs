@@ -6,6 +6,7 @@
 
 pub(crate) mod fleet_tables;
 pub(crate) mod formatting;
+pub(crate) mod handover;
 pub(crate) mod host_tables;
 pub(crate) mod pool_stats;
 pub(crate) mod receipt_table;
@@ -71,7 +72,7 @@ named! {
     GetWorkerHistoryResponse = "parts",
     ListPoolsResponse = "pools",
     GetWorkerResponse, CordonWorkerResponse, UncordonWorkerResponse, DrainWorkerResponse, SetMaintenanceResponse,
-    ResumeWorkerResponse, RetireWorkerResponse, ReleaseWorkerResponse,
+    ResumeWorkerResponse, RetireWorkerResponse, ReleaseWorkerResponse, ConfirmHolderStoppedResponse,
     ListWorkersResponse = "workers",
     AcquireWorkerResponse = "leases",
     GetLeaseResponse, ReturnWorkerResponse, GetReturnResponse,

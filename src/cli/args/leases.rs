@@ -248,6 +248,10 @@ pub(crate) struct AcquireArgs {
     /// Number of workers to lease, up to 64. Either all are leased or none. Each lease gets its own file
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = value_parsers::integer_parser::<u32>(1, 64))]
     pub(crate) count: u32,
+    /// End all processes of CMD before a lease can expire, for example when the cluster is unreachable. By default, CMD
+    /// keeps running during an outage
+    #[arg(long, requires = "command")]
+    pub(crate) stop_before_expiry: bool,
     #[command(flatten)]
     pub(crate) file: LeaseFileArgs,
     /// Command to run locally while the workers are held. It receives REMUDA_WORKER, REMUDA_EPOCH, REMUDA_JOB,
@@ -295,9 +299,17 @@ pub(crate) struct ReturnArgs {
     pub(crate) held: HeldWorkerArgs,
     #[command(flatten)]
     pub(crate) named: LegacyWorkerArgs,
-    /// Name of the job that is expected to hold the worker. Fails if the lease file names a different job
+    /// Name of the job that holds the worker. With WORKER, you need no lease file, only permission to stop the job.
+    /// Fails if you give a lease file of a different job
     #[arg(long)]
     pub(crate) job: Option<String>,
+    /// Return only the lease with this epoch, and never a later job of the same name
+    #[arg(long, value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
+    pub(crate) epoch: Option<u64>,
+    /// Confirm that nothing uses the worker any more. Otherwise, when you return another process's lease-only worker,
+    /// its cleaning waits for that holder to stop
+    #[arg(long)]
+    pub(crate) work_stopped: bool,
     /// How the job ended, and whether the worker can be used again
     #[arg(long, default_value = "success", ignore_case = true)]
     pub(crate) outcome: OutcomeArg,

@@ -177,6 +177,13 @@ pub(crate) enum WorkerCommand {
     Retire(RetireArgs),
     /// Free the name of a worker whose agent is lost, so that another agent can register a worker under it
     Release(WorkerOperationArgs),
+    /// Confirm that nobody uses a lease-only worker any more, so that its cleaning stops waiting for the former holder.
+    /// With --pool, --host or --selector, only waiting workers are affected
+    #[command(
+        mut_group("which", |group| group.arg("pool")),
+        mut_arg("pool", |pool| pool.help("Select all waiting workers in this pool"))
+    )]
+    ConfirmStopped(WorkerOperationArgs),
 }
 
 #[derive(Debug, Args)]

@@ -1,31 +1,24 @@
-//! The `remuda acquire`, `renew` and `return` commands, which manage a lease that is stored in a file between commands.
+//! The `remuda acquire` and `renew` commands, which manage a lease that is stored in a file between commands.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use remuda_client::{Acquire, Client, Error, LeaseKey, Outcome, WorkerId, WorkerReturnError};
+use remuda_client::{Acquire, Client, Error, LeaseKey, Outcome, WorkerId};
 use remuda_daemon::files;
-use remuda_wire::v1::{
-    self, AcquireWorkerResponse, GetLeaseResponse, GetReturnResponse, JobOutcome, RenewLeasesResponse,
-    ReturnWorkerResponse,
-};
+use remuda_wire::v1::{self, AcquireWorkerResponse, GetLeaseResponse, RenewLeasesResponse};
 use remuda_wire::{reasons, state_reasons};
 use tonic::Code;
 
-use crate::args::{
-    AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg, RenewArgs, ReturnArgs,
-};
+use crate::args::{AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, RenewArgs};
 use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
-use crate::output::{self, formatting, streams, tables, terminal, waiting};
+use crate::output::{self, formatting, streams, terminal, waiting};
 use crate::state::lease_file;
 use crate::state::lease_lookup::{self, LeaseLookupPurpose};
 
-/// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
-const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long `acquire` waits for the current state of its leases before printing them.
 const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -181,7 +174,8 @@ fn write_lease_files(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn find_own_lease(
+/// Finds the lease that the arguments of `renew` or `return` refer to, and returns it with the path of its file.
+pub(super) async fn find_own_lease(
     client: &Client,
     held: &HeldWorkerArgs,
     named: &LegacyWorkerArgs,
@@ -204,46 +198,4 @@ pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<()
         return Err(Error::local(&result.refused, code, Outcome::Absent, message).into());
     }
     output::print(context.output, &RenewLeasesResponse { header: None, results: vec![result] })
-}
-
-pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
-    let client = context.client()?;
-    let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
-    if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
-        return Err(Failure::usage(format!(
-            "the lease in {} belongs to another job, {}",
-            files::name(&path).display(),
-            key.job
-        )));
-    }
-    let outcome = match args.outcome {
-        OutcomeArg::Success => JobOutcome::Success,
-        OutcomeArg::Failure => JobOutcome::Failure,
-        OutcomeArg::Broken => JobOutcome::Broken,
-        OutcomeArg::DoNotReuse => JobOutcome::DoNotReuse,
-    };
-    let begun = client.begin_return_with_exit_code(&key, outcome, args.exit_code).await;
-    if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {
-        lease_file::remove_or_archive(&path, &key);
-    }
-    let return_name = begun?;
-    if args.no_wait {
-        return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
-    }
-    let ret = match client.finish_return(&return_name, CLEANING_TIMEOUT).await {
-        // Maintenance is the expected result for a worker that was declared broken.
-        Err(WorkerReturnError::Maintenance { reason, .. }) if reason == "DECLARED_BROKEN" => {
-            client.wait_return(&return_name, CLEANING_TIMEOUT).await?
-        }
-        // The lease alone authorizes the return, but reading the result requires an account.
-        Err(WorkerReturnError::Unfinished { last, .. }) if last.is(reasons::TOKEN_NEEDED.name) => {
-            streams::print_note("returned; an access token is needed to see whether the worker is clean");
-            return output::print(context.output, &ReturnWorkerResponse { header: None, return_name });
-        }
-        ended => ended?,
-    };
-    let took = formatting::format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
-    let sentence =
-        format!("{} is {} ({took}).", formatting::short_name(&ret.worker), tables::describe_return_result(&ret));
-    output::print_confirmation(context.output, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
 }

@@ -13,6 +13,7 @@ pub(crate) mod leases;
 pub(crate) mod login;
 pub(crate) mod needs;
 pub(crate) mod pool;
+pub(crate) mod returning;
 pub(crate) mod returns;
 pub(crate) mod root;
 pub(crate) mod run;

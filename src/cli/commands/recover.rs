@@ -104,6 +104,11 @@ pub(crate) fn report_new_cluster(
     first: &FirstReplica,
     successor: &Successor,
 ) -> Result<(), Failure> {
+    print_note(
+        "lease-only workers, if you have any, are not cleaned until their pool's lease.max has passed (at most a day), because \
+         jobs of the old cluster may still use them. Once those have stopped, run `remuda worker confirm-stopped --pool POOL`",
+    );
+
     let lost = Duration::from_secs(successor.made_ms.saturating_sub(successor.newest_ms) / 1_000);
     let newest = timestamp(successor.newest_ms);
     let others: Vec<_> = first.listed.iter().filter(|peer| **peer != first.peer).cloned().collect();

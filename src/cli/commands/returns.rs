@@ -1,5 +1,5 @@
 //! The `remuda returns` commands, which show how workers were cleaned and checked after their leases. The `remuda
-//! return` command is in `leases.rs`.
+//! return` command is in `returning.rs`.
 
 use remuda_client::{CallOptions, Client};
 use remuda_wire::v1;

@@ -50,6 +50,7 @@ use exit_status::{JobExit, exit_status_for_signal, explain_exit, into_exit_code,
 pub(crate) use forward::wait_until_lost;
 use forward::{JobCommand, JobEnd, merge_output_if_shared};
 use lease_terms::LeaseTerms;
+pub(crate) use lease_variables::inherited_lease_file;
 pub(crate) use local_command::acquire_and_run;
 pub(crate) use local_processes::run_as_watchdog;
 pub(crate) use logs::run_logs_command;
@@ -65,6 +66,7 @@ mod exec;
 mod exit_status;
 mod forward;
 mod input;
+mod lease_expiry;
 mod lease_terms;
 mod lease_variables;
 mod local_command;

@@ -9,13 +9,22 @@ use crate::args::{Context, MaintenanceArgs, RetireArgs, WorkerCommand, WorkerLis
 use crate::commands::worker::actions::{WorkerAction, apply_action, drain};
 use crate::error::Failure;
 use crate::names;
-use crate::output::{self, roots, tables};
+use crate::output::{self, handover, roots, streams, tables};
 
 pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
     let client = context.client()?;
     let format = context.output;
     match command {
-        WorkerCommand::List(args) => output::print(format, &list_workers(&client, args).await?),
+        WorkerCommand::List(args) => {
+            let listed = list_workers(&client, args).await?;
+            output::print(format, &listed)?;
+            if format == output::Format::Table
+                && listed.workers.iter().any(|it| tables::delaying_handover(it).is_some())
+            {
+                streams::print_note(format_args!("hint: {}", handover::describe_remedy("WORKER")));
+            }
+            Ok(())
+        }
         WorkerCommand::Get(args) => {
             let worker = names::resolve_worker(&client, &args.worker).await?;
             let request = v1::GetWorkerRequest { name: worker.to_string(), read: None };
@@ -39,6 +48,7 @@ pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand
         WorkerCommand::Uncordon(args) => apply_action(context, &args, WorkerAction::Uncordon).await,
         WorkerCommand::Resume(args) => apply_action(context, &args, WorkerAction::Resume).await,
         WorkerCommand::Release(args) => apply_action(context, &args, WorkerAction::Release).await,
+        WorkerCommand::ConfirmStopped(args) => apply_action(context, &args, WorkerAction::ConfirmStopped).await,
         WorkerCommand::Retire(RetireArgs { operation, now, lease }) => {
             apply_action(context, &operation, WorkerAction::Retire { now, epoch: lease.epoch.unwrap_or(0) }).await
         }

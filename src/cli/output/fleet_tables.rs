@@ -9,7 +9,7 @@ use crate::output::formatting::{
     format_duration, format_start_time, format_table, format_time, format_worker_state, short_name,
 };
 use crate::output::tables::{Tabular, format_event};
-use crate::output::{terminal, waiting};
+use crate::output::{handover, terminal, waiting};
 
 impl Tabular for v1::ListWaitersResponse {
     fn table(&self) -> String {
@@ -93,7 +93,7 @@ impl Tabular for v1::ListNeedsResponse {
                 n.subject.clone(),
                 n.count.to_string(),
                 format_start_time(n.since),
-                n.detail.clone(),
+                if n.kind == handover::NEED_KIND { handover::describe_need(n) } else { n.detail.clone() },
             ]
         };
         format_table(&["POOL", "KIND", "SUBJECT", "COUNT", "SINCE", "DETAIL"], self.needs.iter().map(row))

@@ -26,10 +26,13 @@ pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {
     let (skipped, tried): (Vec<_>, Vec<_>) =
         receipt.steps.iter().partition(|step| step.outcome() == v1::step_result::Outcome::Skipped);
 
-    let mut cleaning = format_table(&header, tried.iter().copied().map(result));
+    let mut cleaning = String::new();
+    if !tried.is_empty() {
+        cleaning = format_table(&header, tried.iter().copied().map(result));
+    }
     cleaning.extend(format_skipped("steps", skipped.iter().map(|step| &*step.name)));
     cleaning.extend(tried.iter().filter_map(|step| format_output(&step.name, &step.evidence)));
-    [cleaning, format_health_results(receipt)].join("\n\n").trim_end().to_owned()
+    [cleaning, format_health_results(receipt)].join("\n\n").trim().to_owned()
 }
 
 fn first_line(text: &str) -> String {
@@ -109,6 +112,13 @@ fn format_measurements(m: &v1::Measures) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn receipt_with_only_a_probe_shows_nothing_else() {
+        let probes = vec![v1::ProbeResult { name: "ping".into(), passed: true, ..Default::default() }];
+        let shown = format_receipt(&v1::CleaningReceipt { probes, ..Default::default() });
+        assert_eq!(shown, "PROBE  OUTCOME  TOOK  DETAIL\nping   Passed");
+    }
 
     #[test]
     fn missing_measurements_are_not_shown_as_zero() {

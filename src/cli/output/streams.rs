@@ -56,3 +56,8 @@ pub(crate) fn print_note(text: impl Display) {
     crate::output::terminal::erase_status_line();
     remuda_daemon::log::say(&lines);
 }
+
+/// Prints a note like [`print_note`], but lets the task's other futures run if nobody reads standard error.
+pub(crate) async fn print_note_in_background(text: String) {
+    let _ = tokio::task::spawn_blocking(move || print_note(text)).await;
+}

@@ -11,7 +11,7 @@ use crate::output::formatting::{
     enum_label, format_duration, format_labels, format_start_time, format_table, format_time, format_worker_state,
     key_value_list, short_name,
 };
-use crate::output::terminal;
+use crate::output::{handover, terminal};
 
 /// A response that can be formatted for people to read.
 pub(crate) trait Tabular {
@@ -40,6 +40,9 @@ pub(crate) fn summarize_worker_state(worker: &v1::Worker) -> String {
         let marks: String = marks.iter().filter(|(on, _)| *on).map(|(_, word)| *word).collect();
         return format!("job {}{marks}", lease.job_id);
     }
+    if let Some(waiting) = delaying_handover(worker) {
+        return handover::describe_wait(waiting);
+    }
     if let Some(run) = &worker.run {
         return format!("{} attempt {} {}", run.cause, run.attempt, run.phase);
     }
@@ -51,6 +54,11 @@ pub(crate) fn summarize_worker_state(worker: &v1::Worker) -> String {
         return worker.retired_reason.clone();
     }
     worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()
+}
+
+/// Returns the handover that delays a worker's current cleaning. In other states, ending the wait would not free the worker.
+pub(crate) fn delaying_handover(worker: &v1::Worker) -> Option<&v1::Handover> {
+    worker.handover.as_ref().filter(|_| worker.state() == v1::worker::State::Cleaning)
 }
 
 /// Returns the suffix that marks a worker's state in a list if it is cordoned or being preempted.
@@ -81,7 +89,7 @@ impl Tabular for v1::ListWorkersResponse {
         let row = |w: &v1::Worker| {
             let about = match (&w.maintenance, &w.run) {
                 (Some(in_maintenance), _) if !in_maintenance.actor.is_empty() => operator_and_reason(in_maintenance),
-                (_, Some(run)) if run.attempt <= 1 => String::new(),
+                (_, Some(run)) if run.attempt <= 1 && w.handover.is_none() => String::new(),
                 _ => summarize_worker_state(w),
             };
             let host = w.labels.get("host").cloned().unwrap_or_default();
@@ -124,11 +132,15 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
     let maintenance = w.maintenance.as_ref();
     let mut annotations = w.annotations.clone();
     let share = super::resources::take_share(&mut annotations);
+    let describe_handover =
+        |waiting| format!("{}\n{}", handover::describe_wait(waiting), handover::describe_remedy(&short_name(&w.name)));
+
     key_value_list(vec![
         ("worker", w.name.clone()),
         ("state", format_worker_state(w.state())),
         ("since", format_time(w.since)),
-        ("about", summarize_worker_state(w)),
+        ("about", if delaying_handover(w).is_some() { String::new() } else { summarize_worker_state(w) }),
+        ("handover", w.handover.as_ref().map(describe_handover).unwrap_or_default()),
         (
             if terminal::stdout_is_terminal() { "reported" } else { "declared" },
             enum_label(w.declared().as_str_name(), "DECLARATION_"),
@@ -171,7 +183,7 @@ macro_rules! one_worker {
 
 one_worker! {
     GetWorkerResponse CordonWorkerResponse UncordonWorkerResponse DrainWorkerResponse SetMaintenanceResponse
-    ResumeWorkerResponse RetireWorkerResponse ReleaseWorkerResponse
+    ResumeWorkerResponse RetireWorkerResponse ReleaseWorkerResponse ConfirmHolderStoppedResponse
 }
 
 pub(crate) fn format_worker_counts(counts: Option<&v1::WorkerCounts>) -> String {
@@ -383,7 +395,7 @@ impl Tabular for v1::GetReturnResponse {
         };
         let steps = format_table(&["STEP", "ATTEMPT", "AFTER", "REVISION", "DETAIL"], r.steps.iter().map(step));
         let Some(receipt) = &r.receipt else { return format!("{head}\n\n{steps}") };
-        format!("{head}\n\n{steps}\n\n{}", crate::output::receipt_table::format_receipt(receipt))
+        format!("{head}\n\n{steps}\n\n{}", crate::output::receipt_table::format_receipt(receipt)).trim_end().to_owned()
     }
 }
 

@@ -37,6 +37,8 @@ use crate::state::atomic_file;
 const USER_HELD_FILE_MODE: u32 = 0o600;
 /// The permissions of a lease file whose worker a running command, such as `remuda run`, will return itself.
 const COMMAND_HELD_FILE_MODE: u32 = 0o400;
+/// The permissions of such a file if the worker is lease-only, so that only the running command can stop the work on it.
+const LOCAL_COMMAND_FILE_MODE: u32 = 0o500;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.
 const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
@@ -169,8 +171,16 @@ impl LeaseFileGuard {
     /// Writes the lease file. Returns `None` if that fails, which is harmless because this process does not need the
     /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
-        let path =
-            store_in_default_file(&default_directory().ok()?, key, COMMAND_HELD_FILE_MODE, Durability::Nothing).ok()?;
+        Self::with_mode(key, COMMAND_HELD_FILE_MODE)
+    }
+
+    /// Writes the lease file of `remuda acquire -- CMD`, like [`Self::new`].
+    pub(crate) fn for_local_command(key: &LeaseKey, is_lease_only: bool) -> Option<Self> {
+        Self::with_mode(key, if is_lease_only { LOCAL_COMMAND_FILE_MODE } else { COMMAND_HELD_FILE_MODE })
+    }
+
+    fn with_mode(key: &LeaseKey, mode: u32) -> Option<Self> {
+        let path = store_in_default_file(&default_directory().ok()?, key, mode, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
     }
 }
@@ -179,6 +189,11 @@ impl Drop for LeaseFileGuard {
     fn drop(&mut self) {
         remove_or_archive(&self.path, &self.key);
     }
+}
+
+/// Returns `true` if `remuda acquire -- CMD` has stored this file for a lease-only worker, which CMD may still be using.
+pub(crate) fn is_used_by_local_command(path: &Path) -> bool {
+    file_mode(path).is_some_and(|mode| mode & 0o700 == LOCAL_COMMAND_FILE_MODE)
 }
 
 fn serialize_lease(key: &LeaseKey) -> Result<String, Failure> {

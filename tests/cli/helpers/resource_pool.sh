@@ -14,3 +14,16 @@ resource_settings() {
   agent_settings agent 'commands = false'
   for name; do worker "${name%/*}" "${name#*/}" "annotations.file = '$HOME/${name#*/}'"; done >> ~/agent.toml
 }
+
+# start_holder NAME OPTION...: runs a job on db/NAME in the background, and waits for its first write. The job has the same
+# name, and its messages go to NAME.log.
+start_holder() {
+  remuda acquire --pool "db/$1" --job "$1" --wait 1m "${@:2}" -- sh "$HELPERS/resource_pool/holder.sh" 2> "$1.log" &
+  when "grep write ~/$1"
+}
+
+# history_of NAME: waits for a resource to be reset after its use, and prints what has happened to it since the first write.
+history_of() {
+  when "sed -n '/write/,\$p' ~/$1 | grep reset"
+  sed -n '/write/,$s/ .*//p' ~/"$1" | uniq | xargs
+}

@@ -57,8 +57,15 @@ async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(
                 let workers = [&job].into_iter().chain(&others).map(JobEntry::location);
                 let workers = formatting::join_names_with_limit(workers, MAX_LISTED_NAMES);
                 let verb = if others.is_empty() { "is" } else { "are" };
-                let when = if running.commands_disabled { " once the holder has stopped" } else { "" };
-                format!("{} is stopped; {workers} {verb} cleaned and offered again{when}.", job.name())
+                if running.commands_disabled {
+                    format!(
+                        "{} has lost its lease, but may still be running. {workers} {verb} cleaned once it has stopped, or \
+                         at the deadline that `remuda worker list` shows.",
+                        job.name()
+                    )
+                } else {
+                    format!("{} is stopped; {workers} {verb} cleaned and offered again.", job.name())
+                }
             }
             JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };
@@ -108,6 +115,11 @@ pub(crate) async fn stop_or_report_account_jobs(
     }
     match (jobs.is_empty(), should_stop) {
         (true, _) => {}
+        (false, true) if jobs.iter().any(|job| matches!(job, JobEntry::Leased(job, _) if job.commands_disabled)) => {
+            print_note(format_args!(
+                "remuda: stopped {names}, but jobs on lease-only workers keep running until their holders notice"
+            ));
+        }
         (false, true) => print_note(format_args!("remuda: stopped {names}")),
         (false, false) => print_note(format_args!(
             "warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them"

@@ -14,7 +14,7 @@ use remuda_wire::v1::{GetJobRequest, GetPoolRequest, LeaseSettings, PoolSpec, jo
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::error::Failure;
-use crate::output::streams::print_note;
+use crate::output::streams::{print_note, print_note_in_background};
 
 mod limits {
     use std::time::Duration;
@@ -127,7 +127,8 @@ impl LeaseTerms {
             sleep_until(self.began + max.saturating_sub(notice)).await;
             let left = humantime::format_duration(truncate_to_seconds(notice));
             let max = humantime::format_duration(max);
-            print_note(format_args!("remuda: the job will be ended in {left}: {} has lease.max = {max}", self.pool));
+            let note = format!("remuda: the job will be ended in {left}: {} has lease.max = {max}", self.pool);
+            print_note_in_background(note).await;
         }
         std::future::pending().await
     }

@@ -10,13 +10,15 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use remuda_client::LeaseKey;
 use remuda_wire::v1;
 use remuda_wire::variables::{PREFIX, annotation_variable, label_variable};
 
 use crate::output::streams::print_note;
+use crate::state::lease_file;
 
 /// The variable that names a lease's file.
 const LEASE_FILE_VARIABLE: &str = "REMUDA_LEASE";
@@ -40,6 +42,14 @@ pub(super) fn set_lease_variables(command: &mut Command, leases: &[(&v1::Lease, 
             }
         }
     }
+}
+
+/// Returns the file in which an enclosing `remuda acquire -- CMD` has passed this lease to CMD, or `None` if this process is
+/// not part of such a command.
+pub(crate) fn inherited_lease_file(key: &LeaseKey) -> Option<PathBuf> {
+    let mut files =
+        (1..u32::MAX).map_while(|number| std::env::var_os(format!("{PREFIX}{number}_LEASE"))).map(PathBuf::from);
+    files.find(|file| lease_file::read_for_worker(file, None).is_ok_and(|inherited| inherited == *key))
 }
 
 /// Returns the unnumbered variables of one lease.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! CMD uses the workers itself, for example through `remuda exec` or by connecting to an address in an annotation.
-//! `lease_variables.rs` defines its variables.
+//! `lease_variables.rs` defines its variables, and `lease_expiry.rs` handles leases that cannot be renewed.
 //!
 //! # Invariants
 //!
@@ -19,6 +19,7 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ use super::exit_status::{
     EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, exit_status_for_signal, into_exit_code,
 };
 use super::forward::wait_until_lost;
+use super::lease_expiry::{ExpiryWatch, WatchedLease};
 use super::lease_terms::LeaseTerms;
 use super::lease_variables::set_lease_variables;
 use super::local_processes::{LocalProcesses, Scope, send_signal};
@@ -44,9 +46,9 @@ use crate::args::{AcquireArgs, Context};
 use crate::commands::leases::{DEFAULT_WAIT_TIMEOUT, acquire_without_renewal, build_acquire_request};
 use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
-use crate::error::Failure;
+use crate::error::{EXIT_AUTH, Failure};
 use crate::os::is_in_foreground;
-use crate::output::streams::print_note;
+use crate::output::streams::{print_note, print_note_in_background};
 use crate::output::waiting;
 use crate::signals::{SIGHUP, SIGINT, TerminationSignals};
 use crate::state::lease_file::{self, LeaseFileGuard};
@@ -106,14 +108,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let terms = LeaseTerms::new(client, first.lease.worker());
     let mut spawned = false;
     let ended = terms
-        .run_with_expiry_warning(run_with_lease_files(
-            context,
-            client,
-            &mut leases,
-            &args.command,
-            &mut signals,
-            &mut spawned,
-        ))
+        .run_with_expiry_warning(run_with_lease_files(context, client, &mut leases, &args, &mut signals, &mut spawned))
         .await;
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
@@ -135,13 +130,17 @@ async fn return_workers(
 ) -> Result<(), Failure> {
     let mut returned = Ok(());
     for CommandLease { lease, granted, .. } in leases {
-        let has_ended = lease.status().ended.is_some();
-        if has_ended && !granted.commands_disabled {
+        let ended = lease.status().ended;
+        let has_ended = ended.is_some();
+        // After a denial of access, the cluster still has the lease.
+        if ended.is_some_and(|ended| !ended.is_access_denied()) && !granted.commands_disabled {
             continue;
         }
         match return_worker(client, lease, result, CleaningWaitMode::No, signals).await {
             Ok(_) => {}
             Err(Failure::Return(WorkerReturnError::Stale(_))) if has_ended => {}
+            // A holder without an account gets this instead of the error for an outdated lease.
+            Err(denied) if has_ended && denied.status() == EXIT_AUTH => {}
             Err(stale @ Failure::Return(WorkerReturnError::Stale(_))) => returned = Err(stale),
             // The cluster is unreachable or the user has given up, so the remaining leases are left to expire.
             Err(failure) => return Err(failure),
@@ -155,17 +154,30 @@ async fn run_with_lease_files(
     context: &Context,
     client: &Client,
     leases: &mut [CommandLease],
-    command: &[OsString],
+    args: &AcquireArgs,
     signals: &mut TerminationSignals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     // Also store the leases in the default location, so that `remuda exec` can find them by name.
-    let _stored: Vec<_> = leases.iter().map(|held| LeaseFileGuard::new(held.lease.key())).collect();
+    let store =
+        |held: &CommandLease| LeaseFileGuard::for_local_command(held.lease.key(), held.granted.commands_disabled);
+    let _stored: Vec<_> = leases.iter().map(store).collect();
     for held in leases.iter_mut() {
         lease_file::write(Some(&held.file), held.lease.key())?;
         fetch_missing_metadata(client, &mut held.granted).await?;
     }
-    run_local_command(context, command, leases, signals, spawned).await
+
+    let expiry = ExpiryWatch {
+        leases: leases.iter().map(|held| WatchedLease::new(&held.lease, &held.granted, &held.file)).collect(),
+        stops_before_expiry: args.stop_before_expiry,
+    };
+    tokio::select! {
+        biased;
+        known = expiry.wait_for_deadlines() => known?,
+        signal = signals.next() => return Ok(exit_status_for_signal(signal)),
+    }
+
+    run_local_command(context, &args.command, leases, &expiry, signals, spawned).await
 }
 
 /// Fetches the worker's labels and annotations if the grant has none, as with replicas of release 0.1.0.
@@ -183,6 +195,7 @@ async fn run_local_command(
     context: &Context,
     command: &[OsString],
     leases: &[CommandLease],
+    expiry: &ExpiryWatch<'_>,
     signals: &mut TerminationSignals,
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
@@ -209,8 +222,9 @@ async fn run_local_command(
     }
     let mut losses: FuturesUnordered<_> =
         leases.iter().map(|held| async move { (wait_until_lost(&mut held.lease.clone()).await, held) }).collect();
+    let mut warnings = pin!(expiry.report_late_renewals());
     let mut is_signalled = false;
-    loop {
+    let (failure, why) = loop {
         tokio::select! {
             biased;
             // Handle a signal before the child exit that it may have caused.
@@ -231,37 +245,48 @@ async fn run_local_command(
                 if status == exit_status_for_signal(SIGINT) && !is_signalled && is_in_foreground() {
                     // The same Ctrl-C is about to reach this process. Consume it so that it does not interrupt the
                     // return.
-                    let _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()).await;
+                    tokio::select! {
+                        _ = tokio::time::timeout(crate::signals::CANCEL_GRACE_PERIOD, signals.next()) => {}
+                        _ = expiry.wait_until_expiry_is_near() => {}
+                    }
                 }
                 if is_signalled || ended.signal().is_some() {
-                    processes.end(Scope::All).await;
+                    processes.end(Scope::All, || expiry.must_kill()).await;
                 } else {
-                    end_background_processes(&processes, leases).await;
+                    end_background_processes(&processes, leases, expiry).await;
                 }
                 return Ok(status);
             }
             Some((failure, lost)) = losses.next() => {
-                if wait_for_lease_file_removal(&lost.file).await {
-                    continue;
+                let was_returned = tokio::select! {
+                    biased;
+                    was_returned = wait_for_lease_file_removal(&lost.file) => was_returned,
+                    _ = expiry.wait_until_expiry_is_near() => false,
+                };
+                if !was_returned {
+                    break (failure, "it no longer holds its worker");
                 }
-                print_note("remuda: terminating the command, because it no longer holds its worker");
-                processes.end(Scope::All).await;
-                // This matters only where processes cannot be listed.
-                let _ = child.start_kill();
-                return Err(failure);
             }
+            failure = expiry.wait_until_expiry_is_near() => break (failure, "its lease is about to expire"),
+            never = &mut warnings => match never {},
             _ = child_exits.recv() => processes.reap_orphans(child.id()),
         }
-    }
+    };
+
+    let note = format!("remuda: terminating the command, because {why}");
+    tokio::join!(print_note_in_background(note), processes.end(Scope::All, || expiry.must_kill()));
+    // This matters only where processes cannot be listed.
+    let _ = child.start_kill();
+    Err(failure)
 }
 
 /// Ends the background processes of a command that has exited, if they could still use a lease-only worker. Other workers'
 /// agents refuse them once the lease is over.
-async fn end_background_processes(processes: &LocalProcesses, leases: &[CommandLease]) {
+async fn end_background_processes(processes: &LocalProcesses, leases: &[CommandLease], expiry: &ExpiryWatch<'_>) {
     let holds_resource = leases.iter().any(|held| held.granted.commands_disabled && held.file.exists());
     if holds_resource && !processes.running(Scope::ExceptDaemons).is_empty() {
-        print_note("remuda: terminating the processes that the command left running");
-        processes.end(Scope::ExceptDaemons).await;
+        let note = "remuda: terminating the processes that the command left running".to_owned();
+        tokio::join!(print_note_in_background(note), processes.end(Scope::ExceptDaemons, || expiry.must_kill()));
     }
 }
 

@@ -22,7 +22,7 @@ use crate::process_table::{Process, list_processes, with_descendants};
 /// The first argument that makes this executable a watchdog.
 const WATCHDOG_ARGUMENT: &str = "__acquire-watchdog";
 /// The time between SIGTERM and SIGKILL. The registry's `HOLDER_STOP_TIME_MIN` depends on it.
-const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+pub(super) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long to wait for processes to disappear after SIGKILL. Those of other users, such as commands under `sudo`, never do.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -84,8 +84,9 @@ impl LocalProcesses {
         tree.iter().filter(is_included).map(|process| process.id).collect()
     }
 
-    /// Sends SIGTERM to the command's processes, and SIGKILL after a grace period. Returns when they have exited.
-    pub(super) async fn end(&self, scope: Scope) {
+    /// Sends SIGTERM to the command's processes, and SIGKILL after a grace period or as soon as `must_kill` returns
+    /// `true`. Returns when they have exited.
+    pub(super) async fn end(&self, scope: Scope, must_kill: impl Fn() -> bool) {
         let began = Instant::now();
         let mut running = self.running(scope);
         // Only these get SIGTERM. Later ones may be cleaning up after it.
@@ -97,7 +98,7 @@ impl LocalProcesses {
             if began.elapsed() > KILL_GRACE_PERIOD + KILL_TIMEOUT {
                 return print_note(format_args!("warning: cannot end the command's processes {running:?}"));
             }
-            if began.elapsed() > KILL_GRACE_PERIOD {
+            if began.elapsed() > KILL_GRACE_PERIOD || must_kill() {
                 running.iter().for_each(|id| send_signal(*id, Signal::KILL));
             }
             tokio::time::sleep(POLL_INTERVAL).await;

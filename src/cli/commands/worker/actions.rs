@@ -7,7 +7,7 @@
 //! * All workers of a host are cordoned before waiting for any of them, so that no job moves to a worker that is about
 //!   to be drained too.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use remuda_client::{Client, Error};
@@ -37,6 +37,7 @@ pub(crate) enum WorkerAction {
     Uncordon,
     Resume,
     Release,
+    ConfirmStopped,
     Retire { now: bool, epoch: u64 },
     Maintenance { now: bool, hold: bool, epoch: u64 },
     Drain { deadline: Option<prost_types::Duration>, then: Then, epoch: u64 },
@@ -47,6 +48,7 @@ impl WorkerAction {
     fn applies_to(self, worker: &Worker) -> bool {
         let is_pending = worker.cordon.as_ref().is_some_and(|cordon| !cordon.then.is_empty() && cordon.then != "READY");
         match (self, worker.state()) {
+            (Self::ConfirmStopped, _) => worker.handover.is_some(),
             (Self::Release, state) => state == State::Lost || ["LOST", "DEPARTED"].contains(&&*worker.retired_reason),
             (Self::Uncordon, State::Retired) => worker.retired_reason == "DEPARTED" && worker.cordon.is_some(),
             (_, State::Retired) => false,
@@ -62,17 +64,17 @@ impl WorkerAction {
     fn epoch(self) -> u64 {
         match self {
             Self::Retire { epoch, .. } | Self::Maintenance { epoch, .. } | Self::Drain { epoch, .. } => epoch,
-            Self::Cordon | Self::Uncordon | Self::Resume | Self::Release => 0,
+            Self::Cordon | Self::Uncordon | Self::Resume | Self::Release | Self::ConfirmStopped => 0,
         }
     }
 
     /// Sends this action to the cluster for one worker.
-    async fn send(self, client: &Client, name: &str, args: &WorkerOperationArgs) -> Result<ActionResponse, Error> {
+    async fn send(self, client: &Client, worker: &Worker, args: &WorkerOperationArgs) -> Result<ActionResponse, Error> {
         macro_rules! send {
             ($request:ident { $($field:ident $(: $value:expr)?),* }) => {{
-                let name = name.to_owned();
-let actor = args.actor.clone().unwrap_or_else(user_at_host);
-let reason = args.reason.clone();
+                let name = worker.name.clone();
+                let actor = args.actor.clone().unwrap_or_else(user_at_host);
+                let reason = args.reason.clone();
                 let answer = client.write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() }).await?;
                 ActionResponse::new(answer.worker.clone(), answer)
             }};
@@ -82,6 +84,11 @@ let reason = args.reason.clone();
             Self::Uncordon => send!(UncordonWorkerRequest {}),
             Self::Resume => send!(ResumeWorkerRequest {}),
             Self::Release => send!(ReleaseWorkerRequest {}),
+            Self::ConfirmStopped => {
+                // The deadline keeps the call from ending a wait that began after the workers were listed.
+                let deadline_ms = worker.handover.as_ref().map_or(0, |handover| handover.deadline_ms);
+                send!(ConfirmHolderStoppedRequest { deadline_ms })
+            }
             Self::Retire { now, epoch } => send!(RetireWorkerRequest { now, epoch }),
             Self::Maintenance { now, hold, epoch } => send!(SetMaintenanceRequest { now, hold, epoch }),
             Self::Drain { deadline, then, epoch } => send!(DrainWorkerRequest { deadline, then: then.into(), epoch }),
@@ -110,6 +117,9 @@ pub(crate) async fn apply_action(
 ) -> Result<(), Failure> {
     let client = context.client()?;
     let (responses, failure) = send_action_to_workers(&client, args, action).await?;
+    if matches!(action, WorkerAction::ConfirmStopped) && responses.is_empty() && failure.is_none() {
+        streams::print_note("remuda: none of these workers waits for a former holder");
+    }
     print_responses(context.output, args, responses)?;
     failure.map_or(Ok(()), Err)
 }
@@ -147,11 +157,11 @@ async fn send_action_to_workers(
     args: &WorkerOperationArgs,
     action: WorkerAction,
 ) -> Result<(Vec<ActionResponse>, Option<Failure>), Failure> {
-    let names = resolve_target_workers(client, args, action).await?;
+    let workers = resolve_target_workers(client, args, action).await?;
     let mut responses = Vec::new();
     let mut first = None;
-    for name in names {
-        match action.send(client, &name, args).await {
+    for worker in workers.values() {
+        match action.send(client, worker, args).await {
             Ok(answer) => responses.push(answer),
             // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
             Err(error) if !error.is_from_cluster() => return Ok((responses, Some(error.into()))),
@@ -162,12 +172,13 @@ async fn send_action_to_workers(
     Ok((responses, first))
 }
 
-/// Returns the full names of the workers that the action should be applied to.
+/// Returns the workers that the action should be applied to, by their full names. Of a worker that the user has named,
+/// only the name is set.
 async fn resolve_target_workers(
     client: &Client,
     args: &WorkerOperationArgs,
     action: WorkerAction,
-) -> Result<BTreeSet<String>, Failure> {
+) -> Result<BTreeMap<String, Worker>, Failure> {
     if action.epoch() != 0 && args.workers.len() != 1 {
         return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
     }
@@ -176,22 +187,24 @@ async fn resolve_target_workers(
         if workers.is_empty() {
             return Err(no_match_error(client, args).await);
         }
-        return Ok(workers.into_iter().filter(|worker| action.applies_to(worker)).map(|worker| worker.name).collect());
+        let targets = workers.into_iter().filter(|worker| action.applies_to(worker));
+        return Ok(targets.map(|worker| (worker.name.clone(), worker)).collect());
     }
-    let mut names = BTreeSet::new();
+    let mut targets = BTreeMap::new();
     for name in &args.workers {
         let name = names::resolve_worker(client, name).await?.to_string();
         if args.workers.len() > 1 {
             client.request(GetWorkerRequest { name: name.clone(), read: None }).await?;
         }
-        names.insert(name);
+        targets.insert(name.clone(), Worker { name, ..Default::default() });
     }
-    Ok(names)
+    Ok(targets)
 }
 
 async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
     let selector = names::build_selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
-    if selector.trim().is_empty() {
+    let is_whole_pool = args.pool.is_some() && args.host.is_none() && args.selector.is_none();
+    if selector.trim().is_empty() && !is_whole_pool {
         // An unset shell variable must not end up selecting all workers.
         return Err(Failure::usage("--selector is empty: name workers, a host, or labels"));
     }
@@ -220,6 +233,7 @@ async fn wait_until_workers_free(client: &Client, args: &WorkerOperationArgs) ->
         let in_use = workers.iter().filter(|worker| matches!(worker.state(), State::Busy | State::Cleaning));
         let describe = |worker: &Worker| match &worker.lease {
             Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
+            None if worker.handover.is_some() => format!("the former holder of {}", short_name(&worker.name)),
             None => format!("the cleaning of {}", short_name(&worker.name)),
         };
         match formatting::join_names_with_limit(in_use.map(describe), MAX_LISTED_NAMES) {
@@ -262,6 +276,7 @@ fn describe_status(worker: &Worker) -> String {
     let describe_status = match (worker.state(), then) {
         (State::Busy, Some(then)) => format!("{then} after {}", summarize_worker_state(worker)),
         (State::Busy, None) => format!("is in service, and has {}", summarize_worker_state(worker)),
+        (State::Cleaning, _) if worker.handover.is_some() => summarize_worker_state(worker),
         (State::Cleaning, then) => format!("is being cleaned, and then {}", then.unwrap_or("offered again")),
         (State::Ready, Some(_)) => "is free, and cordoned".to_owned(),
         (State::Available | State::Ready, _) => "is offered again".to_owned(),

@@ -1,0 +1,130 @@
+//! The `remuda return` command, which ends a lease and waits for the worker to be cleaned.
+//!
+//! A return that presents the lease's secret confirms that the holder has stopped, so a lease-only worker is cleaned at
+//! once. Anyone else returns the worker by its job. That includes a user who has access to the secret only because a
+//! running `remuda acquire -- CMD` has stored it.
+
+mod wait;
+
+use remuda_client::{CallOptions, Client, Error, LeaseKey, ReturnOptions, WorkerReturnError};
+use remuda_daemon::files;
+use remuda_wire::reasons;
+use remuda_wire::v1::{GetJobRequest, JobOutcome, StopJobRequest};
+use tonic::Code;
+
+use crate::args::{Context, OutcomeArg, ReturnArgs};
+use crate::commands::leases::find_own_lease;
+use crate::commands::run::inherited_lease_file;
+use crate::commands::worker::user_at_host;
+use crate::error::Failure;
+use crate::names;
+use crate::output::streams::print_note;
+use crate::state::lease_file;
+use wait::{BegunReturn, Holder};
+
+pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
+    let client = context.client()?.held_by(&user_at_host());
+    let begun = match job_without_lease_file(&args) {
+        Some((worker, job)) => return_by_job(&client, worker, job, &args).await?,
+        None => return_from_lease_file(&client, &args).await?,
+    };
+
+    if args.no_wait {
+        begun.report_without_waiting(&client, context.output).await
+    } else {
+        begun.wait_and_report(&client, context.output).await
+    }
+}
+
+/// Returns the worker and the job that the arguments name, unless a lease file was given or is stored for them.
+fn job_without_lease_file(args: &ReturnArgs) -> Option<(&str, &str)> {
+    let worker = args.held.worker.as_deref().or(args.named.named.as_deref())?;
+    let job = args.job.as_deref().filter(|_| args.held.file.lease_file.is_none())?;
+    let stored = lease_file::list_stored_leases(Some(worker)).unwrap_or_default();
+    stored.iter().all(|lease| describe_mismatch(&lease.key, args).is_some()).then_some((worker, job))
+}
+
+/// Describes how a lease differs from `--job` or `--epoch`. Returns `None` if it matches them.
+fn describe_mismatch(key: &LeaseKey, args: &ReturnArgs) -> Option<String> {
+    if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
+        return Some(format!("belongs to another job, {}", key.job));
+    }
+    args.epoch.is_some_and(|epoch| epoch != key.epoch).then(|| format!("has another epoch, {}", key.epoch))
+}
+
+async fn return_by_job(client: &Client, worker: &str, job: &str, args: &ReturnArgs) -> Result<BegunReturn, Failure> {
+    let worker = names::resolve_worker(client, worker).await?;
+    let returned = client.return_worker_by_job(&worker, &job.parse()?, return_options(args)).await?;
+    if returned.already_returned {
+        print_note(format_args!("remuda: the worker of {job} had already been returned"));
+    }
+    Ok(BegunReturn { worker, name: returned.return_name, holder: Holder::Unknown })
+}
+
+async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<BegunReturn, Failure> {
+    let (path, key) = find_own_lease(client, &args.held, &args.named).await?;
+    if let Some(mismatch) = describe_mismatch(&key, args) {
+        return Err(Failure::usage(format!("the lease in {} {mismatch}", files::name(&path).display())));
+    }
+
+    let is_file_given = args.held.file.lease_file.is_some();
+    let inherited = if is_file_given { None } else { inherited_lease_file(&key) };
+    let speaks_for_holder = is_file_given || inherited.is_some() || args.work_stopped;
+    if !speaks_for_holder && lease_file::is_used_by_local_command(&path) {
+        let name = take_from_local_command(client, &key, args).await?;
+        return Ok(BegunReturn { worker: key.worker, name, holder: Holder::LocalCommand });
+    }
+
+    let begun = client.begin_return_with_exit_code(&key, job_outcome(args.outcome), args.exit_code).await;
+    if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {
+        // The removal of the inherited file tells `remuda acquire` that its command may continue.
+        inherited.iter().chain([&path]).for_each(|file| lease_file::remove_or_archive(file, &key));
+    }
+    Ok(BegunReturn { worker: key.worker, name: begun?, holder: Holder::Stopped })
+}
+
+/// Ends the lease of a running `remuda acquire -- CMD`, which then stops CMD and confirms that itself. Returns the name
+/// of the return.
+async fn take_from_local_command(client: &Client, key: &LeaseKey, args: &ReturnArgs) -> Result<String, Failure> {
+    match client.return_worker_by_job(&key.worker, &key.job, return_options(args).epoch(key.epoch)).await {
+        Err(WorkerReturnError::Refused(error)) if is_unsupported(&error) => {}
+        returned => return Ok(returned?.return_name),
+    }
+
+    let worker = key.worker.to_string();
+    let stop = StopJobRequest { worker: worker.clone(), epoch: key.epoch, actor: user_at_host(), ..Default::default() };
+    match client.request_with(CallOptions::default().with_effect(), stop).await {
+        Ok(_) => {
+            print_note("warning: the job was stopped without an outcome, because the cluster is below feature level 6")
+        }
+        // An earlier attempt may have stopped the job.
+        Err(error) if error.is(reasons::JOB_NOT_FOUND.name) => {}
+        Err(error) => return Err(error.into()),
+    }
+
+    let job = client.request(GetJobRequest { worker, epoch: key.epoch, read: None }).await?.job;
+    Ok(job.unwrap_or_default().return_name)
+}
+
+/// Returns `true` if the cluster is too old for the call that failed.
+fn is_unsupported(error: &Error) -> bool {
+    error.code() == Code::Unimplemented || error.is(reasons::UPGRADE_UNFINISHED.name)
+}
+
+fn return_options(args: &ReturnArgs) -> ReturnOptions {
+    ReturnOptions::default()
+        .outcome(job_outcome(args.outcome))
+        .exit_code(args.exit_code)
+        .epoch(args.epoch)
+        .work_stopped(args.work_stopped)
+        .no_wait()
+}
+
+fn job_outcome(outcome: OutcomeArg) -> JobOutcome {
+    match outcome {
+        OutcomeArg::Success => JobOutcome::Success,
+        OutcomeArg::Failure => JobOutcome::Failure,
+        OutcomeArg::Broken => JobOutcome::Broken,
+        OutcomeArg::DoNotReuse => JobOutcome::DoNotReuse,
+    }
+}

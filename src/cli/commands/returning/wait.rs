@@ -1,0 +1,119 @@
+//! Waits for the result of `remuda return`, and explains a cleaning that is delayed for the worker's former holder.
+
+use std::time::Duration;
+
+use remuda_client::{Client, Error, Outcome, WorkerId, WorkerReturnError};
+use remuda_wire::v1::{GetReturnResponse, GetWorkerRequest, Handover, ReturnWorkerResponse, r#return};
+use tonic::Code;
+
+use crate::error::Failure;
+use crate::output::formatting::{format_seconds, short_name};
+use crate::output::streams::print_note;
+use crate::output::{self, Format, handover, tables};
+
+/// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
+const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// The most distant deadline of a former holder that `return` waits for.
+const MAX_HANDOVER_WAIT: Duration = CLEANING_TIMEOUT;
+/// How long to wait for a local command whose deadline is more distant. With the default TTL, it stops in half this time.
+const LOCAL_COMMAND_STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What is known about the holder of a returned worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holder {
+    /// The holder made the return itself.
+    Stopped,
+    /// The holder is a `remuda acquire -- CMD` on this machine, which stops after its next renewal.
+    LocalCommand,
+    Unknown,
+}
+
+/// A return that the cluster has committed.
+pub(super) struct BegunReturn {
+    pub(super) worker: WorkerId,
+    /// The resource name of the return.
+    pub(super) name: String,
+    pub(super) holder: Holder,
+}
+
+impl BegunReturn {
+    /// Prints the name of the return, and says if its cleaning is delayed.
+    pub(super) async fn report_without_waiting(self, client: &Client, format: Format) -> Result<(), Failure> {
+        self.announce_handover(client).await;
+        self.print_name(format)
+    }
+
+    /// Waits until the worker has been cleaned and checked, and prints the result.
+    pub(super) async fn wait_and_report(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let mut delay = self.announce_handover(client).await;
+        if delay > MAX_HANDOVER_WAIT && self.holder == Holder::LocalCommand {
+            // The calls below report the result or the error.
+            let _ = client.wait_return(&self.name, LOCAL_COMMAND_STOP_TIMEOUT).await;
+            delay = self.fetch_handover(client).await.map_or(Duration::ZERO, |(_, left)| left);
+        }
+        if delay > MAX_HANDOVER_WAIT {
+            return Err(self.into_handover_failure());
+        }
+
+        let ret = match client.finish_return(&self.name, delay + CLEANING_TIMEOUT).await {
+            // Maintenance is the expected result for a worker that was declared broken.
+            Err(WorkerReturnError::Maintenance { reason, .. }) if reason == "DECLARED_BROKEN" => {
+                client.wait_return(&self.name, CLEANING_TIMEOUT).await?
+            }
+            // The lease alone authorizes the return, but reading the result requires an account.
+            Err(WorkerReturnError::Unfinished { last, .. })
+                if last.is_from_cluster() && last.code() == Code::Unauthenticated =>
+            {
+                print_note("returned; an access token is needed to see whether the worker is clean");
+                return self.print_name(format);
+            }
+            ended => ended?,
+        };
+
+        let took = format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
+        let sentence = format!("{} is {} ({took}).", short_name(&ret.worker), tables::describe_return_result(&ret));
+        output::print_confirmation(format, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
+    }
+
+    /// Tells the user if the cleaning waits for the former holder. Returns how long that can last, or zero.
+    async fn announce_handover(&self, client: &Client) -> Duration {
+        let Some((waiting, left)) = self.fetch_handover(client).await else { return Duration::ZERO };
+        let worker = short_name(self.worker.as_str());
+
+        print_note(format_args!("remuda: the cleaning of {worker} {}", handover::describe_wait(&waiting)));
+        if waiting.epoch == 0 {
+            print_note(format_args!("hint: {}", handover::describe_remedy(&worker)));
+        } else {
+            print_note(format_args!(
+                "hint: if the work has stopped, repeat this command with `--epoch {} --work-stopped`",
+                waiting.epoch
+            ));
+        }
+        left
+    }
+
+    /// Returns the handover that delays this return and the time until its deadline, or `None` if none is known.
+    async fn fetch_handover(&self, client: &Client) -> Option<(Handover, Duration)> {
+        if self.holder == Holder::Stopped {
+            return None;
+        }
+
+        let response = client.request(GetWorkerRequest { name: self.worker.to_string(), read: None }).await.ok()?;
+        let waiting = response.worker?.handover?;
+        let left = Duration::from_millis(waiting.deadline_ms.saturating_sub(response.header?.log_time_ms));
+
+        // If this return has ended, the handover belongs to a later one.
+        let ret = client.wait_return(&self.name, Duration::ZERO).await.ok()?;
+        (ret.result() == r#return::Result::Unspecified).then_some((waiting, left))
+    }
+
+    fn print_name(self, format: Format) -> Result<(), Failure> {
+        output::print(format, &ReturnWorkerResponse { header: None, return_name: self.name })
+    }
+
+    fn into_handover_failure(self) -> Failure {
+        let message = "the lease has ended, but the former holder's deadline is too far away to wait for";
+        let last = Error::local(handover::NEED_KIND, Code::DeadlineExceeded, Outcome::Unknown, message);
+        WorkerReturnError::Unfinished { return_name: self.name, committed: true, last }.into()
+    }
+}
