@@ -51,6 +51,7 @@ use crate::worker::{AgentContext, CleaningSlots, HostCleaner, Workers};
 
 #[cfg(all(test, debug_assertions))]
 mod crashes;
+mod duplicates;
 mod finish;
 mod names;
 #[cfg(all(test, debug_assertions))]
@@ -133,6 +134,9 @@ impl Agent {
         let state_dir = Arc::new(StateFolder::open(&config.state_dir)?);
         let identity = state_dir.identity()?;
         let workers = names::expand_workers(&config.workers, &state_dir, &host_name(), &identity.id)?;
+        if !config.commands {
+            duplicates::warn_about_identical_annotations(&workers);
+        }
         let config = &AgentConfig { workers, ..config.clone() };
         let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;

@@ -16,6 +16,8 @@ pub mod image;
 pub mod json;
 pub mod mask;
 pub mod name;
+#[doc(hidden)]
+pub mod placeholders;
 pub mod reasons;
 pub mod selector;
 pub mod share;

@@ -10,17 +10,19 @@
 //! * The result of a command or webhook counts only if it arrives before the timeout.
 //! * All webhook requests of a run have the same idempotency key.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use http::Uri;
-use http::uri::PathAndQuery;
 use remuda_wire::v1::{CleaningPlan, Step};
 use serde::Serialize;
 use tokio::net::TcpStream;
 
 use crate::directories;
 use crate::health::http::{format_request, send_request};
+use crate::health::placeholders::expand_url;
 use crate::processes::{StepControl, StepError, StepTally, Target, command};
+use crate::sandbox::WorkerMetadata;
 
 /// The JSON body of the request that asks a pool's webhook to reset a worker.
 #[derive(Debug, Serialize)]
@@ -29,6 +31,8 @@ struct WebhookRequest<'a> {
     run: u64,
     /// The epoch of the last lease, or zero if there is none.
     lease: u64,
+    labels: BTreeMap<String, String>,
+    annotations: BTreeMap<String, String>,
 }
 
 /// Runs a cleaning step that resets the worker through the pool's command or webhook. The result counts no leftovers if
@@ -41,8 +45,16 @@ pub(super) async fn run_reset(
 ) -> (Result<(), StepError>, StepTally) {
     let Some(webhook) = &step.webhook else { return run_step_command(step, plan, target, control).await };
     let mut tally = StepTally { left: 1, ..StepTally::default() };
+    let url = match expand_url(&webhook.url, &target.roots.metadata().annotations) {
+        Ok(url) => url,
+        Err(message) => {
+            tally.evidence.set_summary(message);
+            return (Ok(()), tally);
+        }
+    };
+
     let response = tokio::select! {
-        response = post_webhook(&webhook.url, target) => response,
+        response = post_webhook(&url, target) => response,
         () = tokio::time::sleep(control.time_left()) => return (control.check().and(Err(StepError::TimedOut)), tally),
         () = control.token().cancelled() => return (Err(StepError::Cancelled), tally),
     };
@@ -52,7 +64,7 @@ pub(super) async fn run_reset(
             tally.evidence.note("answer", line);
         }
         Ok((false, line)) => tally.evidence.note("refused", line),
-        Err(error) => tally.evidence.note("webhook", format!("{}: {error}", webhook.url)),
+        Err(error) => tally.evidence.note("webhook", format!("{url}: {error}")),
     }
     (Ok(()), tally)
 }
@@ -99,16 +111,21 @@ async fn post_webhook(url: &str, target: &Target) -> io::Result<(bool, String)> 
     let uri: Uri = url.parse().map_err(|_| invalid_url("not a URL"))?;
     let host = uri.authority().filter(|host| uri.scheme_str() == Some("http") && !host.host().is_empty());
     let host = host.ok_or_else(|| invalid_url("the webhook URL is not of the form http://host"))?;
+    let has_port = host.as_str().trim_end_matches(':') != host.host();
+    let port = if has_port { host.port_u16().ok_or_else(|| invalid_url("invalid port"))? } else { 80 };
+
     let worker = target.roots.worker();
+    let WorkerMetadata { labels, annotations } = target.roots.metadata();
     let run = target.run;
-    let body = serde_json::to_string(&WebhookRequest { worker, run, lease: target.epoch })?;
+    let body = serde_json::to_string(&WebhookRequest { worker, run, lease: target.epoch, labels, annotations })?;
     let headers = format!(
         "Idempotency-Key: \"{worker}/{run}\"\r\nContent-Type: application/json\r\nContent-Length: {}\r\n",
         body.len()
     );
-    let path = uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    let request = format_request("POST", host.as_str(), path, &headers) + &body;
-    let stream = TcpStream::connect((host.host().trim_matches(['[', ']']), host.port_u16().unwrap_or(80))).await?;
+    let path = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+    let request = format_request("POST", host.as_str(), &path, &headers) + &body;
+
+    let stream = TcpStream::connect((host.host().trim_matches(['[', ']']), port)).await?;
     let head = send_request(stream, &request).await?;
     Ok(((200..=299).contains(&head.status), head.line))
 }

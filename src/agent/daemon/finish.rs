@@ -98,7 +98,12 @@ impl Agent {
             }
         }
 
-        tracing::info!("all workers are retired");
+        match self.workers.handles().filter(|worker| worker.status().borrow().postponed).count() {
+            0 => tracing::info!("all workers are retired"),
+            workers => {
+                tracing::warn!(workers, "stopping without cleaning the workers whose cleaning cannot start soon")
+            }
+        }
         self.acknowledge_retirements().await;
     }
 
@@ -110,14 +115,16 @@ impl Agent {
             tokio::time::sleep(limits::CLEANING_POLL_INTERVAL).await;
 
             let silence = self.workers.context().metrics.heartbeat_age();
-            if self.workers.cleaning() && silence.is_some_and(|silence| silence < limits::UNREACHABLE_CLUSTER_TIMEOUT) {
+            if self.workers.cleaning_soon()
+                && silence.is_some_and(|silence| silence < limits::UNREACHABLE_CLUSTER_TIMEOUT)
+            {
                 last_cleaning = Instant::now();
             }
         }
     }
 
-    /// Asks the registry to retire a worker, and waits until it is retired. If `end_lease_now` is set, its lease is
-    /// ended immediately.
+    /// Asks the registry to retire a worker, and waits until it is retired or its cleaning is postponed. If
+    /// `end_lease_now` is set, its lease is ended immediately.
     async fn retire(&self, worker: &WorkerHandle, end_lease_now: bool) {
         let mut status = worker.status();
         let mut sessions = self.sessions.status.subscribe();
@@ -139,7 +146,7 @@ impl Agent {
                 SessionStatus::Failed(_) | SessionStatus::Connecting => {}
             }
             tokio::select! {
-                _ = status.wait_for(|status| status.facts.retired.is_some()) => return,
+                _ = status.wait_for(|status| status.facts.retired.is_some() || status.postponed) => return,
                 _ = sessions.changed() => {}
             }
         }

@@ -140,11 +140,7 @@ async fn leaving_agent_waits_for_as_long_as_a_worker_is_being_cleaned() {
 
     let check = async {
         eventually("a heartbeat", || agent.workers.context().metrics.heartbeat_age().is_some()).await;
-        rig.registry.change(|memory| {
-            memory.assign(W1, "REVOKED");
-            let run = memory.assignments.get_mut(W1).unwrap().run.as_mut().unwrap();
-            run.begin_after = Some(prost_types::Duration { seconds: 600, nanos: 0 });
-        });
+        rig.registry.assign_delayed(W1, 600);
         eventually("the cleaning run", || agent.workers.cleaning()).await;
 
         let waited = tokio::time::timeout(timeout * 3, agent.until_no_cleaning_for(timeout)).await;

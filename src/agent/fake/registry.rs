@@ -47,6 +47,8 @@ pub(crate) struct ClusterState {
     pub(crate) enrolled: Option<Vec<String>>,
     /// Whether to request a heartbeat every ten seconds, as a large cluster does, instead of every 100 ms.
     pub(crate) heartbeats_are_rare: bool,
+    /// If set, the next report is refused because it is this many milliseconds too early.
+    pub(crate) next_report_early_by: Option<u64>,
 }
 
 /// A fake cluster, shared by all its replicas.
@@ -137,6 +139,16 @@ impl Registry {
         self.change(|memory| memory.assign(worker, cause))
     }
 
+    /// Assigns a cleaning run that must not start for this many seconds, and returns its token.
+    pub(crate) fn assign_delayed(&self, worker: &str, seconds: i64) -> u64 {
+        self.change(|memory| {
+            memory.assign(worker, "REVOKED");
+            let run = memory.assignments.get_mut(worker).unwrap().run.as_mut().unwrap();
+            run.begin_after = Some(prost_types::Duration { seconds, nanos: 0 });
+            run.run
+        })
+    }
+
     /// Leases the worker, and returns the lease's epoch.
     pub(crate) fn lease(&self, worker: &str, secret: &[u8]) -> u64 {
         use sha2::Digest as _;
@@ -216,6 +228,17 @@ pub(super) struct Service {
 fn refusal(reason: &Reason) -> Status {
     let details = ErrorDetails::with_error_info(reason.name, DOMAIN, [("outcome".into(), "absent".into())]);
     Status::with_error_details(reason.code, reason.meaning, details)
+}
+
+fn too_early_error(millis: u64) -> Status {
+    let reason = reasons::RUN_BACKS_OFF;
+    let now = 5_000_000_u64;
+    let facts = [
+        ("outcome".into(), "absent".into()),
+        ("log_time_ms".into(), now.to_string()),
+        ("not_before_ms".into(), (now + millis).to_string()),
+    ];
+    Status::with_error_details(reason.code, reason.meaning, ErrorDetails::with_error_info(reason.name, DOMAIN, facts))
 }
 
 fn session_ended_error() -> Status {
@@ -363,6 +386,9 @@ impl AgentService for Service {
             if memory.session.is_none_or(|(_, session)| session != asked.session) {
                 return Err(session_ended_error());
             }
+            if let Some(millis) = memory.next_report_early_by.take() {
+                return Err(too_early_error(millis));
+            }
             if !memory.accepted.contains(&asked.run) {
                 memory.accepted.push(asked.run);
                 let state = v1::worker::State::Available.into();
@@ -469,6 +495,12 @@ impl LeaseService for Service {
         Err(Status::unimplemented("agents do not call it"))
     }
     async fn return_worker(&self, _: Request<v1::ReturnWorkerRequest>) -> RpcResult<v1::ReturnWorkerResponse> {
+        Err(Status::unimplemented("agents do not call it"))
+    }
+    async fn return_worker_to_pool(
+        &self,
+        _: Request<v1::ReturnWorkerToPoolRequest>,
+    ) -> RpcResult<v1::ReturnWorkerToPoolResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
     async fn get_return(&self, _: Request<v1::GetReturnRequest>) -> RpcResult<v1::GetReturnResponse> {

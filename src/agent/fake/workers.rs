@@ -43,6 +43,12 @@ impl WorkerService for Service {
     async fn resume_worker(&self, _: Request<v1::ResumeWorkerRequest>) -> RpcResult<v1::ResumeWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
+    async fn confirm_holder_stopped(
+        &self,
+        _: Request<v1::ConfirmHolderStoppedRequest>,
+    ) -> RpcResult<v1::ConfirmHolderStoppedResponse> {
+        Err(Status::unimplemented("agents do not call it"))
+    }
     async fn release_worker(&self, _: Request<v1::ReleaseWorkerRequest>) -> RpcResult<v1::ReleaseWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }

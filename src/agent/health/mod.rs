@@ -10,6 +10,7 @@ mod check;
 pub(crate) mod http;
 mod measure;
 mod memory;
+pub(crate) mod placeholders;
 mod probe;
 
 pub use check::{Check, skipped};

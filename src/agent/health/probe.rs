@@ -24,6 +24,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::http::probe_http;
+use super::placeholders::expand_probe;
 use crate::processes::command::CommandResult;
 use crate::processes::{MAX_EVIDENCE_BYTES, Target, command, duration_or, duration_to_proto, truncate, with_output};
 
@@ -84,8 +85,13 @@ pub(super) async fn run_probe(
     cancel: &CancellationToken,
 ) -> ProbeResult {
     let started = Instant::now();
-    let attempt = |timeout| attempt_probe(probe, target, timeout, cancel);
-    let (outcome, detail) = run_probe_attempts(probe, honor_period, cancel, tokio::time::sleep, attempt).await;
+    let (outcome, detail) = match expand_probe(probe, &target.roots.metadata().annotations) {
+        Ok(probe) => {
+            let attempt = |timeout| attempt_probe(&probe, target, timeout, cancel);
+            run_probe_attempts(&probe, honor_period, cancel, tokio::time::sleep, attempt).await
+        }
+        Err(message) => (Outcome::Failed, message),
+    };
 
     let passed = outcome == Outcome::Passed;
     let detail = truncate(&detail, MAX_EVIDENCE_BYTES).to_owned();

@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use crate::os::cgroup::Cgroup;
 use crate::os::mounts::Stacks;
 use crate::os::{cgroup, record};
-use crate::sandbox::{JobDefaults, Launcher};
+use crate::sandbox::{JobDefaults, Launcher, WorkerMetadata};
 
 pub(crate) mod archive;
 pub mod capability;
@@ -281,6 +281,11 @@ impl WorkerPaths {
     /// Returns the dedicated user ID of the worker's jobs, or `None` if they run as the agent's user.
     pub(crate) fn uid(&self) -> Option<u32> {
         self.uid
+    }
+
+    /// Returns the worker's labels and annotations.
+    pub(crate) fn metadata(&self) -> WorkerMetadata {
+        self.host.job_defaults().metadata(&self.worker)
     }
 
     /// Returns the environment variables that describe the worker to hooks and probes: its name, user ID, labels and

@@ -216,8 +216,10 @@ impl HostSnapshot {
             for path in &scope.guarded {
                 snapshot.guarded.insert(mounts::shown(path), guarded::summarize_path(path)?);
             }
+            // The holder of a lease-only worker does not use the agent's disk.
+            let limits_growth = scope.growth.has_any_limit() && !worker_paths.host().job_defaults().lease_only;
             // Files awaiting deletion are not growth, but their size is unknown, so skip the measurement.
-            if scope.growth.has_any_limit() && !aside::has_pending_deletions(worker_paths.host())? {
+            if limits_growth && !aside::has_pending_deletions(worker_paths.host())? {
                 snapshot.room =
                     Some(DiskUsage::at(&worker_paths.folder())?.without(worker_paths.host().archive().usage()));
             }

@@ -40,8 +40,17 @@ pub(crate) struct JobDefaults {
     groups: Vec<u32>,
     /// The additional environment variables and groups of individual workers, by worker name.
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
-    /// The variables that hold each worker's labels and annotations, by worker name.
-    about: BTreeMap<String, BTreeMap<String, String>>,
+    /// Each worker's labels and annotations, by worker name.
+    about: BTreeMap<String, WorkerMetadata>,
+    /// Whether the workers are only leased, so that no job runs on this host.
+    pub(crate) lease_only: bool,
+}
+
+/// The labels and annotations with which a worker is registered.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct WorkerMetadata {
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) annotations: BTreeMap<String, String>,
 }
 
 /// The agent's settings for container images.
@@ -64,8 +73,10 @@ impl JobDefaults {
             Ok((worker.name.clone(), own))
         });
         let shares = Shares::from_config(config)?;
-        let about =
-            config.workers.iter().map(|worker| (worker.name.clone(), metadata_variables(&shares.annotate(worker))));
+        let about = config.workers.iter().map(|worker| {
+            let WorkerConfig { name, labels, annotations, .. } = shares.annotate(worker);
+            (name, WorkerMetadata { labels, annotations })
+        });
         Ok(Self {
             processes: config.job_processes,
             output_kept: Duration::from_secs(config.keep_output_seconds),
@@ -80,12 +91,18 @@ impl JobDefaults {
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,
             about: about.collect(),
+            lease_only: !config.commands,
             shares,
         })
     }
 
     /// Returns the environment variables that hold a worker's labels and annotations.
     pub(crate) fn metadata_variables(&self, worker: &str) -> BTreeMap<String, String> {
+        metadata_variables(&self.metadata(worker))
+    }
+
+    /// Returns a worker's labels and annotations.
+    pub(crate) fn metadata(&self, worker: &str) -> WorkerMetadata {
         self.about.get(worker_short_name(worker)).cloned().unwrap_or_default()
     }
 
@@ -149,7 +166,7 @@ pub(super) const MIN_PROCESS_LIMIT: u64 = limits::DEFAULT_PROCESS_LIMIT;
 
 /// Converts a worker's labels and annotations to environment variables. For example, `gpu-type` becomes
 /// `REMUDA_LABEL_GPU_TYPE`.
-fn metadata_variables(worker: &WorkerConfig) -> BTreeMap<String, String> {
+fn metadata_variables(worker: &WorkerMetadata) -> BTreeMap<String, String> {
     let labels = worker.labels.iter().map(|(key, value)| (label_variable(key), value.clone()));
     labels.chain(worker.annotations.iter().map(|(key, value)| (annotation_variable(key), value.clone()))).collect()
 }
@@ -201,10 +218,9 @@ mod tests {
 
     #[test]
     fn labels_and_annotations_become_environment_variables() {
-        let worker = WorkerConfig {
+        let worker = WorkerMetadata {
             labels: BTreeMap::from([("gpu-type".to_owned(), "a100".to_owned())]),
             annotations: BTreeMap::from([("example.com/serial".to_owned(), "R58 M1".to_owned())]),
-            ..WorkerConfig::default()
         };
         let variables = metadata_variables(&worker);
         assert_eq!(variables["REMUDA_LABEL_GPU_TYPE"], "a100");

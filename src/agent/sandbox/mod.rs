@@ -58,7 +58,7 @@ pub(crate) use builtin_tasks::wait_and_enter_sandbox;
 pub(crate) use channel::InitMessage;
 pub(crate) use init::init_process_main;
 pub(crate) use init_process::NamespaceInit;
-pub(crate) use job_defaults::JobDefaults;
+pub(crate) use job_defaults::{JobDefaults, WorkerMetadata};
 pub(crate) use job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
 pub(crate) use launcher::{
     DEFAULT_OUTPUT_BYTES, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_WORKER_FAILED, HelperTask, SOURCES_HASH,

@@ -60,6 +60,8 @@ pub struct WorkerStatus {
     pub progress: Option<(u64, RunPhase)>,
     /// Whether a cleaning run has been assigned and its report has not yet received a response.
     pub cleaning: bool,
+    /// Whether that run starts too late to wait for.
+    pub postponed: bool,
     /// The active lease, whose holder may run commands.
     pub lease: Option<AssignedLease>,
     /// The most recently opened lease. Its holder may still read its job's output.
@@ -180,6 +182,11 @@ impl Workers {
     /// Returns `true` if any worker is being cleaned.
     pub fn cleaning(&self) -> bool {
         self.handles().any(|handle| handle.status.borrow().cleaning)
+    }
+
+    /// Returns `true` if any worker has a cleaning run that a stopping agent should wait for.
+    pub(crate) fn cleaning_soon(&self) -> bool {
+        self.handles().map(|handle| handle.status.borrow()).any(|status| status.cleaning && !status.postponed)
     }
 
     /// Cancels all cleaning runs and waits for all of the workers' tasks to end. Jobs keep running.

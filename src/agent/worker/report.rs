@@ -3,16 +3,19 @@
 //! Retrying is safe, because the registry repeats its first response if the report has already taken effect. A refusal
 //! ends the retries, and the watch then delivers the next assignment. If the refusal says that the session has ended,
 //! the session's loops are notified. The worker's task drops this future if the run is superseded.
+//!
+//! No new assignment follows a report that was too early, so the state machine repeats that run.
 
 use remuda_client::{Call as _, CallResponse};
-use remuda_wire::reasons::SESSION_ENDED;
+use remuda_wire::reasons::{RUN_BACKS_OFF, SESSION_ENDED};
 use remuda_wire::v1;
 
 use super::AgentContext;
+use super::state::{Input, Millis};
 use crate::failpoint;
 
-/// Sends a report until any replica responds.
-pub(super) async fn send_report(context: &AgentContext, message: v1::ReportCleaningRequest) {
+/// Sends a report until any replica responds, and returns the outcome for the worker's state machine.
+pub(super) async fn send_report(context: &AgentContext, message: v1::ReportCleaningRequest) -> Input {
     let worker = message.worker.as_str();
     let run = message.run;
     let report = context.link.call(|attempt| {
@@ -29,6 +32,18 @@ pub(super) async fn send_report(context: &AgentContext, message: v1::ReportClean
                 context.cleaner.accepted(worker, run, receipt);
             }
         }
+        Err(refusal) if refusal.is(RUN_BACKS_OFF.name) => {
+            let time = |key: &str| refusal.fact(key)?.parse::<Millis>().ok();
+            let remaining =
+                time("not_before_ms").zip(time("log_time_ms")).map_or(0, |(at, now)| at.saturating_sub(now));
+            tracing::info!(
+                worker,
+                run,
+                remaining_ms = remaining,
+                "the cleaning run was too early and will be repeated"
+            );
+            return Input::ReportTooEarly { run, remaining };
+        }
         Err(refusal) => {
             if refusal.is(SESSION_ENDED.name) {
                 context.ended_session.send_if_modified(|known| {
@@ -42,4 +57,6 @@ pub(super) async fn send_report(context: &AgentContext, message: v1::ReportClean
             tracing::warn!(worker, run, reason, detail, "cleaning receipt refused");
         }
     }
+
+    Input::ReportAnswered { run }
 }

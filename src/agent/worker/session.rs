@@ -296,6 +296,8 @@ impl SessionManager {
             missing_capabilities: host.missing_capabilities,
             workers: (self.describe_workers)(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            // That field is for custom agents. This one reports a missing capability, which older clusters know too.
+            lease_only: false,
         }
     }
 

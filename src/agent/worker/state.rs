@@ -11,6 +11,7 @@
 //!
 //!   a run:  Idle ─> Delayed ─> Queued ─> Running ─> Reporting ─> Idle
 //!                              (superseded: Running ─> Cancelling ─> Idle)
+//!                              (reported too early: Reporting ─> Delayed)
 //! ```
 //!
 //! Lease epochs and run tokens come from one increasing counter, so a single comparison tells which is newer. An agent
@@ -49,6 +50,13 @@ pub type Millis = u64;
 /// The delay before retrying a cleaning run that ended without a receipt because its task failed. It prevents a busy
 /// loop.
 pub const RETRY_WITHOUT_RECEIPT_MS: Millis = 1_000;
+
+/// The minimum delay before repeating a run that was reported too early. It prevents a busy loop.
+const MIN_REPEAT_DELAY_MS: Millis = 500;
+
+/// The longest delay of a cleaning run that the agent waits out before it stops. It exceeds the longest
+/// `lease.stop_grace`.
+const MAX_AWAITED_DELAY_MS: Millis = 15 * 60 * 1_000;
 
 /// The cause of a cleaning run that only checks an idle worker.
 const IDLE_CHECK_CAUSE: &str = "IDLE_CHECK";
@@ -105,6 +113,12 @@ impl WorkerStateMachine {
         self.run_state != CleaningRunState::Idle
     }
 
+    /// Returns `true` if the assigned run starts too late to wait for. A lease-only worker can wait a day for its former
+    /// holder.
+    pub(crate) fn is_postponed(&self, now: Millis) -> bool {
+        matches!(self.run_state, CleaningRunState::Delayed { until, .. } if until > now + MAX_AWAITED_DELAY_MS)
+    }
+
     /// Returns the cleaning run and phase that heartbeats must report, or `None` if the registry already knows the
     /// phase.
     pub fn progress(&self) -> Option<(u64, RunPhase)> {
@@ -149,6 +163,7 @@ impl WorkerStateMachine {
             Input::SlotGranted { run } => self.on_cleaning_slot_granted(run, &mut actions),
             Input::RunEnded { run, receipt } => self.on_cleaning_run_ended(now, run, receipt, &mut actions),
             Input::ReportAnswered { run } => self.on_report_response(run),
+            Input::ReportTooEarly { run, remaining } => self.on_report_too_early(now, run, remaining, &mut actions),
             Input::JobRequested { epoch, boot_id, digest } => {
                 self.on_job_requested(JobFact { epoch, boot_id, digest }, &mut actions);
             }
@@ -286,6 +301,16 @@ impl WorkerStateMachine {
         if self.run_state == (CleaningRunState::Reporting { run: run_token }) {
             self.run_state = CleaningRunState::Idle;
             self.desired = DesiredState::Idle;
+        }
+    }
+
+    /// Repeats the run after the rest of its delay. Resending the receipt is not enough, because the worker's former
+    /// holder may use it until then.
+    fn on_report_too_early(&mut self, now: Millis, run_token: u64, remaining: Millis, actions: &mut Vec<Action>) {
+        if self.run_state == (CleaningRunState::Reporting { run: run_token }) {
+            let until = now + remaining.max(MIN_REPEAT_DELAY_MS);
+            self.run_state = CleaningRunState::Delayed { run: run_token, until };
+            actions.push(Action::SetTimer(until));
         }
     }
 

@@ -143,6 +143,7 @@ impl WorkerTask {
             facts: self.machine.facts().clone(),
             progress,
             cleaning: self.machine.cleaning(),
+            postponed: self.machine.is_postponed(now),
             lease: self.lease.clone(),
             last: self.last.clone(),
         });
@@ -161,7 +162,7 @@ impl WorkerTask {
                 let is_cleaning = facts.epoch == 0 && facts.retired.is_none();
                 return self.persist(facts, is_cleaning).await;
             }
-            Action::SetTimer(at) => self.timer_deadline = Some(self.timer_deadline.map_or(at, |known| known.min(at))),
+            Action::SetTimer(at) => self.timer_deadline = Some(at),
             Action::Queue { run } => self.queue_cleaning_run(run),
             Action::Dequeue { run } => {
                 tracing::info!(worker = self.name, run, "dropping a queued cleaning run that is no longer assigned");
@@ -309,12 +310,12 @@ impl WorkerTask {
         let context = Arc::clone(&self.context);
         let inputs = self.inputs.clone();
         self.context.tasks.spawn(async move {
-            tokio::select! {
-                () = report::send_report(&context, message) => {}
+            let input = tokio::select! {
+                input = report::send_report(&context, message) => input,
                 () = cancel.cancelled() => return,
-            }
+            };
             if let Some(inputs) = inputs.upgrade() {
-                let _ = inputs.send(WorkerMessage::Input(Input::ReportAnswered { run: run_token }));
+                let _ = inputs.send(WorkerMessage::Input(input));
             }
         });
     }

@@ -11,7 +11,7 @@ use remuda_registry::worker::Cleaning;
 
 use super::step_parameters::{self, validate_command};
 use super::{Violations, duration, failure_policy, health, limits, root};
-use crate::v1;
+use crate::{placeholders, v1};
 
 /// The default timeout of a cleaning step.
 const DEFAULT_STEP_TIMEOUT: Millis = Millis::secs(10);
@@ -170,7 +170,8 @@ fn probe_action_from_proto(violations: &mut Violations, field: &str, action: &v1
             format_args!("{field}.{kind}.port"),
             "must be from 1 to 65535",
         );
-        let well_formed = host.len() <= 253 && !host.contains(|c: char| c.is_whitespace() || "/@?#".contains(c));
+        let masked = placeholders::mask(host);
+        let well_formed = host.len() <= 253 && !masked.contains(|c: char| c.is_whitespace() || "/@?#".contains(c));
         violations.require(well_formed, format_args!("{field}.{kind}.host"), "must be a host name or an address");
         let host = if host.is_empty() { "127.0.0.1" } else { host };
         if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -232,7 +233,9 @@ fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
         }
         ProbeAction::Http { url } => {
             let rest = url.strip_prefix("http://").unwrap_or(url);
-            let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
+            // The name of an annotation may contain a slash.
+            let slash = placeholders::mask(rest).find('/');
+            let (address, path) = slash.map_or((rest, ""), |at| (&rest[..at], &rest[at + 1..]));
             let (host, port) = split(address);
             v1::probe::Action::Http(v1::HttpProbe { host, port, path: format!("/{path}") })
         }
@@ -258,13 +261,17 @@ pub fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPl
         let roots = steps.iter_mut().filter(|step| step.kind() == v1::step::Kind::Root);
         roots.for_each(|step| step.set_kind(v1::step::Kind::RootV2));
     }
+
+    let mut probes = probes_to_proto(&plan.probes);
+    mark_templates(&mut steps, &mut probes);
+
     v1::CleaningPlan {
         version: 1,
         generation: pool_settings.generation,
         steps,
         stop_grace: Some(duration(spec.cleaning.stop_grace)),
         folders: plan.folders.clone(),
-        probes: probes_to_proto(&plan.probes),
+        probes,
         timeout: Some(duration(spec.cleaning.timeout)),
         check_timeout: Some(duration(plan.check_timeout)),
         report_progress_at_once: spec.cleaning.start_within.min(spec.cleaning.queue_max) < HEARTBEAT_ALLOWANCE,
@@ -274,6 +281,19 @@ pub fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPl
         disk_free_bytes: thresholds.disk_free_bytes_min.unwrap_or(0),
         disk_free_permille: thresholds.disk_free_permille_min.unwrap_or(0),
         inodes_free_permille: thresholds.inodes_free_permille_min.unwrap_or(0),
+    }
+}
+
+/// Marks the paths and URLs that have placeholders, so that agents that do not expand them fail. Hosts and gRPC services
+/// need no mark, because none has a placeholder in its name.
+fn mark_templates(steps: &mut [v1::Step], probes: &mut [v1::Probe]) {
+    for webhook in steps.iter_mut().filter_map(|step| step.webhook.as_mut()) {
+        placeholders::mark_template(&mut webhook.url);
+    }
+    for probe in probes {
+        if let Some(v1::probe::Action::Http(http)) = &mut probe.action {
+            placeholders::mark_template(&mut http.path);
+        }
     }
 }
 

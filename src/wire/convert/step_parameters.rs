@@ -13,7 +13,7 @@ use remuda_registry::plan::{PlanStep, PostCondition, StepKind};
 use tonic::codegen::http::Uri;
 
 use super::{Violations, limits};
-use crate::v1;
+use crate::{placeholders, v1};
 
 /// The name of the cleaning step parameter that holds the command to run, as a JSON list.
 const COMMAND_PARAMETER: &str = "command";
@@ -116,7 +116,7 @@ pub(super) fn to_json_list(list: &[String]) -> String {
 
 fn validate_webhook_url(violations: &mut Violations, field: &str, url: &str) {
     violations.require(url.len() <= MAX_WEBHOOK_URL_BYTES, field, "must have at most 2048 bytes");
-    let parsed = url.parse::<Uri>().ok();
+    let parsed = placeholders::mask(url).parse::<Uri>().ok();
     let well_formed = parsed.is_some_and(|uri| {
         let host = uri.host().is_some_and(|host| !host.is_empty());
         let plain = uri.authority().is_some_and(|authority| !authority.as_str().contains('@'));
@@ -211,6 +211,8 @@ mod tests {
             assert_eq!(invalid_fields(&webhook_step(url)), ["webhook.url"], "{url:?}");
         }
         assert!(invalid_fields(&webhook_step("http://[::1]:80/revert?worker=1")).is_empty());
+        assert!(invalid_fields(&webhook_step("http://{annotation.a}:{annotation.b}/{annotation.c}")).is_empty());
+        assert_eq!(invalid_fields(&webhook_step("http://{annotation.}/")), ["webhook.url"]);
         let webhook = Some(v1::Webhook { url: "http://h/".into() });
         assert_eq!(invalid_fields(&v1::Step { webhook, ..step(Kind::Files) }), ["webhook"]);
         assert_eq!(invalid_fields(&v1::Step { baseline: Some(Default::default()), ..step(Kind::Ipc) }), ["baseline"]);

@@ -122,7 +122,8 @@ async fn webhook_is_retried_with_the_same_request_until_it_succeeds() {
     assert!(requests.iter().all(|request| request == &requests[0]), "{requests:#?}");
     assert!(requests[0].starts_with("POST /vm/revert?x=1 HTTP/1.1\r\n"), "{requests:#?}");
     assert!(requests[0].contains("\r\nIdempotency-Key: \"pools/ci/workers/w-1/8\"\r\n"), "{requests:#?}");
-    assert!(requests[0].ends_with(r#"{"worker":"pools/ci/workers/w-1","run":8,"lease":7}"#), "{requests:#?}");
+    let body = r#"{"worker":"pools/ci/workers/w-1","run":8,"lease":7,"labels":{},"annotations":{}}"#;
+    assert!(requests[0].ends_with(body), "{requests:#?}");
 }
 
 #[tokio::test]

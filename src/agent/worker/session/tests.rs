@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use remuda_client::AccessToken;
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -63,6 +64,36 @@ async fn report_is_resent_unchanged_after_a_lost_response() {
     assert!(memory.reports.iter().all(|report| *report == memory.reports[0]), "{:#?}", memory.reports);
     assert_eq!(memory.accepted, [run]);
     assert_eq!(rig.cleaner.finished(), [(W1.to_owned(), run)], "the run was carried out once");
+}
+
+#[tokio::test]
+async fn run_that_was_reported_too_early_is_repeated_after_the_rest_of_its_delay() {
+    let rig = Rig::new(1).await;
+    let agent = rig.start(&["w-1"], 1);
+    rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
+
+    let started = Instant::now();
+    rig.registry.change(|memory| memory.next_report_early_by = Some(1_000));
+    let run = rig.registry.assign(W1);
+    rig.registry.until("accepted", |memory| memory.accepted == [run]).await;
+
+    assert!(started.elapsed() > Duration::from_millis(990));
+    assert_eq!(rig.cleaner.finished().len(), 2);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn delayed_run_starts_after_replacing_one_with_a_shorter_delay() {
+    let rig = Rig::new(1).await;
+    let agent = rig.start(&["w-1"], 1);
+    rig.registry.until("live", |memory| !memory.heartbeats.is_empty()).await;
+    rig.cleaner.hold(true);
+    rig.registry.assign_delayed(W1, 1);
+    eventually("the first run", || agent.workers.cleaning()).await;
+
+    let run = rig.registry.assign_delayed(W1, 2);
+    eventually("the second run", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
+    agent.stop().await;
 }
 
 #[tokio::test]

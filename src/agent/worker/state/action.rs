@@ -14,7 +14,7 @@ use super::facts::Facts;
 pub enum Action {
     /// Write the worker's persistent state and sync it to disk before performing the next action.
     Persist(Facts),
-    /// Send [`Input::TimerFired`](super::Input::TimerFired) at this time.
+    /// Send [`Input::TimerFired`](super::Input::TimerFired) at this time. This replaces any earlier timer.
     SetTimer(Millis),
     /// Wait until the limit on concurrent cleaning runs allows another one, then send
     /// [`Input::SlotGranted`](super::Input::SlotGranted).

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use remuda_wire::v1;
 
+use super::Millis;
 use super::assignment::Assignment;
 
 /// An event for a worker's state machine.
@@ -44,6 +45,14 @@ pub enum Input {
     ReportAnswered {
         /// The fencing token of the reported cleaning run.
         run: u64,
+    },
+    /// The registry has refused a report because the run's delay has not passed. The delay counts in log time, which
+    /// pauses while the cluster has no leader.
+    ReportTooEarly {
+        /// The fencing token of the reported cleaning run.
+        run: u64,
+        /// The rest of the delay.
+        remaining: Millis,
     },
     /// The holder of a lease wants to start its main job.
     JobRequested {

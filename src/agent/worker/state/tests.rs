@@ -289,6 +289,24 @@ fn delayed_run_is_queued_when_its_timer_fires() {
 }
 
 #[test]
+fn run_that_was_reported_too_early_is_repeated_unless_it_is_superseded() {
+    let mut machine = machine_with_session();
+    start(&mut machine, 10);
+    for (remaining, delay) in [(0, MIN_REPEAT_DELAY_MS), (7_000, 7_000)] {
+        run_ended(&mut machine, 10, true);
+        assert_eq!(machine.step(0, Input::ReportTooEarly { run: 10, remaining }), [Action::SetTimer(delay)]);
+        assert_eq!((clean(&mut machine, 10), machine.progress()), (vec![], None));
+        assert_eq!(machine.step(delay, Input::TimerFired), [Action::Queue { run: 10 }]);
+        assert_eq!(machine.step(delay, Input::SlotGranted { run: 10 }), [Action::Start(cleaning_run(10))]);
+    }
+
+    run_ended(&mut machine, 10, true);
+    machine.step(0, Input::ReportTooEarly { run: 10, remaining: 7_000 });
+    start(&mut machine, 11);
+    assert_eq!(machine.step(0, Input::ReportTooEarly { run: 10, remaining: 0 }), []);
+}
+
+#[test]
 fn a_run_that_ended_without_a_receipt_is_tried_again_after_a_pause() {
     let mut machine = machine_with_session();
     start(&mut machine, 10);
@@ -385,6 +403,7 @@ fn incomplete_or_unrecognized_messages_convert_to_unknown() {
         epoch: 9,
         phase: "QUEUED".into(),
         job_id: "job".into(),
+        stop_only: false,
     };
     let read = |state: i32, run, lease| {
         let message =

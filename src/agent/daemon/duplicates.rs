@@ -1,0 +1,23 @@
+//! Detects lease-only workers that seem to stand for the same resource, which two holders would then use at once.
+
+use std::collections::BTreeMap;
+
+use crate::config::WorkerConfig;
+
+/// Logs a warning for each group of workers whose annotations are identical and not empty.
+pub(super) fn warn_about_identical_annotations(workers: &[WorkerConfig]) {
+    let mut groups = BTreeMap::<_, Vec<String>>::new();
+    for worker in workers.iter().filter(|worker| !worker.annotations.is_empty()) {
+        // A worker's devices become an annotation too.
+        let resource = (&worker.annotations, &worker.devices);
+        groups.entry(resource).or_default().push(format!("{}/{}", worker.pool, worker.name));
+    }
+
+    for names in groups.values().filter(|names| names.len() > 1) {
+        tracing::warn!(
+            workers = names.join(", "),
+            "these lease-only workers have identical annotations, so their holders may use one resource at the same \
+             time: give each resource one `[[workers]]` table, without `count`"
+        );
+    }
+}
