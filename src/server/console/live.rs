@@ -60,7 +60,7 @@ mod limits {
 }
 
 /// The fields of workers that the console shows in lists; `web/api.js` asks for the same.
-const WORKER_LIST_FIELDS: [&str; 19] = [
+const WORKER_LIST_FIELDS: [&str; 20] = [
     "name",
     "state",
     "labels",
@@ -69,6 +69,7 @@ const WORKER_LIST_FIELDS: [&str; 19] = [
     "execution_endpoint",
     "cordon",
     "run",
+    "handover",
     "lease.job_id",
     "lease.epoch",
     "lease.granted_at",

@@ -138,7 +138,8 @@ export function ask(verb, all, poolContext) {
   /** @type {ActionOptions} */
   const chosen = { reason: "" };
   for (const field of action.fields ?? []) chosen[field.name] = field.values[0]?.[0] ?? "";
-  const holders = () => all.map((worker) => `${workerState(worker)} ${worker.lease?.epoch}`).join();
+  const holders = () =>
+    all.map((worker) => `${workerState(worker)} ${worker.lease?.epoch} ${worker.handover?.deadlineMs}`).join();
   let [lastHolders, pausedUntil, sending] = [holders(), 0, false];
   /**
    * The workers to which the action applies, as the dialog last showed them. They are copies, because the originals
@@ -248,6 +249,7 @@ export function actionButtons(all, poolContext, recommended) {
     all.every(ACTIONS.release.can) ? "release" : "resume",
     "retire",
   ];
+  if (all.some(ACTIONS["confirm-stopped"].can)) verbs.push("confirm-stopped");
   const button = (/** @type {Verb} */ verb) => {
     const why = disabledReason(verb);
     const props = {

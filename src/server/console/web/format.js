@@ -59,6 +59,13 @@ export const age = (at) => (at === undefined ? 0 : Math.max(0, (now() - new Date
 /** Returns the seconds until `at`, or 0 if it is in the past. @param {Timestamp} at */
 export const secondsUntil = (at) => (at === undefined ? 0 : Math.max(0, (new Date(at).getTime() - now()) / 1000));
 
+/** Formats a future time as "15:20:11", or as "18 Dec 15:20" if it is not today. @param {Timestamp} at */
+export function formatDeadline(at) {
+  if (at === undefined) return "its deadline";
+  const date = day.format(new Date(at));
+  return date === day.format(now()) ? time(at) : `${date} ${minute(at)}`;
+}
+
 /** One day in seconds. Older timestamps are shown with their date. */
 export const DAY = 86400;
 

@@ -4,7 +4,7 @@
 // A request that stops a job names the job's lease, so it cannot stop a later job on the same worker. For a worker that
 // had no lease when the user confirmed, the request never asks to stop a job immediately.
 import { ApiError, call } from "./api.js";
-import { age, formatDuration, plural, poolId, seconds, shortName } from "./format.js";
+import { age, formatDeadline, formatDuration, plural, poolId, seconds, shortName } from "./format.js";
 import { countByState, parseCounts, workerState } from "./states.js";
 import { state } from "./store.js";
 
@@ -12,7 +12,7 @@ import { state } from "./store.js";
  * @typedef {import("./types.d.ts").Worker} Worker
  * @typedef {import("./types.d.ts").ActionOptions} ActionOptions
  * @typedef {import("./types.d.ts").PoolContext} PoolContext
- * @typedef {"cordon" | "uncordon" | "drain" | "maintenance" | "resume" | "release" | "retire"} Verb
+ * @typedef {"cordon" | "uncordon" | "drain" | "maintenance" | "resume" | "release" | "retire" | "confirm-stopped"} Verb
  *
  * @typedef {object} Field an option in an action's dialog
  * @property {string} name
@@ -133,6 +133,9 @@ const AFTER_IDLE_DRAIN = {
  */
 const drainDeadline = (worker, { deadline }) => (deadline === "now" && !isLeased(worker) ? "10m" : deadline ?? "2h");
 
+const HANDOVER_WARNING = "Warning: Remuda cannot verify this. A holder that is still active will have its resource " +
+  "reset, and will then share it with the next job.";
+
 /** @type {Record<Verb, Action>} */
 export const ACTIONS = {
   cordon: {
@@ -238,9 +241,7 @@ export const ACTIONS = {
       asked: (worker) => isLeased(worker) || workerState(worker) === "CLEANING",
     }],
     effects: (worker, { how }, context) => {
-      const cleaned = how === "hold"
-        ? "Its cleaning ends now."
-        : "It is being cleaned, and goes to Maintenance after that.";
+      const cleaned = how === "hold" ? "Its cleaning ends now." : "It goes to Maintenance once it is cleaned.";
       const there = hasRetryScheduled(worker) ? "Automatic retries stop." : "It goes to Maintenance at once.";
       const when = workerState(worker) === "CLEANING" ? cleaned : there;
       const end = how === "after"
@@ -338,6 +339,23 @@ export const ACTIONS = {
     harsh: () => true,
     method: "RetireWorker",
     request: (worker, { how }) => nowFields(worker, how === "now"),
+  },
+  "confirm-stopped": {
+    label: "Confirm stopped",
+    title: "Confirm that nobody uses",
+    says: "Stop waiting for its former holder",
+    can: (worker) => Boolean(worker.handover),
+    not: "It is not waiting for a former holder.",
+    effects: ({ handover }) => [
+      `You confirm that ${handover?.jobId || "every former holder"} has stopped using it.`,
+      `Its cleaning no longer waits until ${formatDeadline(handover?.deadline)}.`,
+      HANDOVER_WARNING,
+    ],
+    many:
+      () => ["You confirm that all their former holders have stopped, so cleaning no longer waits.", HANDOVER_WARNING],
+    harsh: () => true,
+    method: "ConfirmHolderStopped",
+    request: ({ handover }) => ({ deadlineMs: handover?.deadlineMs }),
   },
 };
 

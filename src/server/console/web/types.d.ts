@@ -46,6 +46,13 @@ export interface Run {
   phase?: string;
 }
 
+export interface Handover {
+  deadlineMs: string;
+  deadline?: string;
+  jobId?: string;
+  epoch?: string;
+}
+
 /** A worker. Lists fetch only the fields in `WORKER_FIELDS`, and the worker page fetches all of them. */
 export interface Worker {
   name: string;
@@ -55,6 +62,7 @@ export interface Worker {
   agent?: string;
   cordon?: Cordon;
   run?: Run;
+  handover?: Handover;
   lease?: Lease;
   maintenance?: Maintenance;
   retiredReason?: string;
@@ -178,6 +186,7 @@ export interface Need {
   worker?: string;
   count?: number;
   since?: string;
+  until?: string;
 }
 
 export interface HistoryPart {

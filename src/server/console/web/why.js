@@ -3,6 +3,7 @@
 import {
   age,
   capitalize,
+  formatDeadline,
   formatDuration,
   formatEnum,
   hostUrl,
@@ -179,11 +180,29 @@ function explainMaintenance({ maintenance }, logTime, failures) {
   return { text: `${what} It waits for an operator.`, todo: "Resume it when the host is healthy.", verb: "resume" };
 }
 
+/** Says whom a lease-only worker waits for, and until when. @param {import("./types.d.ts").Handover} handover */
+export const describeHandover = ({ jobId, deadline }) =>
+  `waits until ${formatDeadline(deadline)} for ${jobId || "a former holder"} to stop`;
+
 /**
  * Explains a worker's state. The result may include advice (`todo`) and a recommended action (`verb`).
  * @param {Worker} worker @param {{logTime?: string, lost?: string, failures?: number}} known @returns {Explanation}
  */
-export function explainWorker(worker, { logTime, lost, failures = 0 }) {
+export function explainWorker(worker, known) {
+  const { handover, cordon } = worker;
+  const explanation = explainState(worker, known);
+  if (!handover) return explanation;
+
+  const wait = `Its cleaning ${describeHandover(handover)} using it.`;
+  if (workerState(worker) !== "CLEANING") return { ...explanation, text: `${explanation.text} ${wait}` };
+
+  // No action is highlighted, because waiting is the safe choice.
+  const then = cordon ? ` Then it ${THEN[cordon.then || "READY"]}, as requested by ${formatActor(cordon)}.` : "";
+  return { text: `${wait}${then}`, todo: "If you know that the holder has stopped, confirm that to end the wait." };
+}
+
+/** @param {Worker} worker @param {{logTime?: string, lost?: string, failures?: number}} known @returns {Explanation} */
+function explainState(worker, { logTime, lost, failures = 0 }) {
   const { cordon, run } = worker;
   switch (workerState(worker)) {
     case "AVAILABLE":
@@ -319,6 +338,15 @@ export function describeNeed(need) {
       text: worker ? `waits for you: ${formatReason(first ?? "", rest.join(" "))}.` : "wait for an operator.",
       href: worker ? href : `${href}?state=maintenance`,
       link: worker ? "See what was found" : "See the workers",
+    }),
+    HANDOVER_WAITING: () => ({
+      state: "CLEANING",
+      subject: worker ? shortName(worker) : `${plural(count, "worker")} of ${pool}`,
+      text: worker
+        ? `waits until ${formatDeadline(need.until)} for its former holder to stop.`
+        : `wait for their former holders to stop, the last until ${formatDeadline(need.until)}.`,
+      href: worker ? href : `${href}?state=cleaning`,
+      link: worker ? "See the worker" : "See the workers",
     }),
     WORKERS_HELD_BACK: () => ({
       state: "READY",

@@ -39,6 +39,7 @@ const EVENT_TITLES = {
   WORKER_FENCED: "Quarantined",
   JOB_KEY_FENCED: "Job key blocked",
   JOB_KEY_UNFENCED: "Job key unblocked",
+  HOLDER_STOPPED: "Stop confirmed",
   WAITER_QUEUED: "Job waits",
   WAITER_ENDED: "Wait ended",
 };

@@ -22,7 +22,7 @@ import { list } from "../list.js";
 import { poolContextFor } from "../orders.js";
 import { glyph, STATES, workerState } from "../states.js";
 import { state } from "../store.js";
-import { describeMaintenance, explainWorker, formatActor, NEXT, PREEMPTION_ACTOR } from "../why.js";
+import { describeHandover, describeMaintenance, explainWorker, formatActor, NEXT, PREEMPTION_ACTOR } from "../why.js";
 import { filters } from "./filters.js";
 import { queue } from "./queue.js";
 
@@ -34,10 +34,11 @@ const MAX_BULK_WORKERS = 200;
 const TABLE_REFRESH_MS = 900;
 
 /** Returns the text for a worker's About column. @param {Worker} worker */
-function describeWorker({ cordon, lease, run, maintenance, retiredReason }) {
+function describeWorker({ cordon, lease, run, handover, maintenance, retiredReason }) {
   if (lease && cordon?.actor === PREEMPTION_ACTOR) return `${lease.jobId}, being preempted ${cordon.reason}`;
   if (lease && cordon) return `${lease.jobId}, then ${NEXT[cordon.then || "READY"]} by ${formatActor(cordon)}`;
   if (lease) return lease.jobId;
+  if (run && handover) return describeHandover(handover);
   if (cordon) return `${NEXT[cordon.then || "READY"]} by ${formatActor(cordon)}`;
   if (run) return `${formatEnum(run.cause)}, attempt ${run.attempt ?? 1}`;
   if (!maintenance) return formatEnum(retiredReason);

@@ -214,6 +214,7 @@ export async function returnPage(pool, id, token) {
       h("h2", {}, "Health"),
       healthTable(ret.receipt?.measures, state.pools.get(`pools/${pool}`)?.spec?.health ?? {}),
     );
+    healthSection.hidden = !ret.receipt?.measures;
     refill(logSection, log(ret, leaders));
     return Boolean(ret.result);
   };

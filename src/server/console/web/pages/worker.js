@@ -157,7 +157,9 @@ function health({ name, recovering }, receipt) {
       h("code", { class: "output-lines" }, probe.detail),
     )
   );
-  const seen = healthTable(receipt?.measures, bounds, recovering);
+  // The receipts of lease-only workers have no measurements.
+  const seen = receipt && !receipt.measures ? null : healthTable(receipt?.measures, bounds, recovering);
+  if (!seen && !probes.length) return [];
   return [h("h2", {}, "Health at the last return"), seen, h("ul", { class: "probes" }, probes)];
 }
 
@@ -227,6 +229,7 @@ function summary(worker, returns) {
     failures: countRepeatedFailures(returns),
   });
   const evidence = worker.maintenance?.evidence;
+  const epoch = worker.lease?.epoch ?? worker.handover?.epoch;
   const host = hostOf(worker);
   const links = [
     h("a", { href: `#/pools/${poolId(worker.name)}` }, poolId(worker.name)),
@@ -253,7 +256,7 @@ function summary(worker, returns) {
       {},
       why.text,
       " ",
-      worker.lease ? h("a", { href: jobUrl({ worker: worker.name, epoch: worker.lease.epoch }) }, "See the job") : null,
+      epoch ? h("a", { href: jobUrl({ worker: worker.name, epoch }) }, "See the job") : null,
     ),
     evidence ? h("pre", { class: "evidence" }, h("code", {}, evidence)) : null,
     why.todo ? h("p", { class: "todo" }, why.todo) : null,
@@ -290,6 +293,7 @@ export async function worker(pool, id, query) {
     refill(returnsSection, returnTable(returns));
     const receipt = returns.find((ret) => ret.receipt)?.receipt;
     refill(healthSection, health(current, receipt));
+    healthSection.hidden = !healthSection.hasChildNodes();
     refill(factsSection, recentFailures(current), facts(current));
   };
   try {
