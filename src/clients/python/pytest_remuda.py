@@ -45,6 +45,9 @@ class Lease:
     owner: str
     """The name of the fixture, or the id of the test, that leased the worker."""
     tests: list[str] = field(default_factory=list)
+    fixture: pytest.FixtureDef[Any] | None = None
+    is_torn_down: bool = False
+    """Whether the fixture that leased the worker has ended, even if it could not return the worker."""
 
 
 class Leases:
@@ -59,8 +62,11 @@ class Leases:
         self._all: list[Lease] = []
         self._cluster_error = ""
         self._connection_error = ""
-        # The running test, followed by the fixtures that are being set up, with the innermost last.
-        self._owners = [""]
+        # The running test, and the fixtures that are being set up, with the innermost last.
+        self._test = ""
+        self._fixtures: list[pytest.FixtureDef[Any]] = []
+        # The parametrized fixtures that several tests share.
+        self._shared_parameters: set[str] = set()
 
     def _connect(self) -> Client:
         from remuda import connect  # noqa: PLC0415
@@ -76,7 +82,8 @@ class Leases:
         options.setdefault("selector", self._config.getoption("remuda_selector"))
         options.setdefault("wait", self._config.getoption("remuda_wait"))
         worker = self._lease(pool or self._config.getoption("remuda_pool"), options)
-        lease = Lease(worker, self._owners[-1])
+        fixture = self._fixtures[-1] if self._fixtures else None
+        lease = Lease(worker, fixture.argname if fixture else self._test, fixture=fixture)
         self._open.append(lease)
         self._all.append(lease)
         return worker
@@ -97,15 +104,41 @@ class Leases:
 
     @pytest.hookimpl(hookwrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None]:
-        self._owners = [item.nodeid]
+        self._test = item.nodeid
         yield
-        self._open = [lease for lease in self._open if lease.worker.returned is None]
+        self._open = [lease for lease in self._open if lease.worker.returned is None and not lease.is_torn_down]
 
     @pytest.hookimpl(hookwrapper=True)
-    def pytest_fixture_setup(self, fixturedef: pytest.FixtureDef[Any]) -> Generator[None]:
-        self._owners.append(fixturedef.argname)
+    def pytest_fixture_setup(
+        self, fixturedef: pytest.FixtureDef[Any], request: pytest.FixtureRequest
+    ) -> Generator[None]:
+        if hasattr(request, "param") and request.scope != "function":
+            self._shared_parameters.add(fixturedef.argname)
+        self._fixtures.append(fixturedef)
         yield
-        self._owners.pop()
+        self._fixtures.pop()
+
+    def pytest_fixture_post_finalizer(self, fixturedef: pytest.FixtureDef[Any]) -> None:
+        for lease in self._open:
+            if lease.fixture is fixturedef:
+                lease.is_torn_down = True
+
+    def pytest_runtest_setup(self, item: pytest.Item) -> None:
+        # When a shared fixture's parameter changes, this setup may replace the lost worker, so it has to run.
+        if self._shared_parameters.isdisjoint(getattr(item, "fixturenames", ())):
+            self._raise_if_lease_lost(item)
+
+    def pytest_runtest_call(self, item: pytest.Item) -> None:
+        self._raise_if_lease_lost(item)
+
+    def _raise_if_lease_lost(self, item: pytest.Item) -> None:
+        """Keep a test from using a fixture's worker that another job may have by now. A cluster outage stops no test."""
+        for lease in self._open:
+            if lease.owner in getattr(item, "fixturenames", ()) and not (lease.is_torn_down or lease.worker.returned):
+                from remuda import Interrupted, Unavailable  # noqa: PLC0415
+
+                with suppress(Interrupted, Unavailable):
+                    lease.worker.check()
 
     @pytest.hookimpl(hookwrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, Any]:

@@ -278,6 +278,7 @@ class Client:
     lease = _blocking_wrapped(Worker, aio.Client.lease)
     lease_all = _blocking_wrapped(Workers, aio.Client.lease_all)
     workers = _blocking(aio.Client.workers)
+    return_worker_to_pool = _blocking(aio.Client.return_worker_to_pool)
     wait_return = _blocking(aio.Client.wait_return)
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
 """Sends calls to a cluster, and retries them across its replicas until they succeed, are refused or time out.
 
-Every call is safe to repeat: reads have no effect, writes carry a request id, and renewals are idempotent. After a
+Every call is safe to repeat: reads have no effect, and writes carry a request id or are idempotent. After a
 transient error, the call moves to the next replica immediately, and pauses once it has tried them all. Other errors are
 final. An error has the outcome `absent` only if no attempt can have taken effect. An attempt also ends early if its
 replica turns out to be faulty while another is healthy; see `remuda._probe`.
@@ -30,7 +30,14 @@ from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Outco
 from remuda.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.header_pb2 import ResponseHeader
-from remuda.v1.lease_pb2 import AcquireWorkerRequest, CancelAcquireRequest, RenewLeasesRequest, ReturnWorkerRequest
+from remuda.v1.job_pb2 import DescribeJobRequest, StopJobRequest, VisitJobRequest
+from remuda.v1.lease_pb2 import (
+    AcquireWorkerRequest,
+    CancelAcquireRequest,
+    RenewLeasesRequest,
+    ReturnWorkerRequest,
+    ReturnWorkerToPoolRequest,
+)
 
 # The timeout in seconds for checking an endpoint's cluster id, which a replica reports without consulting its leader.
 CHECK_TIMEOUT = 2.5
@@ -50,7 +57,9 @@ INCONCLUSIVE_REASONS = (
 )
 # Refusals that another replica may not give, because it has more disk space or runs a later release.
 REPLICA_SPECIFIC_REASONS = ("DISK_LOW", "UNKNOWN_METHOD")
-LEASE_CALLS = (CancelAcquireRequest, GetTimeRequest, RenewLeasesRequest, ReturnWorkerRequest)
+LEASE_CALLS = (CancelAcquireRequest, GetTimeRequest, RenewLeasesRequest, ReturnWorkerRequest, ReturnWorkerToPoolRequest)
+# Calls that have an effect but no request id. Their outcome is unknown if a response is lost.
+WRITES_WITHOUT_ID = (DescribeJobRequest, RenewLeasesRequest, ReturnWorkerToPoolRequest, StopJobRequest, VisitJobRequest)
 
 
 A = TypeVar("A", bound=Message)
@@ -67,6 +76,8 @@ class CallOptions:
     total: float = 10.0
     attempt: float = 2.5
     first_endpoint: str | None = None
+    anonymous: bool = False
+    """Whether to leave out the client's access token."""
 
     @classmethod
     def for_wait(cls, wait: float) -> "CallOptions":
@@ -218,7 +229,7 @@ class _RetriedCall(Generic[A]):
         self._options = options
         self._ticket = ticket
         self._purpose = _purpose(request)
-        self._has_effect = ticket is not None or isinstance(request, RenewLeasesRequest)
+        self._has_effect = ticket is not None or isinstance(request, WRITES_WITHOUT_ID)
         self._attempts = 0
         self._is_first_round = True
         self._metadata: Metadata = ()
@@ -247,7 +258,8 @@ class _RetriedCall(Generic[A]):
                 response = await self._send(endpoint, min(remaining, self._options.attempt))
             except Error as exc:
                 # If the token was rejected and its file has a new one, retry with that. The rejected attempt had no effect.
-                if exc.code is not StatusCode.UNAUTHENTICATED or not self._cluster.token.refresh(self._metadata):
+                is_token_rejected = exc.code is StatusCode.UNAUTHENTICATED and not self._options.anonymous
+                if not (is_token_rejected and self._cluster.token.refresh(self._metadata)):
                     self._record_failure(endpoint, exc)
             else:
                 self._cluster.endpoints.mark_succeeded(endpoint)
@@ -274,7 +286,7 @@ class _RetriedCall(Generic[A]):
         self._attempts += 1
         if self._ticket is not None:
             self._request.request.CopyFrom(self._ticket.options(self._attempts))
-        self._metadata = self._cluster.token.metadata
+        self._metadata = () if self._options.anonymous else self._cluster.token.metadata
         is_first_contact = not self._has_effect and not self._cluster.endpoints.has_served_within(endpoint, math.inf)
         timing = FIRST_CONTACT if may_hurry and is_first_contact else CALL
         try:
@@ -347,6 +359,6 @@ def _header_of(error: Error) -> ResponseHeader:
 
 
 def _purpose(request: Message) -> Purpose:
-    if isinstance(request, AcquireWorkerRequest) and request.HasField("wait"):
+    if isinstance(request, AcquireWorkerRequest | ReturnWorkerToPoolRequest) and request.HasField("wait"):
         return "waits"
     return "leases" if isinstance(request, LEASE_CALLS) else "others"

@@ -1,12 +1,13 @@
 """Holds a lease: its proof of ownership, its background renewal and its return.
 
 The client generates the lease's secret, and sends only its hash with the acquire. A lease counts as lost only when the
-cluster says so, and never because the cluster is unreachable.
+cluster says so or keeps refusing the access token, and never because the cluster is unreachable.
 """
 
 import asyncio
 import logging
 import weakref
+from dataclasses import replace
 
 from remuda import _fork
 from remuda._cluster import CallOptions, Cluster
@@ -29,7 +30,15 @@ INTERRUPTED_RENEWAL_INTERVAL = 5.0
 CLOCK_CHECK_INTERVAL = 2.0
 # Returns are retried for longer than other calls, because the worker is otherwise unavailable until its lease expires.
 RETURN_OPTIONS = CallOptions(30.0, 5.0)
-LEASE_LOST_REASONS = ("STALE_LEASE", "LEASE_ENDED", "WRONG_SECRET", "WRONG_STATE")
+# A replica catches up with its leader before it refuses a token, so these never mean that it is merely behind.
+TOKEN_REFUSED_REASONS = ("TOKEN_UNKNOWN", "TOKEN_EXPIRED")
+# The secret of a current lease needs no token or role, so these mean that the cluster no longer knows the lease.
+SECRET_REFUSED_REASONS = ("TOKEN_NEEDED", "ROLE_MISSING")
+LEASE_LOST_REASONS = ("STALE_LEASE", "LEASE_ENDED", "WRONG_SECRET", "WRONG_STATE", "TOKEN_NEEDED")
+# The bounds in seconds on how long renewals may be denied before the lease counts as lost. The minimum is enough to replace a
+# token file, and the maximum to remove an account and create it again.
+MIN_DENIAL_GRACE = 1.0
+MAX_DENIAL_GRACE = 5.0
 
 
 class Lease:
@@ -57,6 +66,9 @@ class Lease:
         """Whether the holder has tried to start a command or a copy."""
         self.has_sent_command = False
         """Whether such a request may have reached the agent."""
+        self.return_by_job: str | None = None
+        """The name of the return, if this client ended the lease with `return_worker_to_pool`."""
+        self._give_up_at: float | None = None
 
     @property
     def never_reached_agent(self) -> bool:
@@ -85,7 +97,32 @@ class Lease:
             lease_pb2.RenewLeasesResponse,
             CallOptions(RENEWAL_TIMEOUT, attempt),
         )
+        self._give_up_at = None
         self._apply_renewal(renewed.response.results[0], renewed.sent_at)
+
+    def record_failed_renewal(self, exc: Exception) -> None:
+        """Schedule another renewal, or end the lease if the cluster has been denying access for too long."""
+        if self.is_over or self.cluster.channels.is_closed:
+            return
+        now = boot_time()
+        self.renew_at = now + RETRY_DELAY
+
+        if not isinstance(exc, Error) or exc.reason not in TOKEN_REFUSED_REASONS + SECRET_REFUSED_REASONS:
+            log.warning("renewal failed, trying again: %s", exc)
+        elif self._give_up_at is None:
+            # The holder needs most of the lease's remaining time to stop.
+            grace = min(max((self.valid_until - now) / 4, MIN_DENIAL_GRACE), MAX_DENIAL_GRACE)
+            self._give_up_at = now + grace
+            log.warning("renewal was denied, trying again for %.0f s: %s", grace, exc)
+        elif now >= self._give_up_at:
+            self.is_over = True
+            message = f"the lease of {self.worker} can no longer be renewed: {exc.message}"
+            self._fail(LeaseLost(exc.reason, message, exc.code, facts=exc.facts))
+
+    def record_return_by_job(self, name: str) -> None:
+        """Stop renewing, because this client has ended the lease without its secret."""
+        self.return_by_job = name
+        self.is_over = True
 
     def _apply_renewal(self, result: lease_pb2.RenewalResult, sent_at: float) -> None:
         if self.is_over:
@@ -121,16 +158,35 @@ class Lease:
             not_started=not_started,
         )
         try:
-            response = await self.cluster.write(request, lease_pb2.ReturnWorkerResponse, RETURN_OPTIONS)
+            response = await self._send_return(request)
         except Error as exc:
             if exc.reason not in LEASE_LOST_REASONS:
                 raise
             self.is_over = True
+            if self.return_by_job:
+                return self.return_by_job
             if not self._was_returned(exc):
                 raise LeaseLost(exc.reason, exc.message, exc.code, exc.outcome, facts=exc.facts) from None
             return exc.facts["return"]
         self.is_over = True
         return response.return_name
+
+    async def _send_return(self, request: lease_pb2.ReturnWorkerRequest) -> lease_pb2.ReturnWorkerResponse:
+        """Send a return. If the access token is refused, send it again with only the lease's secret."""
+        try:
+            return await self.cluster.write(request, lease_pb2.ReturnWorkerResponse, RETURN_OPTIONS)
+        except Error as exc:
+            if exc.reason not in TOKEN_REFUSED_REASONS:
+                raise
+            first_outcome = exc.outcome
+
+        options = replace(RETURN_OPTIONS, anonymous=True)
+        try:
+            return await self.cluster.write(request, lease_pb2.ReturnWorkerResponse, options)
+        except Error as exc:
+            if first_outcome == "unknown":
+                exc.outcome = "unknown"
+            raise
 
     def _was_returned(self, exc: Error) -> bool:
         """Return whether the error shows that an earlier attempt returned the worker, and only its response was forgotten."""
@@ -152,9 +208,7 @@ async def _renew_periodically(lease_ref: "weakref.ref[Lease]") -> None:
             try:
                 await lease.renew()
             except Exception as exc:  # noqa: BLE001
-                # Retry after any error, because the lease would expire if this task ended.
-                if not lease.cluster.channels.is_closed:
-                    log.warning("renewal failed, trying again: %s", exc)
-                lease.renew_at = boot_time() + RETRY_DELAY
+                # Catch every error, because the lease would expire unnoticed if this task ended.
+                lease.record_failed_renewal(exc)
         del lease
         await asyncio.sleep(min(max(wait, 0.0), CLOCK_CHECK_INTERVAL))

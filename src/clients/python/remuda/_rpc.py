@@ -15,11 +15,11 @@ from remuda._tls import DIAGNOSIS_TIMEOUT, diagnose_tls_failure
 from remuda._token import Metadata
 from remuda.agent.v1 import execution_pb2
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, error, from_rpc
-from remuda.v1 import access_pb2, cluster_pb2, event_pb2, lease_pb2, pool_pb2, worker_pb2
+from remuda.v1 import access_pb2, cluster_pb2, event_pb2, job_pb2, lease_pb2, pool_pb2, worker_pb2
 
 M = TypeVar("M", bound=Message)
 
-SERVICE_MODULES = (access_pb2, cluster_pb2, event_pb2, execution_pb2, lease_pb2, pool_pb2, worker_pb2)
+SERVICE_MODULES = (access_pb2, cluster_pb2, event_pb2, execution_pb2, job_pb2, lease_pb2, pool_pb2, worker_pb2)
 METHOD_PATHS: Final = {
     method.input_type.full_name: f"/{service.full_name}/{method.name}"
     for module in SERVICE_MODULES

@@ -234,13 +234,15 @@ class Worker:
             if raised is None and isinstance(exc, LeaseLost):
                 raise
             log.warning("%s could not be returned and will be freed when its lease expires: %s", self.name, exc)
-        else:
-            # The cluster accepts the return of a lease-only worker after the lease has ended, to start its cleaning.
-            if raised is None and is_first_return and isinstance(self._lease.error, LeaseLost):
-                raise self._lease.error
         finally:
             # Stop renewing even if the return failed or was cancelled. Otherwise the lease would last as long as this object.
             self._lease.is_over = True
+
+        # The return does not always reveal a lost lease. The cluster accepts it from a holder whose token it refuses, and from
+        # the former holder of a lease-only worker.
+        expected_to_hold = is_first_return and not self._lease.return_by_job
+        if raised is None and expected_to_hold and isinstance(self._lease.error, LeaseLost):
+            raise self._lease.error
 
 
 class Workers(list[Worker]):

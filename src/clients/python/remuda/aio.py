@@ -14,6 +14,7 @@ from datetime import timedelta
 from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Generic, Literal, ParamSpec, TypeVar
+from weakref import WeakValueDictionary
 
 from google.protobuf.message import Message
 
@@ -26,8 +27,9 @@ from remuda._lease import Lease
 from remuda._login import select_login
 from remuda._process import Process
 from remuda._reach import replace_unreachable_workers, return_unused
+from remuda._return_by_job import return_by_job
 from remuda._token import Token
-from remuda._worker import Worker, Workers
+from remuda._worker import Outcome, Worker, Workers
 from remuda.agent.v1.execution_pb2 import PrepareRootRequest
 from remuda.errors import Error, invalid
 from remuda.v1 import lease_pb2, worker_pb2
@@ -115,6 +117,7 @@ class Client:
         `holder` is the name that is displayed with each lease. It defaults to `user@host`, as on the command line.
         """
         self._holder = holder or _default_holder()
+        self._leases: WeakValueDictionary[tuple[str, int], Lease] = WeakValueDictionary()
         if login := select_login(
             cluster, has_endpoints=bool(endpoints), has_credentials=bool(ca or token or token_file)
         ):
@@ -204,7 +207,7 @@ class Client:
         priority: int,
     ) -> lease_pb2.AcquireWorkerRequest:
         request = lease_pb2.AcquireWorkerRequest(
-            pool=_acquire_source(pool),
+            pool=_full_name(pool),
             job_id=job or f"run-{uuid.uuid4().hex}",
             job_labels=job_labels,
             selector=_format_selector(selector),
@@ -233,6 +236,7 @@ class Client:
             raise
 
     async def _worker(self, lease: Lease, granted: worker_pb2.Lease) -> Worker:
+        self._leases[lease.worker, lease.epoch] = lease
         if granted.worker_labels or granted.worker_annotations:
             return Worker(lease, granted.worker_labels, granted.worker_annotations)
         # Replicas of release 0.1.0 do not include labels and annotations in the lease.
@@ -283,6 +287,60 @@ class Client:
         elif since:
             request.resume_token = since
         return Events(self._cluster, request)
+
+    async def return_worker_to_pool(  # noqa: PLR0913
+        self,
+        worker: str,
+        job: str,
+        *,
+        outcome: Outcome | None = None,
+        exit_code: int | None = None,
+        epoch: int | None = None,
+        work_stopped: bool = False,
+        wait: float | timedelta = 0,
+    ) -> lease_pb2.ReturnWorkerToPoolResponse:
+        """Return a worker, such as `ci/w-1`, if it is busy with `job`. The caller must be allowed to stop that job.
+
+        `outcome` is as for `Worker.give_back`. It defaults to `failure` if `exit_code` is nonzero, and otherwise to
+        `success`. A negative `exit_code` stands for a signal, as in `subprocess`.
+
+        Without `epoch`, this returns the worker's latest job with that id. Pass the lease's epoch if job ids are reused,
+        so that a late or repeated call cannot end another job.
+
+        Set `work_stopped` if you know that nothing uses the worker any more. Otherwise a lease-only worker is cleaned only
+        once its holder has returned it too, or has had time to stop.
+
+        `wait` is how long to wait for the cleaning and the health check. The response's `ret` is then the same record as
+        from `wait_return`. Its `already_returned` is true if an earlier call or attempt had returned the worker.
+        """
+        name = _full_name(worker)
+        if "/workers/" not in name:
+            raise invalid(f"`worker` must include its pool, as in ci/w-1, but is {worker!r}")
+        wait = _to_seconds("wait", wait)
+        outcome = outcome or ("failure" if exit_code else "success")
+        request = lease_pb2.ReturnWorkerToPoolRequest(
+            worker=name,
+            job_id=job,
+            outcome=f"JOB_OUTCOME_{outcome.upper()}",
+            exit_code=128 - exit_code if exit_code and exit_code < 0 else exit_code,
+            epoch=epoch,
+            work_stopped=work_stopped,
+            actor=self._holder,
+        )
+
+        response = await return_by_job(self._cluster, request)
+        if own_lease := self._leases.get((name, response.epoch)):
+            own_lease.record_return_by_job(response.return_name)
+
+        if wait > 0:
+            try:
+                response.ret.CopyFrom(await self.wait_return(response.return_name, wait))
+            except Error as exc:
+                # A failed read has the outcome `absent`, which would claim that the worker is still leased.
+                exc.outcome = "unknown"
+                exc.message = f"{name} was returned, but the result of its cleaning could not be read: {exc.message}"
+                raise
+        return response
 
     async def wait_return(self, name: str, timeout: float = 300) -> lease_pb2.Return:
         """Wait until a returned worker is clean or out of service, and return the record of its return.
@@ -364,7 +422,7 @@ def _format_selector(selector: Selector) -> str:
     return ",".join(terms)
 
 
-def _acquire_source(name: str) -> str:
+def _full_name(name: str) -> str:
     """Expand a pool such as `ci`, or a worker such as `ci/w-1`, to its full name."""
     pool, is_worker, worker = name.removeprefix("pools/").partition("/")
     return f"pools/{pool}/workers/{worker.removeprefix('workers/')}" if is_worker else f"pools/{pool}"

@@ -1,0 +1,91 @@
+"""Tests returning a worker by its name and its job's id."""
+
+import asyncio
+import uuid
+from datetime import timedelta
+
+import pytest
+from fake import HEADER, WORKER, Refusal, Replica
+
+import remuda
+from remuda import aio
+from remuda.v1.job_pb2 import Job, ListEndedJobsRequest, ListEndedJobsResponse
+from remuda.v1.lease_pb2 import GetLeaseResponse, Return, ReturnWorkerToPoolResponse
+
+RETURNED = ReturnWorkerToPoolResponse(header=HEADER, return_name=f"{WORKER}/returns/8", epoch=7)
+NOT_LEASED = Refusal("NOT_FOUND", "LEASE_NOT_FOUND")
+
+
+def leased(job, epoch):
+    return GetLeaseResponse(header=HEADER, lease={"job_id": job, "epoch": epoch})
+
+
+def test_only_the_named_job_is_returned(cluster):
+    client = cluster.client
+    job = uuid.uuid4().hex
+
+    async def return_from_another_client(name):
+        async with aio.connect() as other:
+            return await other.return_worker_to_pool(name, job, exit_code=-9, wait=timedelta(minutes=1))
+
+    first = client.lease(job=job, wait=60, ttl=3600)
+    with pytest.raises(remuda.Error, match="JOB_NOT_FOUND"):
+        client.return_worker_to_pool(first.name, "another-job")
+    returned = asyncio.run(return_from_another_client(first.name))
+    assert (returned.epoch, returned.ret.result) == (first.epoch, Return.RESULT_ACCEPTED)
+    (ended,) = client.call(ListEndedJobsRequest(parent=first.name, job_id=job), ListEndedJobsResponse).jobs
+    assert (ended.state, ended.exit_code) == (Job.STATE_FAILED, 137)
+    assert client.return_worker_to_pool(first.name, job).already_returned
+
+    with client.lease(first.name, job=job, wait=60) as second:
+        assert client.return_worker_to_pool(first.name, job, epoch=first.epoch).return_name == returned.return_name
+        second.check()
+        second.run(["true"], check=True)
+        assert client.return_worker_to_pool(second.name, job).epoch == second.epoch
+
+
+@pytest.mark.parametrize(
+    ("lease", "ended", "given", "sent"),
+    [
+        (leased("build", 7), [5], None, 7),
+        (leased("other", 7), [5], None, 5),
+        (NOT_LEASED, [5], None, 5),
+        (NOT_LEASED, [], None, 0),
+        (leased("build", 7), [5], 3, 3),
+    ],
+)
+def test_retry_keeps_the_epoch(lease, ended, given, sent):
+    replica = Replica(
+        GetLease=[lease, leased("build", 9)],
+        ListEndedJobs=[ListEndedJobsResponse(header=HEADER, jobs=[Job(epoch=epoch) for epoch in ended])],
+        ReturnWorkerToPool=[Refusal("UNAVAILABLE"), RETURNED],
+    )
+    with replica, remuda.connect(replica.endpoint) as client:
+        client.return_worker_to_pool("ci/w-1", "build", epoch=given)
+    requests = replica.requests["ReturnWorkerToPool"]
+    assert {(each.worker, each.epoch, each.work_stopped) for each in requests} == {(WORKER, sent, False)}
+
+
+@pytest.mark.parametrize("first_response", [Refusal("UNAVAILABLE"), RETURNED])
+def test_error_after_a_possible_return_has_an_unknown_outcome(first_response):
+    expired = Refusal("UNAUTHENTICATED", "TOKEN_EXPIRED")
+    with Replica(ReturnWorkerToPool=[first_response, expired], GetReturn=[expired]) as replica:
+        with remuda.connect(replica.endpoint) as client, pytest.raises(remuda.Error, match="effect unknown"):
+            client.return_worker_to_pool(WORKER, "build", epoch=7, wait=60)
+
+
+def test_returning_an_own_lease_does_not_fail_its_block():
+    replica = Replica(ReturnWorkerToPool=[RETURNED], ReturnWorker=[Refusal("FAILED_PRECONDITION", "STALE_LEASE")])
+    with replica, remuda.connect(replica.endpoint) as client, client.lease("ci") as worker:
+        client.return_worker_to_pool(worker.name, worker.job, epoch=worker.epoch)
+        with pytest.raises(remuda.LeaseLost):
+            worker.check()
+    assert worker.returned == RETURNED.return_name
+
+
+@pytest.mark.parametrize("argument", [{"worker": "w-1"}, {"outcome": "fine"}, {"wait": "5m"}, {"epoch": -1}])
+def test_invalid_argument_sends_nothing(argument):
+    with Replica() as replica, remuda.connect(replica.endpoint) as client:
+        with pytest.raises((remuda.Error, TypeError, ValueError)):
+            client.return_worker_to_pool(**{"worker": WORKER, "job": "build", **argument})
+    assert not replica.requests
