@@ -8,6 +8,8 @@
 //!   details.jsonl ─────────────┼──> details     lease durations and reported worker state
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
 //!                              ├──> scripts     the states and grants that the lifecycle scripts expect
+//!                              ├──> by_job      returns by worker and job end only the lease that their caller means
+//!                              ├──> secrets     no call with a wrong secret is accepted
 //!                              ├──> handover    former holders have stopped before their resource is reset
 //!                              ├──> recovers    healthy workers are back in service at the end
 //!                              ├──> progress    writes are committed while a healthy majority exists
@@ -26,6 +28,7 @@
 //! independently. They are tested on [`synthetic`] histories, which `mutations` makes invalid.
 
 mod acceptance;
+mod by_job;
 mod consensus;
 mod coverage;
 mod guarantees;
@@ -46,6 +49,7 @@ mod resource;
 mod response_fields;
 mod restored_clusters;
 mod scripts;
+mod secrets;
 mod session;
 pub(crate) mod synthetic;
 pub(crate) mod verdict;
@@ -157,6 +161,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let successions = store.successions()?;
     let recorded_details = store.details()?;
     findings.extend(scripts::run_checker(recorded_details.as_deref().unwrap_or_default(), &test.required_scripts));
+    findings.extend(secrets::run_checker(recorded_details.as_deref().unwrap_or_default()));
     let mut criteria = CriterionCounts::new();
     let mut revocations = RevocationCounts::new();
     if !successions.is_empty() {
@@ -178,6 +183,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let (acceptance, counts) = acceptance::run_checker(&input, &test.required_criteria);
         criteria = counts;
         findings.push(acceptance);
+        findings.extend(by_job::run_checker(input.events, input.details));
         if test.stored_options().is_ok_and(|options| options.workload == Workload::Handover) {
             let (finding, counts) = handover::run_checker(input.events, input.ops, input.details);
             revocations = counts;

@@ -10,6 +10,7 @@ mod hosts;
 mod lifecycle;
 mod load;
 mod watcher;
+mod without_secret;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -99,6 +100,7 @@ impl Traffic {
             began: std::time::Instant::now(),
             scenarios: ScenarioProgress::default(),
             scripts: ScriptProgress::default(),
+            returns_by_job: !options.has(Family::Upgrade) && !options.has(Family::Restore),
             planned: options.schedule.iter().all(|planned| planned.fault.is_planned()),
         });
 
@@ -134,6 +136,7 @@ impl Traffic {
             for number in 0..lifecycle::CLIENTS {
                 clients.spawn(lifecycle::run_scripts(Arc::clone(&load), cluster.new_client(number as u64)?, number));
             }
+            clients.spawn(lifecycle::repeat_return_scripts(Arc::clone(&load), cluster.new_client(0)?));
         }
         let roles = roles(options.workload, !options.full, options.clients, options.replicas);
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {

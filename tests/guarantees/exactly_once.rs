@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Verdict;
-use super::history::{Call, Condition, Effect, History};
+use super::history::{Call, Condition, Effect, History, REUSED_JOB_PREFIX};
 
 /// Checks that no request in `history` took effect twice, too late or after its cancellation.
 pub fn judge(history: &History) -> Verdict {
@@ -26,7 +26,7 @@ fn check_single_effect(history: &History, verdict: &mut Verdict) {
     });
     let for_one: BTreeSet<&str> = asked.collect();
     let mut grants: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
-    for event in &history.events {
+    for event in history.events.iter().filter(|event| !event.job.starts_with(REUSED_JOB_PREFIX)) {
         if event.to == Some(Condition::Busy) && event.from != Some(Condition::Busy) {
             let (first, revision) = *grants.entry(&event.job).or_insert((event.epoch, event.revision));
             let at_once = revision == event.revision && !for_one.contains(&*event.job);
@@ -136,6 +136,13 @@ mod tests {
         assert_rejected(judge, &bad, "was granted epochs");
         bad.ops.clear();
         assert_eq!(judge(&bad).violations, Vec::<String>::new(), "it may have asked for two");
+    }
+
+    #[test]
+    fn a_deliberately_reused_job_id_may_be_granted_again() {
+        let mut good = valid_history();
+        good.events.iter_mut().for_each(|event| event.job = format!("{REUSED_JOB_PREFIX}1"));
+        assert_eq!(judge(&good).violations, Vec::<String>::new());
     }
 
     #[test]

@@ -13,7 +13,8 @@
 //! ```
 //!
 //! # Conventions
-//! * Each job id is used by only one acquire and its retries, so the job id identifies a grant.
+//! * Each job id is used by only one acquire and its retries, so the job id identifies a grant. The exceptions start
+//!   with [`REUSED_JOB_PREFIX`], and their acquires are not recorded.
 //! * `at` values come from one monotonic clock, and only their order matters.
 
 mod calls;
@@ -23,6 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 pub use calls::{Answer, Call, Effect, Op};
+
+/// The prefix of the job ids that a test deliberately uses for one acquire after another.
+pub const REUSED_JOB_PREFIX: &str = "reused-";
 
 /// The state of a worker, as a watcher sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,7 +78,7 @@ pub struct Event {
     pub job: String,
     /// The agent that the event concerns, or empty if there is none.
     pub agent: String,
-    /// The actor who requested a drain, or empty if there is none.
+    /// The actor who requested a drain or returned a worker by its job, or empty if there is none.
     #[serde(default)]
     pub actor: String,
     /// The product's name for the result of the cleaning run that this event closes, or empty if it is unknown.

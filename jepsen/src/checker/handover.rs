@@ -23,7 +23,7 @@ use crate::plan::value_name;
 
 /// One millisecond on the history's clock.
 const MILLISECOND: u64 = 1_000_000;
-/// The least time for which the cluster delays a cleaning, unless the former holder returns the worker.
+/// The least time for which the cluster delays a cleaning, unless someone confirms that the holder has stopped.
 const NOTICE: u64 = 10_000 * MILLISECOND;
 /// The length of a slot, in which a running holder writes five times.
 const SLOT: u64 = 500 * MILLISECOND;
@@ -108,6 +108,11 @@ pub(super) fn run_checker(events: &[Event], ops: &[Op], details: &[Detail]) -> (
     }
 
     let mut counts: RevocationCounts = Revocation::all().map(|revocation| (revocation, 0)).collect();
+    // Runs that were stored before workers could be returned by job have no such resource.
+    if !events.iter().any(|event| Revocation::of_worker(&event.worker) == Some(Revocation::ReturnByJob)) {
+        counts.remove(&Revocation::ReturnByJob);
+    }
+
     let mut violations = Vec::new();
     for end in events.iter().filter(|event| event.from == Some(Condition::Busy)) {
         let Some(resource) = Revocation::of_worker(&end.worker) else { continue };
@@ -126,7 +131,8 @@ pub(super) fn run_checker(events: &[Event], ops: &[Op], details: &[Detail]) -> (
             ));
         }
         let was_writing = used.writes.last().is_some_and(|last| *last > ended);
-        if was_writing && end.cause != "Returned" {
+        let by_holder = end.cause == "Returned" && end.actor.is_empty();
+        if was_writing && !by_holder {
             *counts.entry(resource).or_default() += 1;
         }
     }

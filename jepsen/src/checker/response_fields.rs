@@ -90,6 +90,8 @@ fn revision(detail: &Detail) -> Option<u64> {
         | Detail::Removed { .. }
         | Detail::Observed(_)
         | Detail::Script { .. }
+        | Detail::ReturnedByJob { .. }
+        | Detail::WrongSecret { .. }
         | Detail::Accessed(_) => None,
         Detail::Granted { revision, .. }
         | Detail::Renewed { revision, .. }
@@ -146,6 +148,8 @@ impl<'a> DetailsChecker<'a> {
             | Detail::Removed { .. }
             | Detail::Observed(_)
             | Detail::Script { .. }
+            | Detail::ReturnedByJob { .. }
+            | Detail::WrongSecret { .. }
             | Detail::Accessed(_) => {}
             Detail::Granted { worker, epoch, revision, until, ttl } => {
                 self.require(*ttl == 0 || *until >= now + ttl, || {

@@ -48,6 +48,53 @@ pub(crate) enum Detail {
     Accessed(Access),
     /// An attempt at a lifecycle script has ended.
     Script { script: Script, outcome: Outcome },
+    /// A return by worker and job got this response.
+    ReturnedByJob { call: JobReturn, response: JobReturnResponse },
+    /// A call with a lease's epoch and job id, but another secret, was accepted or refused.
+    WrongSecret { call: LeaseCall, worker: String, epoch: u64, accepted: bool },
+}
+
+/// A call that needs the secret of a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LeaseCall {
+    Renew,
+    Return,
+}
+
+/// A call of `ReturnWorkerToPool`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct JobReturn {
+    /// The worker's resource name.
+    pub(crate) worker: String,
+    pub(crate) job: String,
+    /// The epoch of the lease that the caller means.
+    pub(crate) epoch: u64,
+    /// Whether the request names that epoch.
+    pub(crate) sends_epoch: bool,
+    pub(crate) work_stopped: bool,
+}
+
+impl JobReturn {
+    const ACTOR_PREFIX: &str = "scheduler-of-";
+
+    /// Returns the request's actor. It names the intended lease, so the log shows a mistake even if the response is lost.
+    pub(crate) fn actor(&self) -> String {
+        format!("{}{}", Self::ACTOR_PREFIX, self.epoch)
+    }
+
+    /// Returns the intended epoch in an event's actor, or `None` if the actor is not that of such a call.
+    pub(crate) fn epoch_in_actor(actor: &str) -> Option<u64> {
+        actor.strip_prefix(Self::ACTOR_PREFIX)?.parse().ok()
+    }
+}
+
+/// A definite response to a [`JobReturn`]. The refusals are named after their error reasons.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum JobReturnResponse {
+    Returned { revision: u64, replica: u64, epoch: u64, return_id: u64, already_returned: bool },
+    EpochNeeded,
+    LeaseEnded,
+    JobNotFound,
 }
 
 /// The result of reading one worker or listing several.

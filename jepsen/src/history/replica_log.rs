@@ -235,7 +235,7 @@ pub(crate) fn number(value: &Value) -> u64 {
 }
 
 /// The event kinds that change neither a worker's state nor its cleaning run. Their `from` and `to` states are equal.
-const NON_TRANSITION_KINDS: [&str; 18] = [
+const NON_TRANSITION_KINDS: [&str; 19] = [
     "RUN_ASSIGNED",
     "RUN_QUEUED",
     "RUN_STARTED",
@@ -254,6 +254,7 @@ const NON_TRANSITION_KINDS: [&str; 18] = [
     "WORKER_DECLARED",
     "WORKER_FENCED",
     "WORKER_SUSPECTED",
+    "HOLDER_STOPPED",
 ];
 
 /// Converts a JSON event from the public API to the checkers' `Event`.
@@ -268,6 +269,7 @@ pub(crate) fn event_from(event: &Value) -> Event {
         _ => "",
     };
     let waiter = if kind.starts_with("WAITER_") { detail } else { "" };
+    let has_actor = kind == "WORKER_DRAINING" || (kind == "WORKER_RETURNING" && text("cause") == "RETURNED");
     Event {
         revision: number(&event["revision"]),
         ordinal: small("ordinal"),
@@ -283,7 +285,7 @@ pub(crate) fn event_from(event: &Value) -> Event {
         attempt: small("attempt"),
         job: text("jobId").to_owned(),
         agent: agent.to_owned(),
-        actor: if kind == "WORKER_DRAINING" { text("actor") } else { "" }.to_owned(),
+        actor: if has_actor { text("actor") } else { "" }.to_owned(),
         // Waiter events keep the waiter's id here, so that `name_waiters` can match them up later.
         verdict: if waiter.is_empty() {
             to_camel_case(detail.split("; ").next().unwrap_or_default())

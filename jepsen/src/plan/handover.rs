@@ -33,6 +33,8 @@ pub(crate) enum Revocation {
     DrainDeadline,
     /// The lease reaches `lease.max`.
     LeaseMax,
+    /// A scheduler returns the worker by its job, without saying that the work has stopped.
+    ReturnByJob,
 }
 
 impl Revocation {

@@ -34,6 +34,9 @@ pub(crate) enum Script {
     LeaseOnly,
     OldReceipt,
     PoolChange,
+    ReusedJobId,
+    WrongSecret,
+    Confirmations,
 }
 
 impl Script {

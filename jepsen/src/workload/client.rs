@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`short_leases`], [`long_leases`] | Hold a worker for long, and renew its lease themselves or through the library. |
 //! | [`repeater`] | Send requests under the harness's own ids, once or repeatedly. |
+//! | [`scheduler`] | Return workers by job, repeat such returns, and send wrong secrets. |
 //! | [`canceller`], [`lister`] | Cancel their acquires, and list workers page by page. |
 //! | [`operator`] | Cordon, drain and resume workers. |
 //! | [`fake_agent`] | Send stale cleaning reports. |
@@ -30,6 +31,7 @@ mod repeater;
 mod responses;
 mod revoker;
 mod scenarios;
+mod scheduler;
 mod short_leases;
 mod teams;
 
@@ -45,13 +47,14 @@ use remuda_wire::v1;
 
 use super::generator::{Action, Role, next_action};
 use super::load::Load;
-use crate::history::observations::Detail;
+use crate::history::observations::{Detail, JobReturn};
 use crate::history::replica_log::condition;
 use crate::history::{RequestInfo, name};
 use crate::plan::pools::{POOL, PRIORITY_MAX, ZONES, pool_of, selector, short_name};
 use crate::plan::seed::RandomStream;
 pub(crate) use earlier_release::run_cli_client;
 pub(crate) use fake_agent::clean_receipt;
+pub(crate) use responses::last_number;
 pub(crate) use revoker::Revoker;
 
 /// Timeouts and limits for client calls.
@@ -135,6 +138,8 @@ struct SimulatedClient {
     process: u64,
     held: Option<HeldLease>,
     ended: Vec<HeldLease>,
+    /// The client's latest return by job, which it sends again from time to time.
+    last_job_return: Option<JobReturn>,
     /// The newest revision that this client has read.
     seen: u64,
     repeats: repeater::RepeaterState,
@@ -166,8 +171,20 @@ pub(crate) async fn work(
     let ended = Vec::new();
     let seen = 0;
     let account = None;
-    let mut simulated =
-        SimulatedClient { load, client, role, stream, process, held, ended, seen, repeats, fake_agent, account };
+    let mut simulated = SimulatedClient {
+        load,
+        client,
+        role,
+        stream,
+        process,
+        held,
+        ended,
+        last_job_return: None,
+        seen,
+        repeats,
+        fake_agent,
+        account,
+    };
     while !simulated.load.over.load(Ordering::Relaxed) {
         let action = next_action(&mut simulated.stream, role, simulated.held.is_some(), !simulated.ended.is_empty());
         simulated.perform(action).await?;
@@ -217,7 +234,10 @@ impl SimulatedClient {
                 Some(held) => self.renew(held, true).await.map(drop),
                 None => Ok(()),
             },
-            Action::Return => match self.held.take() {
+            Action::SendWrongSecret => self.send_wrong_secret().await,
+            Action::RepeatReturnByJob => self.repeat_return_by_job().await,
+            Action::ReturnByJob if self.load.returns_by_job => self.return_by_job().await,
+            Action::Return | Action::ReturnByJob => match self.held.take() {
                 Some(held) if own_ids => self.return_with_request_id(held).await,
                 Some(held) => self.return_lease(held).await,
                 None => Ok(()),

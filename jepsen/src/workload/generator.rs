@@ -104,6 +104,12 @@ pub(crate) enum Action {
     Renew,
     /// Return the current worker.
     Return,
+    /// Return the current worker by its name and job, without the secret.
+    ReturnByJob,
+    /// Send an earlier return by job again.
+    RepeatReturnByJob,
+    /// Try to renew or return the current lease with a wrong secret.
+    SendWrongSecret,
     /// Try to renew a lease that has ended.
     RenewStale,
     /// Try to return a lease that has ended.
@@ -160,7 +166,9 @@ pub(crate) fn next_action(stream: &mut RandomStream, role: Role, holds_lease: bo
         ]),
         (_, true) => *stream.weighted(&[
             (300, Action::Renew),
-            (300, Action::Return),
+            (250, Action::Return),
+            (50, Action::ReturnByJob),
+            (20, Action::SendWrongSecret),
             (100, Action::Read),
             (stale, Action::RenewStale),
             (stale, Action::ReturnStale),
@@ -171,6 +179,7 @@ pub(crate) fn next_action(stream: &mut RandomStream, role: Role, holds_lease: bo
             (400, Action::Acquire),
             (80, Action::Wait(1_000)),
             (200, Action::Read),
+            (15, Action::RepeatReturnByJob),
             (stale, Action::RenewStale),
             (stale, Action::ReturnStale),
         ]),

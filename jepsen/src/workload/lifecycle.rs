@@ -6,6 +6,7 @@
 //! A script that a fault interrupts is abandoned and repeated later, so only a definite response can be a violation.
 
 mod grants;
+mod returns;
 mod stage;
 mod states;
 
@@ -43,18 +44,36 @@ pub(crate) async fn run_scripts(load: Arc<Load>, client: Client, number: usize) 
         } else if load.scripts.has_completed(script) {
             continue;
         }
-        stage.begin(format!("{POOL_PREFIX}{number}-{}-{turn}", value_name(script)));
-        let outcome = match run_script(script, &mut stage).await {
-            Ok(()) => Outcome::Passed,
-            Err(Failure::Unexpected(what)) if stage.has_kept_its_sessions().await => Outcome::Violated(what),
-            Err(Failure::Unexpected(what) | Failure::Interrupted(what)) => Outcome::Abandoned(what),
-        };
-        if !matches!(outcome, Outcome::Abandoned(_)) {
-            load.scripts.completed.lock().unwrap_or_else(PoisonError::into_inner).insert(script);
-        }
-        load.details.put(&Detail::Script { script, outcome })?;
-        stage.remove_pool().await;
+        attempt(script, format!("{POOL_PREFIX}{number}-{}-{turn}", value_name(script)), &mut stage, &load).await?;
     }
+    Ok(())
+}
+
+/// Repeats the scripts about returns until the load is over, so that many faults meet them and they delay no other script.
+pub(crate) async fn repeat_return_scripts(load: Arc<Load>, client: Client) -> Result<()> {
+    let scripts = [Script::Confirmations, Script::WrongSecret, Script::ReusedJobId].into_iter().cycle();
+    let mut stage = Stage::new(Arc::clone(&load), client, CLIENTS);
+    for (turn, script) in scripts.enumerate().take_while(|_| !load.over.load(Ordering::Relaxed)) {
+        attempt(script, format!("{POOL_PREFIX}{CLIENTS}-{}-{turn}", value_name(script)), &mut stage, &load).await?;
+        load.pause_if_throttled().await;
+    }
+    Ok(())
+}
+
+/// Runs a script in a new pool, records its outcome and removes the pool.
+async fn attempt(script: Script, pool_id: String, stage: &mut Stage, load: &Load) -> Result<()> {
+    stage.begin(pool_id);
+    let outcome = match run_script(script, stage).await {
+        Ok(()) => Outcome::Passed,
+        Err(Failure::Unexpected(what)) if stage.has_kept_its_sessions().await => Outcome::Violated(what),
+        Err(Failure::Unexpected(what) | Failure::Interrupted(what)) => Outcome::Abandoned(what),
+    };
+
+    if !matches!(outcome, Outcome::Abandoned(_)) {
+        load.scripts.completed.lock().unwrap_or_else(PoisonError::into_inner).insert(script);
+    }
+    load.details.put(&Detail::Script { script, outcome })?;
+    stage.remove_pool().await;
     Ok(())
 }
 
@@ -79,6 +98,9 @@ async fn run_script(script: Script, stage: &mut Stage) -> Result<(), Failure> {
         Script::LeaseOnly => states::lease_only(stage).await,
         Script::OldReceipt => states::old_receipt(stage).await,
         Script::PoolChange => states::pool_change(stage).await,
+        Script::ReusedJobId => returns::reused_job_id(stage).await,
+        Script::WrongSecret => returns::wrong_secret(stage).await,
+        Script::Confirmations => returns::confirmations(stage).await,
         Script::Lost => states::lost(stage).await,
         Script::IdleCheck => states::idle_check(stage).await,
         Script::CleaningTimeout => states::cleaning_timeout(stage).await,

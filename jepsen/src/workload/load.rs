@@ -41,6 +41,8 @@ pub(crate) struct Load {
     pub(crate) pause: Duration,
     /// Whether the run consists only of planned maintenance, during which no call of a retrying client may fail.
     pub(crate) planned: bool,
+    /// Whether clients return workers by job. That needs the current feature level, and its checker needs a single log.
+    pub(crate) returns_by_job: bool,
     /// The time at which the clients started.
     pub(crate) began: Instant,
     /// The progress of the health scenarios.

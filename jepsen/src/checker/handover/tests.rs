@@ -17,6 +17,10 @@ const END: u64 = 5_000;
 struct History {
     /// The cause with which the leases end.
     cause: &'static str,
+    /// The actor who ends the leases, which is empty for a holder's own return.
+    actor: &'static str,
+    /// The resources that the run has.
+    has_resource: fn(&Revocation) -> bool,
     last_write: u64,
     reset: Option<u64>,
     /// The time in which the holders do not write.
@@ -30,6 +34,8 @@ struct History {
 /// Holders that stop three seconds after the end of their leases, just before the reset.
 const ORDERLY: History = History {
     cause: "Revoked",
+    actor: "",
+    has_resource: |_| true,
     last_write: END + 3_000,
     reset: Some(END + 3_050),
     paused: 0..0,
@@ -48,6 +54,7 @@ impl History {
             from: Some(Condition::Busy),
             to: Some(Condition::Cleaning),
             cause: self.cause.into(),
+            actor: self.actor.into(),
             epoch: EPOCH,
             ..Event::default()
         };
@@ -57,7 +64,7 @@ impl History {
             answer: Answer::Ok { revision: sent, effect: Effect::Done },
             ..lost(sent, Call::Renew { worker: "default/w-1".into(), epoch: 1 })
         };
-        let events: Vec<Event> = Revocation::all().map(end).collect();
+        let events: Vec<Event> = Revocation::all().filter(self.has_resource).map(end).collect();
         let ops: Vec<Op> =
             (0..30_000).step_by(50).filter(|sent| !self.partitioned.contains(sent)).map(renewal).collect();
         let details: Vec<Detail> = Revocation::all().flat_map(|resource| self.accesses(resource)).collect();
@@ -136,4 +143,17 @@ fn a_run_that_takes_no_lease_from_a_writing_holder_is_unknown() {
     assert_eq!(History { cause: "Returned", ..ORDERLY }.validity(), Unknown);
     assert_eq!(History { last_write: END - 1_000, ..ORDERLY }.validity(), Unknown);
     assert_eq!(History { reset: None, ..ORDERLY }.validity(), Unknown);
+}
+
+#[test]
+fn a_return_by_job_must_wait_for_the_holder() {
+    let by_job = History { cause: "Returned", actor: "scheduler", ..ORDERLY };
+    assert_eq!(by_job.validity(), Valid);
+    assert_eq!(History { reset: Some(END + 50), ..by_job }.validity(), Invalid);
+}
+
+#[test]
+fn a_stored_run_may_lack_only_the_resource_that_is_returned_by_job() {
+    assert_eq!(History { has_resource: |resource| *resource != Revocation::ReturnByJob, ..ORDERLY }.validity(), Valid);
+    assert_eq!(History { has_resource: |resource| *resource != Revocation::Stop, ..ORDERLY }.validity(), Unknown);
 }

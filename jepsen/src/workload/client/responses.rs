@@ -99,7 +99,8 @@ fn decided_at(number: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     number("decided_revision").and_then(|_| number("revision"))
 }
 
-pub(super) fn last_number(name: &str) -> Option<u64> {
+/// Returns the number at the end of a resource name.
+pub(crate) fn last_number(name: &str) -> Option<u64> {
     name.rsplit('/').next()?.parse().ok()
 }
 

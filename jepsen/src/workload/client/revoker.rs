@@ -81,9 +81,9 @@ impl Revoker {
         let revoke_at = Instant::now() + Duration::from_millis(self.stream.between(HOLD_RANGE_MS.0, HOLD_RANGE_MS.1));
         while holder.try_wait()?.is_none() {
             let Some(worker) = self.poll_worker().await else { continue };
-            let _ = match worker.lease.as_ref().map(|lease| lease.epoch) {
+            let _ = match &worker.lease {
                 // A cordon shows that a drain is already in progress.
-                Some(epoch) if worker.cordon.is_none() && Instant::now() >= revoke_at => self.revoke(epoch).await,
+                Some(lease) if worker.cordon.is_none() && Instant::now() >= revoke_at => self.revoke(lease).await,
                 Some(_) => continue,
                 // Do not wait for the holder: putting the worker back into service must not hasten its cleaning.
                 None => self.restore(worker).await,
@@ -99,8 +99,9 @@ impl Revoker {
         self.client.request_with(call_options(), request).await.ok()?.answer.worker
     }
 
-    /// Asks the cluster to end the lease with this epoch.
-    async fn revoke(&self, epoch: u64) -> Result<(), Error> {
+    /// Asks the cluster to end this lease.
+    async fn revoke(&self, lease: &v1::Lease) -> Result<(), Error> {
+        let epoch = lease.epoch;
         let name = self.revocation.worker();
         let actor = ACTOR.to_owned();
         match self.revocation {
@@ -116,6 +117,11 @@ impl Revoker {
                 let deadline = (self.revocation == Revocation::DrainDeadline).then_some(DRAIN_DEADLINE);
                 let request = v1::DrainWorkerRequest { name, epoch, actor, deadline, ..Default::default() };
                 self.client.write_with(call_options(), request).await.map(drop)
+            }
+            Revocation::ReturnByJob => {
+                let job_id = lease.job_id.clone();
+                let request = v1::ReturnWorkerToPoolRequest { worker: name, job_id, actor, ..Default::default() };
+                self.client.request_with(call_options().with_effect(), request).await.map(drop)
             }
             Revocation::LeaseMax => Ok(()),
         }

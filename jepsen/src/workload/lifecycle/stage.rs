@@ -14,6 +14,7 @@ use crate::cluster::fake_agent_pool;
 use crate::plan::scripts::agent_id;
 use crate::workload::client::clean_receipt;
 use crate::workload::load::Load;
+use crate::workload::without_secret::CallerWithoutSecret;
 
 /// The timeout for all attempts of a call, which outlasts most faults.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -162,6 +163,11 @@ impl Stage {
         }
     }
 
+    /// Returns a caller that lacks the secret of the script's leases.
+    pub(super) fn without_secret(&self) -> CallerWithoutSecret<'_> {
+        CallerWithoutSecret { client: &self.client, options: call_options(&self.load), details: &self.load.details }
+    }
+
     /// Returns the resource name of a worker in the script's pool.
     pub(super) fn name(&self, worker: &str) -> String {
         format!("{}/workers/{worker}", self.pool)
@@ -302,6 +308,20 @@ impl Stage {
         Ok(())
     }
 
+    /// Reports a worker as clean, and checks that the report is refused because the cleaning may not start yet.
+    pub(super) async fn expect_early_report(&self, worker: &v1::Worker) -> Step {
+        let v1::HeartbeatRequest { agent_id, session, .. } = self.heartbeat();
+        let receipt = Some(v1::CleaningReceipt { generation: self.generation, ..clean_receipt() });
+        let report =
+            v1::ReportCleaningRequest { agent_id, session, worker: worker.name.clone(), run: worker.token, receipt };
+
+        match self.client.request_with(call_options(&self.load), report).await {
+            Ok(_) => expect(false, format!("{} was cleaned while it waited for its holder", worker.name)),
+            Err(error) if error.is("RUN_BACKS_OFF") => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Reports a worker as clean, and checks that it is then in `state`.
     pub(super) async fn clean(&self, worker: &str, state: State) -> Step {
         self.report(worker, |_| {}).await?;
@@ -350,6 +370,11 @@ impl Stage {
         self.expect_grant(request, &[worker], "a job that names a free worker").await
     }
 
+    /// Returns a worker's latest lease, as it was granted.
+    pub(super) fn latest_lease(&self, worker: &str) -> v1::Lease {
+        self.leases.get(worker).cloned().unwrap_or_default()
+    }
+
     /// Returns the epoch of a worker's latest lease.
     pub(super) fn epoch(&self, worker: &str) -> u64 {
         self.leases.get(worker).map_or(0, |lease| lease.epoch)
@@ -364,7 +389,7 @@ impl Stage {
 
     /// Returns a worker's latest lease.
     pub(super) async fn end_lease(&self, worker: &str, outcome: JobOutcome) -> Step {
-        let v1::Lease { worker, epoch, job_id, .. } = self.leases.get(worker).cloned().unwrap_or_default();
+        let v1::Lease { worker, epoch, job_id, .. } = self.latest_lease(worker);
         let secret = self.secret.bytes().to_vec();
         let outcome = outcome.into();
         self.write(v1::ReturnWorkerRequest { worker, job_id, epoch, secret, outcome, ..Default::default() })
@@ -450,6 +475,12 @@ impl Stage {
             Err(error) if error.is("POOL_NOT_FOUND") => return Ok(()),
             response => response?.answer.workers,
         };
+
+        // The agent's workers in the next script would wait for these holders too.
+        for worker in workers.iter().filter(|worker| worker.handover.is_some()) {
+            self.try_write(v1::ConfirmHolderStoppedRequest { name: worker.name.clone(), ..Default::default() }).await?;
+        }
+
         for worker in workers.into_iter().filter(|worker| worker.state() != State::Retired) {
             self.write(v1::RetireWorkerRequest { name: worker.name, now: true, ..Default::default() }).await?;
         }
