@@ -42,18 +42,19 @@ impl Entry<'_> {
             }
         }
 
-        let is_lease_only = lacks_commands(&open.missing_capabilities);
+        let was_lease_only = self.state.agents.get(&open.agent).is_some_and(Agent::is_lease_only);
+        let has_resources = was_lease_only || lacks_commands(&open.missing_capabilities);
         for presence in &open.workers {
             if self.may_take_over_resource(open, presence, &moved.omitted) {
                 moved.successors.insert(presence.worker.clone());
-                if is_lease_only && let Some(holder) = self.holder_from_before_restore(&presence.worker) {
+                if has_resources && let Some(holder) = self.holder_from_before_restore(&presence.worker) {
                     moved.add_holder(holder);
                 }
             }
         }
 
         let omitted = self.state.workers_of(&open.agent).filter(|worker| !listed.contains_key(&worker.id));
-        let is_tracked = is_lease_only || !moved.holders.is_empty();
+        let is_tracked = has_resources || !moved.holders.is_empty();
         moved.omitted = omitted.filter(|_| is_tracked).map(|worker| worker.id.clone()).collect();
         self.store_moved_resources(&open.agent, moved);
     }

@@ -27,17 +27,17 @@ impl World {
     pub(super) fn step(&mut self) -> Checked {
         match self.rng.below(100) {
             0..=19 => self.report_cleanings(),
-            20..=34 => self.acquire(),
+            20..=34 => self.acquire(None),
             35..=54 => self.act_as_holder(),
             55..=66 => self.act_as_operator(),
             67..=70 => self.override_wait(),
             71..=76 => self.change_workers(),
             77..=80 => self.open_session(true),
-            81 => self.open_session(false).and_then(|()| self.open_session(true)),
+            81 => self.enable_commands_briefly(),
             82 => self.end_session(),
             83 => self.replace_agent(),
             84 => self.replace_pool(),
-            85 => self.pass_time(limits::MAKE_WAY_AFTER),
+            85 => self.wait_for_preemption(),
             86 | 87 => self.back_up_or_restore(),
             _ => {
                 let time = Millis(self.rng.below(20_000));
@@ -52,18 +52,27 @@ impl World {
         due(&self.bench.state).into_iter().try_for_each(|command| self.apply(command).map(drop))
     }
 
-    fn acquire(&mut self) -> Checked {
-        let is_preemptible = self.rng.chance(400);
+    /// Lets a job wait for the worker of a preemptible one, for long enough to preempt it.
+    fn wait_for_preemption(&mut self) -> Checked {
+        let is_preemptible = |worker: &Worker| worker.lease().is_some_and(|lease| !lease.job_labels.is_empty());
+        let Some(worker) = self.workers().into_iter().find(is_preemptible) else { return Ok(()) };
+
+        self.acquire(Some(&worker.id))?;
+        self.pass_time(limits::MAKE_WAY_AFTER.plus(limits::GRACE))
+    }
+
+    fn acquire(&mut self, wanted: Option<&WorkerId>) -> Checked {
+        let is_preemptible = wanted.is_none() && self.rng.chance(400);
         let command = Command::AcquireWorker(Box::new(AcquireWorker {
             pool: POOL.into(),
             selector: Selector::default(),
-            name: None,
+            name: wanted.map(|id| id.name.clone()),
             job: "job".into(),
             job_labels: is_preemptible.then(|| (PREEMPTIBLE_LABEL.into(), "yes".into())).into_iter().collect(),
             holder: "test".into(),
             secret: SECRET,
             ttl: Some(self.random_ttl()),
-            wait: if self.rng.chance(200) { Millis::secs(60) } else { Millis(0) },
+            wait: if wanted.is_some() || self.rng.chance(200) { Millis::secs(60) } else { Millis(0) },
             priority: 0,
         }));
 
@@ -221,6 +230,15 @@ impl World {
         };
         assert!(self.apply(Command::OpenSession(Box::new(open)))?, "the session was refused");
         Ok(())
+    }
+
+    /// Restarts the agent with `commands = true`, and then as before. This needs a registry that knows the agent, since
+    /// nothing else tells it that the workers were lease-only.
+    fn enable_commands_briefly(&mut self) -> Checked {
+        if self.bench.state.agent(&agent(self.agent)).is_some() {
+            self.open_session(false)?;
+        }
+        self.open_session(true)
     }
 
     fn end_session(&mut self) -> Checked {
