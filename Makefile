@@ -177,7 +177,7 @@ fuzz-guided:
 
 ##@ Chaos tests; as root
 
-## Inject faults into a real cluster for about two minutes (CHAOS_SEED=1)
+## Inject faults into a real cluster for about 90 seconds (CHAOS_SEED=1)
 test-chaos:
 	.ci/deps system
 	.ci/test chaos

@@ -38,6 +38,15 @@ fn build() -> PathBuf {
     if profile.ends_with("release") {
         command.arg("--release");
     }
+
+    // Cargo sets these variables for the test. Build scripts watch them, so passing them on would rebuild dependencies.
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_MANIFEST_", "CARGO_PKG_", "OUT_DIR"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
+            command.env_remove(name);
+        }
+    }
+
     let built = command.env("CARGO_TARGET_DIR", target).output().expect("cargo can be run");
     assert!(built.status.success(), "{NAME} cannot be built: {}", String::from_utf8_lossy(&built.stderr));
     profile.join(NAME)
