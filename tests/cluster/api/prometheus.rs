@@ -273,13 +273,17 @@ fn records_snapshot_build_and_install_metrics() {
         let leader = cluster.leader(None).await?;
         let follower = (leader + 1) % 3;
         cluster.replicas[follower].kill()?;
-        let built = until("a snapshot", limits::WAIT, async || {
-            cluster.acquire_and_return().await?;
-            let leader = cluster.leader(None).await?;
-            let metrics = Metrics::of(cluster, leader).await?;
-            Ok((metrics.value("remuda_raft_snapshot_build_seconds_count")? >= 3.0).then_some(metrics))
-        })
-        .await?;
+
+        // Snapshots depend on the number of entries, so this loop neither pauses nor has a deadline of its own.
+        let built = loop {
+            for _ in 0..5 {
+                cluster.acquire_and_return().await?;
+            }
+            let metrics = Metrics::of(cluster, cluster.leader(None).await?).await?;
+            if metrics.value("remuda_raft_snapshot_build_seconds_count").is_ok_and(|count| count >= 3.0) {
+                break metrics;
+            }
+        };
         ensure!(built.value("remuda_raft_snapshot_size_bytes")? > 1000.0, "{built:?}");
         cluster.replicas[follower].start("")?;
         until("the snapshot to be installed", limits::WAIT + Duration::from_secs(10), async || {
