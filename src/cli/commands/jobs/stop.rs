@@ -57,15 +57,8 @@ async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(
                 let workers = [&job].into_iter().chain(&others).map(JobEntry::location);
                 let workers = formatting::join_names_with_limit(workers, MAX_LISTED_NAMES);
                 let verb = if others.is_empty() { "is" } else { "are" };
-                if running.commands_disabled {
-                    format!(
-                        "{} has lost its lease, but may still be running. {workers} {verb} cleaned once it has stopped, or \
-                         at the deadline that `remuda worker list` shows.",
-                        job.name()
-                    )
-                } else {
-                    format!("{} is stopped; {workers} {verb} cleaned and offered again.", job.name())
-                }
+                let when = if running.commands_disabled { " once the holder has stopped" } else { "" };
+                format!("{} is stopped; {workers} {verb} cleaned and offered again{when}.", job.name())
             }
             JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };

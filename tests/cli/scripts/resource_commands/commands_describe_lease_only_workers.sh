@@ -15,7 +15,7 @@ remuda logs quiet 2>&1 | tail -n 1
 ## the leases of one request stop together
 remuda acquire --pool db --count 2 --job two --ttl 6s --wait 1m -- sh -c 'touch held; sleep 50' 2> /dev/null &
 when '[ -e held ]'; remuda stop two
-#> two has lost its lease, but may still be running. db/db-{} are cleaned once it has stopped, or at the deadline {}
+#> two is stopped; db/db-{} are cleaned and offered again once the holder has stopped.
 remuda jobs --pool db | grep -c 'two .*stopped'
 #> 2
 wait $!
