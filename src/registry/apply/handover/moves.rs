@@ -82,7 +82,7 @@ impl Entry<'_> {
             || worker.annotations.iter().any(|(key, value)| presence.annotations.get(key) != Some(value))
     }
 
-    /// Returns `true` unless the agent's previous session listed the worker in the same way, or the worker is refused.
+    /// Returns `true` unless the agent's previous session listed the worker in the same way, or the worker cannot be its own.
     fn may_take_over_resource(
         &self,
         open: &OpenSession,
@@ -90,12 +90,15 @@ impl Entry<'_> {
         omitted: &BTreeSet<WorkerId>,
     ) -> bool {
         let was_lease_only = self.state.agents.get(&open.agent).is_some_and(Agent::is_lease_only);
-        self.classify_registration(open, presence).is_ok_and(|kind| {
-            kind != RegistrationKind::Existing
-                || omitted.contains(&presence.worker)
-                || self.is_redefined(presence)
-                || was_lease_only != lacks_commands(&open.missing_capabilities)
-        })
+        let Ok(kind) = self.classify_registration(open, presence) else {
+            // The agent's own retired worker is refused, but another agent may still take it over.
+            return self.state.workers.get(&presence.worker).is_some_and(|worker| worker.agent == open.agent);
+        };
+
+        kind != RegistrationKind::Existing
+            || omitted.contains(&presence.worker)
+            || self.is_redefined(presence)
+            || was_lease_only != lacks_commands(&open.missing_capabilities)
     }
 
     /// Returns the worker's former holder and its current one. Until a lease ends, its holder has the longest possible time.

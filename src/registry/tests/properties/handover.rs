@@ -223,3 +223,8 @@ fn rules_of_release_0_3_violate_the_property() {
     let mut violations = (1..=SEEDS).filter_map(|seed| run(seed, LEVEL_OF_RELEASE_0_3).err());
     assert!(violations.any(|violation| violation.contains("after OpenSession")));
 }
+
+#[test]
+fn retired_worker_that_is_listed_again_keeps_its_wait_through_a_takeover() {
+    assert_eq!(run(640, limits::FEATURE_LEVEL).err(), None);
+}
