@@ -20,7 +20,7 @@ use super::verdict::Finding;
 use crate::history::observations::{Detail, JobReturn, JobReturnResponse};
 use crate::plan::pools::short_name;
 
-/// What the log says about the leases of a run.
+/// The leases of a run, as reconstructed from its events.
 #[derive(Default)]
 struct Leases<'a> {
     /// The number of leases by worker and job id.

@@ -18,7 +18,7 @@ use crate::history::{self, Line, replica_log};
 use crate::plan::faults::Fault;
 use crate::plan::scenarios::Criterion;
 
-/// What a run must still do before it can be called valid.
+/// The requirements for a valid verdict that a run has not met yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shortfall {
     /// Descriptions of everything that is missing.

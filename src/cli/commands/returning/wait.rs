@@ -18,7 +18,7 @@ const MAX_HANDOVER_WAIT: Duration = CLEANING_TIMEOUT;
 /// How long to wait for a local command whose deadline is more distant. With the default TTL, it stops in half this time.
 const LOCAL_COMMAND_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is known about the holder of a returned worker.
+/// The status of a returned worker's former holder, which decides how long the command waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Holder {
     /// The holder made the return itself.
