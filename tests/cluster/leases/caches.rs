@@ -4,6 +4,7 @@
 //! Which files are cached, and the size limits, are tested in `tests/cli/scripts/caches`.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::Client;
@@ -75,6 +76,24 @@ async fn restart_agent(cluster: &mut Cluster, failpoints: &str) -> Result<()> {
     cluster.all_available().await.map(drop)
 }
 
+/// Restarts the agent in a mount namespace whose temporary directories hold only this test's files. An agent that gives
+/// its jobs a user but no namespaces searches those directories after each job, and the machine's own can be of any size.
+async fn restart_agent_with_empty_temp_directories(cluster: &mut Cluster) -> Result<()> {
+    const SCRIPT: &str = r#"executables=$(dirname "$1")
+        exec 3<"$0" 4<"$executables"
+        for directory in /tmp /var/tmp; do mount -t tmpfs tmpfs $directory; done
+        mkdir -p "$0" "$executables"
+        mount --no-canonicalize --bind /proc/self/fd/3 "$0"
+        mount --no-canonicalize --bind /proc/self/fd/4 "$executables"
+        exec "$@" 3<&- 4<&-"#;
+    let mut remuda = Command::new("unshare");
+    remuda.args(["--mount", "sh", "-ec", SCRIPT]).arg(cluster.directory()).arg(&cluster.agents[0].program);
+
+    cluster.agents[0].kill()?;
+    cluster.agents[0].start_through(remuda, |command| command)?;
+    cluster.all_available().await.map(drop)
+}
+
 #[test]
 fn caches_are_isolated_in_every_containment_mode() {
     with_cluster(shape(), async |cluster| {
@@ -84,7 +103,12 @@ fn caches_are_isolated_in_every_containment_mode() {
                 continue;
             }
             cluster.agents[0].settings(&[&format!("containment={containment}")]);
-            restart_agent(cluster, "").await?;
+            if containment == "own-uid" && Command::new("unshare").args(["--mount", "true"]).status()?.success() {
+                restart_agent_with_empty_temp_directories(cluster).await?;
+            } else {
+                restart_agent(cluster, "").await?;
+            }
+
             jobs.write_files(OWNER).await.context(containment)?;
             let missing = &cluster.all_available().await?[0].missing_capabilities;
             // A job with the agent's permissions could read any cache, so in that case the agent keeps none.
