@@ -166,6 +166,9 @@ remuda_daemon::settings! {
         /// The number of log entries to keep after a snapshot covers them. A follower that is further behind receives a
         /// full snapshot.
         log_keep_entries: u64 = Form::Number { min: 0, max: 100_000_000 }, Unset::Default("100000");
+        /// The size in bytes within which the log is kept. A snapshot is built after half of it, even before
+        /// `raft.snapshot_entries` is reached. A replica lowers this limit by itself when disk space runs short.
+        log_max_bytes: u64 = Form::Number { min: 2 << 20, max: 1 << 50 }, Unset::Default("1073741824");
         /// Computes a checksum of the state after every log entry, which /digest and /log show. Set it to `false` to
         /// save CPU time: the checksum is then computed only every 10,000 entries and every 10 minutes.
         entry_digests: bool = Form::Flag, Unset::Default("true");
@@ -174,9 +177,9 @@ remuda_daemon::settings! {
     /// Disk space settings.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct StorageSettings in "storage." {
-        /// Free disk space in bytes below which this replica stops writing snapshots and refuses calls that acquire or
-        /// register workers. Leases can still be renewed and workers returned. The replica resumes when the free space
-        /// is an eighth above this value.
+        /// Free disk space in bytes below which this replica refuses calls that acquire or register workers, and
+        /// shrinks its log. Leases can still be renewed and workers returned. The replica resumes when the free space
+        /// is about 3% above this value.
         disk_reserve_bytes: u64 = Form::Number { min: 0, max: 1 << 50 }, Unset::Default("268435456");
     }
 

@@ -368,6 +368,7 @@ fn node_settings(config: &ServerConfig, transport: Transport) -> NodeSettings {
         client_advertise: config.client_endpoint(),
         snapshot_threshold: config.raft.snapshot_entries,
         log_keep: config.raft.log_keep_entries,
+        log_max_bytes: config.raft.log_max_bytes,
         disk_reserve_bytes: config.storage.disk_reserve_bytes,
         entry_digests: config.raft.entry_digests,
         timing,

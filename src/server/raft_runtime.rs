@@ -11,6 +11,7 @@ use std::io;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
+use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The number of Raft worker threads. With more than one, most tasks would wake another thread, which takes longer than
@@ -28,6 +29,16 @@ pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
         // There is no other thread to move the remaining tasks to.
         _ => work(),
     }
+}
+
+/// Runs `work` on a thread that may wait for the disk.
+pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    #[cfg(test)]
+    if crate::raft::simulation::is_running() {
+        return crate::raft::simulation::disk::spawn(work);
+    }
+
+    tokio::task::spawn_blocking(work)
 }
 
 /// The Tokio runtime that runs Raft. Dropping it cancels its tasks.

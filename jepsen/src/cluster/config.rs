@@ -257,7 +257,7 @@ impl ClusterConfig {
         };
         let security = self.security.as_ref().map(|_| Security::replica_settings(id));
         format!(
-            "insecure = {}\n{}[storage]\ndisk_reserve_bytes = 0\n[raft]\n{raft}{}",
+            "insecure = {}\n{}[raft]\n{raft}{}",
             security.is_none(),
             settings::replica(number, data, &founders, listen),
             security.unwrap_or_default(),

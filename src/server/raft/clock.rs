@@ -2,7 +2,7 @@
 //! clock, which the leader writes into log entries and by which leases expire.
 //!
 //! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at half the leader
-//! lease. It adds nothing while the last quorum acknowledgement is older than that, while nothing has committed for as
+//! lease. It adds nothing while the last quorum acknowledgement is older than that, while entries have waited for as
 //! long, while a majority cannot reach the leader, or while writes are rejected because the replicas have diverged. As a
 //! result, worker leases do not expire while they cannot be renewed, wall clocks do not matter, and log time never runs
 //! faster than real time. Followers use the log time of the last append message that they accepted.
@@ -44,7 +44,7 @@ pub struct Clock {
 struct Inner {
     leading: Option<LogTimeAccumulator>,
     contact: Option<LeaderContact>,
-    /// How long this replica has known of uncommitted entries without committing any.
+    /// How long the entries that this replica has yet to apply have made no progress.
     commit_stall: Duration,
 }
 
@@ -115,12 +115,12 @@ impl Clock {
         age.map(|age| age.max(inner.commit_stall))
     }
 
-    /// Returns how long this replica has known of uncommitted entries without committing any.
+    /// Returns how long the entries that this replica has yet to apply have made no progress.
     pub(crate) fn commit_stall(&self) -> Duration {
         self.inner.lock().commit_stall
     }
 
-    /// Records how long this replica has known of uncommitted entries without committing any.
+    /// Records how long the entries that this replica has yet to apply have made no progress.
     pub(crate) fn set_commit_stall(&self, duration: Duration) {
         self.inner.lock().commit_stall = duration;
     }

@@ -10,8 +10,6 @@
 //! * The state's log time never falls far behind the accumulator of a leader that can write. The next leader continues
 //!   from the state's time, and must not reject clients that have already seen the accumulator's.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -21,7 +19,6 @@ use tokio::task::JoinHandle;
 
 use super::clock::TICK;
 use super::node::Node;
-use super::state::SnapshotDir;
 use super::types::{LogId, StoredMembership};
 use super::view::{Leadership, StopReason};
 use crate::failpoint;
@@ -48,7 +45,6 @@ pub(super) async fn run(node: Node) {
     let mut metrics = node.raft().server_metrics();
     let mut applied = node.applied();
     let mut stop = node.inner.stop.subscribe();
-    let shared = Arc::clone(&node.inner.shared);
     let mut ticks = ticks::aligned_interval(TICK);
     let membership = StoredMembership::default();
     let mut driver = Driver {
@@ -57,9 +53,9 @@ pub(super) async fn run(node: Node) {
         bootstrap: None,
         proposed_at: None,
         last_leader_term: None,
-        outdated_at: 0,
-        purge_end: 0,
-        stalled_at: None,
+        waiting_at: None,
+        entry_wait: Duration::ZERO,
+        apply_delay: Duration::ZERO,
     };
     driver.update_from_raft_metrics();
     loop {
@@ -68,7 +64,6 @@ pub(super) async fn run(node: Node) {
             due_at = ticks.tick() => driver.tick(due_at.elapsed()),
             changed = metrics.changed() => if changed.is_err() { break },
             _ = applied.changed(), if waits_for_first_entry => {}
-            () = shared.rebuild.notified() => driver.replace_snapshot(),
             _ = stop.wait_for(Option::is_some) => break,
         }
         driver.update_from_raft_metrics();
@@ -90,12 +85,12 @@ struct Driver {
     proposed_at: Option<Instant>,
     /// The latest term in which a leader was seen.
     last_leader_term: Option<u64>,
-    /// The purged log index at the time that the snapshot was last found to be outdated.
-    outdated_at: u64,
-    /// The highest log index for which a purge has been requested.
-    purge_end: u64,
-    /// The commit index at the last tick, if later entries were waiting to be committed.
-    stalled_at: Option<u64>,
+    /// The applied index at the last tick, if later entries were waiting.
+    waiting_at: Option<u64>,
+    /// How long entries have been waiting without any being applied.
+    entry_wait: Duration,
+    /// How long committed entries have been waiting, which depends on this replica alone.
+    apply_delay: Duration,
 }
 
 impl Driver {
@@ -103,12 +98,13 @@ impl Driver {
         self.node.election().is_some()
     }
 
-    /// Does the periodic work: advances the cluster's logical clock, proposes the commands that the leader itself
-    /// issues, and maintains the log and the snapshot. `lateness` is the time since the tick was due.
+    /// Does the periodic work: advances the cluster's logical clock, and proposes the commands that the leader itself
+    /// issues. `lateness` is the time since the tick was due.
     fn tick(&mut self, lateness: Duration) {
-        let disk_delay = self.node.log().stalled_for().unwrap_or_default();
+        self.measure_progress();
+        let disk_delay = self.node.log().stalled_for().unwrap_or_default().max(self.apply_delay);
         self.node.inner.leader_link.record_latency(lateness.min(MAX_LATENESS).max(disk_delay));
-        self.measure_commit_stall();
+
         if let Some(elected) = self.node.election()
             && self.node.clock().leads_in() == Some(elected.term)
         {
@@ -118,84 +114,35 @@ impl Driver {
             }
             let diverged = self.node.read_blocking(|state| state.group().diverged.is_some());
             let is_unreachable = self.node.inner.answers.is_leader_unreachable(elected.term, &self.membership);
-            self.node.clock().tick(elected.acked_at, diverged || is_unreachable);
+            let renewals_wait = self.entry_wait > self.node.clock().lease() / 2;
+            self.node.clock().tick(elected.acked_at, diverged || is_unreachable || renewals_wait);
             self.propose_internal_commands(elected.term);
         }
-        self.replace_outdated_snapshot();
-        self.purge_log();
+
         self.stop_if_failed();
     }
 
-    /// Measures how long entries have been waiting without any commit. It counts ticks, so that a process that was suspended does
-    /// not look stalled.
-    fn measure_commit_stall(&mut self) {
+    /// Measures how long entries have been waiting without any being applied, which is the last step that clients wait
+    /// for. It counts ticks, so that a process that was suspended does not look stalled.
+    fn measure_progress(&mut self) {
         let (committed, last_known) = {
             let metrics = self.node.raft().data_metrics();
             let metrics = metrics.borrow_watched();
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
             (index(metrics.local_committed), index(metrics.last_log).max(index(metrics.cluster_committed)))
         };
+        let applied = self.node.applied().borrow().revision.0;
+        let is_waiting = applied < last_known && self.waiting_at == Some(applied);
+        self.waiting_at = (applied < last_known).then_some(applied);
+
+        let extend_if = |condition, duration| if condition { duration + TICK } else { Duration::ZERO };
+        self.entry_wait = extend_if(is_waiting, self.entry_wait);
+        self.apply_delay = extend_if(is_waiting && applied < committed, self.apply_delay);
+
+        // An entry that is still being sent makes progress, however long it takes.
         let clock = self.node.clock();
-        let is_stalled = committed < last_known && self.stalled_at == Some(committed);
-        clock.set_commit_stall(if is_stalled { clock.commit_stall() + TICK } else { Duration::ZERO });
-        self.stalled_at = (committed < last_known).then_some(committed);
-    }
-
-    /// Asks openraft to purge the log entries that a snapshot covers and that are not retained for followers.
-    fn purge_log(&mut self) {
-        let upto = {
-            let metrics = self.node.raft().metrics();
-            let metrics = metrics.borrow_watched();
-            let snapshot_index = metrics.snapshot.map_or(0, |id| id.index);
-            let acknowledged = |follower: u64| {
-                let matched = metrics.replication.as_ref()?.get(&follower)?;
-                Some(matched.map_or(0, |id| id.index))
-            };
-            let last_log = metrics.last_log_index.unwrap_or(0);
-            self.node.inner.purge.last_given_up(snapshot_index, last_log, acknowledged, Instant::now())
-        };
-        // Request each purge only once. openraft remembers the request while it waits for a follower that is still
-        // reading those entries.
-        if upto > self.purge_end {
-            self.purge_end = upto;
-            let raft = self.node.raft().clone();
-            // This fails only if openraft has stopped, in which case the replica stops too.
-            tokio::spawn(async move { drop(raft.trigger().purge_log(upto).await) });
-        }
-    }
-
-    /// Builds a new snapshot if the log has been purged beyond the current one. openraft may do that at startup, and a
-    /// follower that lacks the purged entries would then be sent the old snapshot over and over.
-    fn replace_outdated_snapshot(&mut self) {
-        let (purged, snapshot_index) = {
-            let metrics = self.node.raft().metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.purged.map_or(0, |id| id.index), metrics.snapshot.map_or(0, |id| id.index))
-        };
-        if purged > snapshot_index && purged > self.outdated_at {
-            self.outdated_at = purged;
-            self.build_snapshot(true);
-        }
-    }
-
-    /// Builds a new snapshot to replace the newest one.
-    fn replace_snapshot(&self) {
-        // Hold the lock until `snapshot_needed` is set, because a task that replaces the snapshot clears that flag.
-        let newest = self.node.shared().newest.lock();
-        self.build_snapshot(newest.as_ref().is_some_and(SnapshotDir::is_damaged));
-    }
-
-    /// Triggers a snapshot build. If `needed` is `true`, the snapshot is built even when disk space is low.
-    fn build_snapshot(&self, needed: bool) {
-        if needed {
-            self.node.shared().snapshot_needed.store(true, Ordering::Relaxed);
-        }
-        let raft = self.node.raft().clone();
-        tokio::spawn(async move {
-            if let Err(fatal) = raft.trigger().snapshot().await {
-                tracing::error!(%fatal, "cannot build a snapshot");
-            }
-        });
+        let is_sending = self.node.inner.answers.take_transfer_progress() && self.apply_delay.is_zero();
+        clock.set_commit_stall(extend_if(is_waiting && !is_sending, clock.commit_stall()));
     }
 
     /// Stops the replica if openraft has failed. A requested shutdown does not count as a failure.

@@ -27,6 +27,7 @@ use remuda_wire::raft::v1 as peer;
 use super::node::Node;
 use super::types::{LogId, ReplicaId, Vote, term_of};
 
+mod delays;
 mod link;
 mod monitor;
 mod split_vote;
@@ -99,6 +100,11 @@ async fn replace_faulty_leader(node: &Node, term: u64) {
     let link = &node.inner.leader_link;
     loop {
         link.wait_until(|monitor, now| monitor.fault(now).is_some()).await;
+        if link.read(LeaderMonitor::is_stalled_itself) {
+            // The others may be a majority without this replica, and then choose a better leader.
+            tokio::time::sleep(link.timeout() / 2).await;
+        }
+
         let lost_at = Instant::now();
         let mut handover_requested_at = None;
         while let Some(fault) = link.read(LeaderMonitor::fault) {
@@ -118,7 +124,7 @@ async fn replace_faulty_leader(node: &Node, term: u64) {
                         < link.timeout() * HANDOVER_TIMEOUTS
                 };
                 if successor == node.replica_id().0 && !is_handover_pending {
-                    start_election(node, vote, last_log, fault).await;
+                    start_election(node, vote, fault).await;
                 }
             }
             pause_before_retry(lost_at).await;
@@ -138,7 +144,7 @@ async fn hand_over_on_request(node: &Node) {
         tracing::warn!(term = request.term, "a majority cannot reach this leader, or finds that it keeps pausing");
         let deadline = Instant::now() + node.inner.leader_link.timeout() * HANDOVER_TIMEOUTS;
         // A leader that cannot be reached does not hear from its successor either.
-        if let Err(error) = node.transfer_leader(Some(remuda_registry::ReplicaId(request.follower)), deadline).await {
+        if let Err(error) = node.hand_over(request.follower, request.term, deadline).await {
             tracing::info!(%error, "the handover was not confirmed");
         }
     }
@@ -231,7 +237,7 @@ fn choose_successor(
 }
 
 /// Starts an election that overrides the voters' leader leases.
-async fn start_election(node: &Node, vote: Vote, last_log: Option<LogId>, fault: Fault) {
+async fn start_election(node: &Node, vote: Vote, fault: Fault) {
     let term = vote.leader_id.term;
     let leader = vote.leader_id.voted_for;
     tracing::warn!(leader, term, ?fault, "a majority has lost the leader: starting an election");
@@ -241,8 +247,10 @@ async fn start_election(node: &Node, vote: Vote, last_log: Option<LogId>, fault:
         let _ = node.raft().trigger().elect(false).await;
         return;
     }
-    // openraft ignores this request if the vote has changed meanwhile.
-    let request = TransferLeaderRequest::new(vote, node.replica_id().0, last_log);
+
+    // openraft ignores this request if the vote has changed meanwhile. If the request named an entry, openraft would wait
+    // to see it flushed, which never happens to an entry from before a restart.
+    let request = TransferLeaderRequest::new(vote, node.replica_id().0, None);
     if let Ok(Err(error)) = node.raft().handle_transfer_leader(request).await {
         tracing::debug!(%error, term, "the election did not start");
     }

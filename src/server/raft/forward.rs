@@ -197,8 +197,12 @@ impl Node {
     }
 
     pub(super) fn peer_client(&self, id: u64) -> Result<(PeerClient, peer::Caller), String> {
+        self.peer_client_for(id, Purpose::Node)
+    }
+
+    pub(super) fn peer_client_for(&self, id: u64, purpose: Purpose) -> Result<(PeerClient, peer::Caller), String> {
         let member = self.inner.parties.member(id).ok_or_else(|| format!("replica {id} is not a member"))?;
-        let client = self.inner.channels.client(&member.peer, Purpose::Node).map_err(|error| error.to_string())?;
+        let client = self.inner.channels.client(&member.peer, purpose).map_err(|error| error.to_string())?;
         Ok((client, self.inner.parties.caller(id, Some(&member))))
     }
 }

@@ -23,6 +23,8 @@ pub struct RaftMetrics {
     pub snapshot_install_seconds: Histogram,
     /// The total size of the newest snapshot's files, in bytes.
     pub snapshot_bytes: Gauge,
+    /// The number of snapshots that this replica failed to send or to receive.
+    pub snapshot_failures: Counter,
     /// The number of append streams that this leader closed because a follower did not acknowledge in time.
     pub append_stalls: Counter,
     /// The number of terms with a leader that this replica has seen, not counting the first.
@@ -39,6 +41,7 @@ impl Default for RaftMetrics {
             snapshot_build_seconds: snapshots(),
             snapshot_install_seconds: snapshots(),
             snapshot_bytes: Gauge::default(),
+            snapshot_failures: Counter::default(),
             append_stalls: Counter::default(),
             leader_changes: Counter::default(),
         }
@@ -67,6 +70,8 @@ impl RaftMetrics {
         );
         let size = self.snapshot_bytes.clone();
         registry.register_with_unit("snapshot_size", "Size of the newest snapshot", Unit::Bytes, size);
+        let failures = self.snapshot_failures.clone();
+        registry.register("snapshot_failures", "Snapshots that this replica failed to send or to receive", failures);
         let stalls = self.append_stalls.clone();
         registry.register(
             "append_stalls",
@@ -86,8 +91,7 @@ impl RaftMetrics {
 
     /// Sets the newest snapshot's size.
     pub(super) fn newest_snapshot(&self, snapshot: &SnapshotDir) {
-        let bytes: u64 = snapshot.manifest().files.iter().map(|file| file.length).sum();
-        self.snapshot_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.snapshot_bytes.set(i64::try_from(snapshot.manifest().total_bytes()).unwrap_or(i64::MAX));
     }
 }
 

@@ -29,11 +29,14 @@ pub mod read;
 mod rocksdb_log_scan;
 mod role;
 pub mod settings;
+#[cfg(test)]
+pub(crate) mod simulation;
 pub mod start;
 pub mod state;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod trim;
 pub mod types;
 mod unfinished_dir;
 mod upgrade;

@@ -371,11 +371,9 @@ impl Node {
         self.inner.purge.forget_followers();
     }
 
-    /// Triggers a snapshot build if one was skipped while disk space was low.
-    pub(crate) fn build_skipped_snapshot(&self) {
-        if self.inner.shared.snapshot_refused.swap(false, Ordering::Relaxed) {
-            self.inner.shared.rebuild.notify_one();
-        }
+    /// Records how much disk space is expected to stay free for the next few seconds.
+    pub(crate) fn record_free_space(&self, bytes: u64) {
+        self.inner.shared.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the highest index that this replica knows to be committed.

@@ -19,7 +19,7 @@ use remuda_transport::calls::Unanswered;
 use remuda_wire::raft::v1 as peer;
 use tonic::{Code, Status};
 
-use super::net::channel::MESSAGE_BYTES_MAX;
+use super::net::channel::{MESSAGE_BYTES_MAX, Purpose};
 use super::net::proposal_response;
 use super::node::{Node, WonElection};
 use super::view::Leadership;
@@ -31,6 +31,9 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const FORWARDING_TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 /// The maximum size of the commands forwarded in one call. It is the peer message limit minus room for the envelope.
 const MAX_FORWARDED_BYTES: usize = MESSAGE_BYTES_MAX - (64 << 10);
+/// The size above which a proposal uses the connection for snapshots. On a narrow link, it would otherwise delay the
+/// other proposals, the probes of the leader and the keepalive pings.
+const MAX_STREAMED_PROPOSAL_BYTES: usize = 128 << 10;
 
 /// The location of the leader, relative to this replica.
 pub(super) enum LeaderLocation {
@@ -293,13 +296,15 @@ impl Node {
     }
 
     /// Sends `proposal` to the leader and returns the encoded results. Uses the shared proposal stream, or a unary call
-    /// if the leader runs an earlier release.
+    /// if the proposal is large or the leader runs an earlier release.
     async fn send_to_leader(&self, leader: LeaderHint, proposal: peer::Proposal) -> Result<Vec<Bytes>, ProposeError> {
         let not_reached = |reason| ProposeError::NotAccepted { reason };
         let id = leader.id.0;
         let term = leader.term;
-        let answer =
-            self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id)).map_err(not_reached)?;
+        let is_large = proposal.frame.len() > MAX_STREAMED_PROPOSAL_BYTES;
+
+        let stream = || self.inner.proposals.send((id, term), proposal.clone(), || self.peer_client(id));
+        let answer = if is_large { None } else { stream().map_err(not_reached)? };
         let answered = match answer {
             Some(answer) => answer
                 .await
@@ -315,7 +320,9 @@ impl Node {
             }
             Err(Unanswered::Unserved) => {}
         }
-        let (mut client, caller) = self.peer_client(id).map_err(not_reached)?;
+
+        let purpose = if is_large { Purpose::Snapshot } else { Purpose::Node };
+        let (mut client, caller) = self.peer_client_for(id, purpose).map_err(not_reached)?;
         let peer::Proposal { frame, timeout_ms, account, account_secret_sha256, .. } = proposal;
         let message = peer::ProposeRequest { caller: Some(caller), frame, timeout_ms, account, account_secret_sha256 };
         let answered = client.propose(message).await.map_err(|status| classify_failure(&status, Some(leader)))?;

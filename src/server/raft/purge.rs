@@ -10,8 +10,7 @@
 //!
 //! A follower that has installed a snapshot needs the log entries after it. More snapshots are built while a large
 //! state is being sent and installed. If each one purged the log, the follower would be sent one snapshot after another
-//! and never catch up. openraft can only retain a fixed number of entries, so it purges only when the driver tells it
-//! to.
+//! and never catch up. openraft can only retain a fixed number of entries, so it purges only when `trim` tells it to.
 //!
 //! # Invariants
 //! * Entries retained for a follower are released after `FOLLOWER_LOG_RETENTION`, or when disk space runs low (`watchdog.rs`),
@@ -96,8 +95,14 @@ impl PurgePolicy {
         let mut followers = self.followers.lock();
         followers.last_log = last_log;
         followers.catching_up.retain(|_, catch_up| catch_up.needs_log(&acknowledged, now));
-        let needed = followers.catching_up.values().map(|catch_up| catch_up.covered).min();
-        covered.saturating_sub(self.keep).min(needed.unwrap_or(u64::MAX))
+        drop(followers);
+
+        covered.saturating_sub(self.keep).min(self.purge_limit_for_followers())
+    }
+
+    /// Returns the highest index that no follower needs after the snapshot that it has been sent.
+    pub(super) fn purge_limit_for_followers(&self) -> u64 {
+        self.followers.lock().catching_up.values().map(|catch_up| catch_up.covered).min().unwrap_or(u64::MAX)
     }
 
     /// Stops retaining entries for the followers that are currently catching up, to free disk space.

@@ -5,6 +5,7 @@
 //! therefore does not take the old responses that it finds for recent ones.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use openraft::raft::{StreamAppendError, StreamAppendResult};
@@ -12,6 +13,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::types::{ReplicaId, StoredMembership, TypeConfig};
+
+/// How long the leader's link counts as busy after the last sign of a large transfer.
+const LINK_BUSY_TIME: Duration = Duration::from_millis(500);
 
 /// The term and send time of an append request or heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +39,10 @@ pub struct Answers {
     newest: Mutex<BTreeMap<ReplicaId, Sent>>,
     /// The followers whose last response said that they cannot reach the leader, with that leader's term.
     cannot_reach_leader: Mutex<BTreeMap<ReplicaId, u64>>,
+    /// Whether a follower has confirmed a part of a large transfer since the driver last asked.
+    has_transfer_progress: AtomicBool,
+    /// The last time at which a snapshot or a large transfer of entries was running.
+    link_busy_at: Mutex<Option<Instant>>,
     handover: watch::Sender<Option<HandoverRequest>>,
 }
 
@@ -76,6 +84,27 @@ impl Answers {
         };
         // A joint membership needs a majority of both voter sets.
         membership.get_joint_config().iter().map(by_majority).min().flatten()
+    }
+
+    /// Records that a follower has received a part of a large entry or of a long run of entries.
+    pub(super) fn record_transfer_progress(&self) {
+        self.has_transfer_progress.store(true, Ordering::Relaxed);
+        self.record_busy_link();
+    }
+
+    /// Returns `true` if a large transfer of entries has made progress since the previous call.
+    pub(super) fn take_transfer_progress(&self) -> bool {
+        self.has_transfer_progress.swap(false, Ordering::Relaxed)
+    }
+
+    /// Records that the leader is sending as much as its link or a follower will take.
+    pub(super) fn record_busy_link(&self) {
+        *self.link_busy_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns `true` if the leader's messages may have to wait behind a large transfer.
+    pub(super) fn is_link_busy(&self) -> bool {
+        self.link_busy_at.lock().is_some_and(|at| at.elapsed() < LINK_BUSY_TIME)
     }
 
     /// Records whether `follower` says that its calls to the leader of `term` get no response.

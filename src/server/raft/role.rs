@@ -34,6 +34,7 @@ use super::state::Shared;
 use super::state::directory::Folder;
 use super::state::shared::{Mark, cluster_of};
 use super::types::{Entry, EntryPayload, Member, Membership, ReplicaId};
+use crate::raft_runtime::spawn_blocking;
 
 /// The initial delay between rounds of asking the peers. It is short because the first election waits for the replicas
 /// to find each other.
@@ -260,7 +261,7 @@ async fn recreate_data_dir(
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
 ) -> Result<T, StartError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(|error| StartError::State(io::Error::other(error)))?
 }
 

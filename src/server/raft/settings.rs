@@ -34,6 +34,8 @@ pub struct NodeSettings {
     /// The number of entries to retain that a snapshot already covers. Followers that lag by less can catch up from the
     /// log.
     pub log_keep: u64,
+    /// The size in bytes within which the log is kept, regardless of its number of entries.
+    pub log_max_bytes: u64,
     /// The free disk space, in bytes, below which commands that grow the state are refused.
     pub disk_reserve_bytes: u64,
     /// Whether to compute a checksum of the replicated state after each log entry.
@@ -62,6 +64,7 @@ impl NodeSettings {
             client_advertise: String::new(),
             snapshot_threshold: 200_000,
             log_keep: 100_000,
+            log_max_bytes: 1 << 30,
             disk_reserve_bytes: 256 << 20,
             entry_digests: false,
             timing: Timing::default(),
@@ -130,7 +133,7 @@ pub(super) fn openraft_config(settings: &NodeSettings) -> Result<Config, ConfigE
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(settings.snapshot_threshold),
-        // openraft keeps the whole log until the driver asks it to purge (see `purge.rs`).
+        // openraft keeps the whole log until `trim` asks it to purge.
         max_in_snapshot_log_to_keep: u64::MAX,
         install_snapshot_timeout: 60_000,
         backoff: Some("50ms 100ms 200ms ...1s".to_owned()),

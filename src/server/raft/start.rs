@@ -15,12 +15,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures_util::Stream;
 use openraft::Config;
-use remuda_transport::{Acceptor, CANCELLED_CALLS};
+use remuda_transport::{Acceptor, ByteStream, CANCELLED_CALLS};
 use remuda_wire::raft::v1::peer_service_server::PeerServiceServer;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::TaskTracker;
+use tonic::transport::server::Connected;
 
 use super::Raft;
 use super::batch::Batcher;
@@ -48,11 +50,14 @@ use super::state::shared::{Mark, cluster_of};
 use super::types::ReplicaId;
 use super::view::{Leadership, RelaySink, Sink, StopReason};
 use super::wall_clocks::WallClocks;
-use super::{driver, failover, read};
+use super::{driver, failover, read, trim};
 use crate::failpoint;
 
 /// The interval between keepalive pings on an idle peer connection. A connection that does not respond is closed.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// How much of a snapshot or of the log may be on its way to one follower. All of it can end up in a router's queue,
+/// where heartbeats wait behind it: for a tenth of a second at 10 Mbit/s.
+const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 
 /// The callbacks through which the node informs the rest of the server.
 #[derive(Clone)]
@@ -179,6 +184,7 @@ impl Node {
         *slot.write() = Some(node.clone());
         server.disarm();
         tokio::spawn(driver::run(node.clone()));
+        tokio::spawn(trim::run(node.clone(), settings.clone()));
         tokio::spawn(failover::run(node.clone()));
         tokio::spawn(addresses::run_discovery(node.clone()));
         tokio::spawn(reconciler::run(node.clone()));
@@ -281,6 +287,7 @@ async fn build_node(
         purge: Arc::clone(&purge),
         stall,
         pending: metrics.pending.clone(),
+        snapshot_failures: metrics.snapshot_failures.clone(),
     };
     let handle = opened.log.handle();
     let (stored_term, _) = opened.log.promises();
@@ -335,9 +342,17 @@ async fn build_node(
     Ok(node)
 }
 
-pub(super) async fn serve(
-    listener: TcpListener,
-    acceptor: Acceptor,
+pub(super) async fn serve(listener: TcpListener, acceptor: Acceptor, service: Service, stopping: mpsc::Receiver<()>) {
+    #[cfg(test)]
+    if super::simulation::is_running() {
+        return serve_connections(super::simulation::network::listen(), service, stopping).await;
+    }
+
+    serve_connections(remuda_transport::incoming(listener, acceptor), service, stopping).await;
+}
+
+async fn serve_connections<C: ByteStream + Connected + 'static>(
+    connections: impl Stream<Item = io::Result<C>>,
     service: Service,
     mut stopping: mpsc::Receiver<()>,
 ) {
@@ -345,12 +360,12 @@ pub(super) async fn serve(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = tonic::transport::Server::builder()
-        .initial_stream_window_size(4 << 20)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(8 << 20)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .add_service(service)
-        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, acceptor), async move {
+        .serve_with_incoming_shutdown(connections, async move {
             stopping.recv().await;
         });
     // Raft and its append streams have stopped before the shutdown signal, so the connections close quickly.

@@ -1,29 +1,35 @@
 //! Transfers leadership and shuts the node down. Leadership is transferred on request, before a planned stop, and
 //! before a failing leader exits.
+//!
+//! Writes stop from the moment of a handover until the successor is elected, so an operator's transfer first checks
+//! that the successor keeps up. The outcome is learned from the other replicas, because openraft publishes nothing
+//! while this one waits for its own disk.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
-use remuda_registry::ReplicaId;
+use remuda_registry::{Command, ReplicaId, Request};
 
 use super::node::Node;
-use super::types::LogId;
+use super::types::{LogId, TypeConfig};
 use super::view::{StopReason, TransferError};
+use crate::raft_runtime::spawn_blocking;
 
 mod limits {
     use std::time::Duration;
 
-    /// How long after the leader lease has expired a leadership transfer keeps waiting without any acknowledgement from
-    /// a quorum.
-    pub(super) const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_millis(600);
     /// How long shutdown waits for append streams to end. Their outstanding requests complete at the speed of the disk.
     pub(super) const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-    /// How long a leadership transfer waits for the chosen new leader to respond. A busy replica may miss a heartbeat
-    /// or two.
-    pub(super) const SUCCESSOR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-    /// The polling interval while waiting for the successor or checking the quorum.
+    /// How long a transfer looks for a successor that keeps up. The leader may need a second to reconnect to one that
+    /// has just restarted.
+    pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+    /// The interval at which other replicas are asked about a handover.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
 
@@ -38,86 +44,121 @@ impl Node {
         wanted: Option<ReplicaId>,
         deadline: Instant,
     ) -> Result<ReplicaId, TransferError> {
-        let me = self.inner.parties.identity().replica;
-        let leader = self.election().ok_or(TransferError::NotLeader)?;
-        let to = self.choose_successor(wanted.map(|id| id.0))?;
-        if to == me {
+        let term = self.election().ok_or(TransferError::NotLeader)?.term;
+        let likely_successor = self.choose_successor(wanted.map(|id| id.0))?;
+        if likely_successor == self.replica_id().0 {
             // This can happen when a transfer is retried after its response was lost.
-            return Ok(ReplicaId(me));
+            return Ok(self.replica_id());
         }
-        if wanted.is_some() {
-            self.await_successor(to).await?;
-        }
-        let failed = |error: openraft::errors::Fatal<_>| TransferError::NoSuccessor(error.to_string());
-        tracing::info!(to, term = leader.term, "handing leadership over");
-        self.inner.raft.trigger().transfer_leader(to).await.map_err(failed)?;
-        let wait = self.inner.raft.wait(Some(deadline.saturating_duration_since(Instant::now())));
-        let taken = wait
-            .metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != me), "leadership is handed over");
-        let unanswered = async {
-            let error = self.wait_for_quorum_loss().await;
-            // A later term means that an election has begun, which takes longer on slow disks or links.
-            let is_electing = self.inner.raft.metrics().borrow_watched().current_term > leader.term;
-            if is_electing { std::future::pending().await } else { error }
+
+        let candidates = wanted.map_or_else(|| self.other_voters(), |id| vec![id.0]);
+        let Some(to) = self.find_ready_successor(&candidates, term, deadline).await? else {
+            return Err(match self.status_of(likely_successor).await {
+                Ok(_) => TransferError::Lagging(likely_successor),
+                Err(_) => TransferError::Silent(likely_successor),
+            });
         };
-        let metrics = tokio::select! {
-            metrics = taken => metrics.map_err(|_| TransferError::Late)?,
-            error = unanswered => return Err(error),
-        };
-        let leader = ReplicaId(metrics.current_leader.unwrap_or(to));
-        match wanted {
-            Some(wanted) if wanted != leader => Err(TransferError::Another { wanted: wanted.0, leader: leader.0 }),
-            _ => Ok(leader),
+
+        let leader = self.hand_over(to, term, deadline).await?;
+        if leader == self.replica_id() || wanted.is_some_and(|wanted| wanted != leader) {
+            return Err(TransferError::Another { wanted: to, leader: leader.0 });
         }
+        Ok(leader)
     }
 
-    /// Fails if the chosen successor does not respond. Transferring to it anyway would stall writes until an election.
-    async fn await_successor(&self, replica: u64) -> Result<(), TransferError> {
-        let until = Instant::now() + limits::SUCCESSOR_RESPONSE_TIMEOUT;
-        while !self.is_responsive(replica) {
-            if Instant::now() > until {
-                return Err(TransferError::Silent(replica));
-            }
-            tokio::time::sleep(limits::POLL_INTERVAL).await;
-        }
-        // Ask the replica directly, because it may have stopped since its last acknowledgement.
-        self.status_of(replica).await.map(drop).map_err(|_| TransferError::Silent(replica))
-    }
+    /// Writes an entry, and returns a candidate that has synced it about as soon as the majority. Heartbeats would not
+    /// show that, because followers respond to them without using their disks.
+    async fn find_ready_successor(
+        &self,
+        candidates: &[u64],
+        term: u64,
+        deadline: Instant,
+    ) -> Result<Option<u64>, TransferError> {
+        let give_up_at = deadline.min(Instant::now() + limits::SUCCESSOR_TIMEOUT);
+        while Instant::now() < give_up_at {
+            let started = Instant::now();
+            let written = self.propose_in_term(term, vec![Request::unmarked(Command::Tick)], deadline).await;
+            self.election().filter(|elected| elected.term == term).ok_or(TransferError::NotLeader)?;
+            let Some(Ok(written)) = written.first() else {
+                tokio::time::sleep(limits::POLL_INTERVAL).await;
+                continue;
+            };
 
-    /// Returns `true` if the follower has responded to this leader within the lease.
-    fn is_responsive(&self, replica: u64) -> bool {
-        self.heard_ago(ReplicaId(replica)).is_some_and(|age| age < self.clock().lease())
-    }
-
-    /// Waits until no quorum has acknowledged this replica as its leader for [`limits::QUORUM_LOSS_TIMEOUT`], and returns the
-    /// error to report.
-    async fn wait_for_quorum_loss(&self) -> TransferError {
-        let mut last = Instant::now();
-        while last.elapsed() < limits::QUORUM_LOSS_TIMEOUT {
-            tokio::time::sleep(limits::POLL_INTERVAL).await;
-            if self.clock().has_quorum() {
-                last = Instant::now();
+            let find_ready = |metrics: &RaftMetrics<TypeConfig>| {
+                let matched = |id: &u64| metrics.replication.as_ref()?.get(id)?.map(|id| id.index);
+                candidates.iter().copied().filter(|id| matched(id) >= Some(written.revision.0)).max_by_key(matched)
+            };
+            let allowed_lag = started.elapsed() + self.inner.leader_link.timeout() / 2;
+            let wait = self.raft().wait(Some(allowed_lag.min(limits::SUCCESSOR_TIMEOUT)));
+            if let Ok(metrics) = wait.metrics(|metrics| find_ready(metrics).is_some(), "a successor is ready").await {
+                return Ok(find_ready(&metrics));
             }
         }
-        TransferError::NoSuccessor("no majority answers".to_owned())
+        Ok(None)
+    }
+
+    /// Tells the voter `to` to take over from this leader of `term`, and returns the next leader.
+    pub(super) async fn hand_over(&self, to: u64, term: u64, deadline: Instant) -> Result<ReplicaId, TransferError> {
+        tracing::info!(to, term, "handing leadership over");
+        let started = self.raft().trigger().transfer_leader(to).await;
+        started.map_err(|error| TransferError::NoSuccessor(error.to_string()))?;
+
+        let mut leadership = self.leadership();
+        let seen_here = async {
+            let next = leadership.wait_for(|now| now.term > term && now.leader.is_some()).await.ok()?;
+            next.leader.as_ref().map(|leader| leader.id)
+        };
+        let voters = self.other_voters().into_iter();
+        let mut seen_elsewhere: FuturesUnordered<_> = voters.map(|id| self.ask_for_next_leader(id, term)).collect();
+
+        tokio::select! {
+            Some(leader) = seen_here => Ok(leader),
+            Some(leader) = seen_elsewhere.next() => Ok(leader),
+            () = tokio::time::sleep_until(deadline.into()) => Err(TransferError::Late),
+        }
+    }
+
+    /// Polls the replica `id` until it knows the leader of a term after `term`.
+    async fn ask_for_next_leader(&self, id: u64, term: u64) -> ReplicaId {
+        loop {
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
+            if let Ok(status) = self.status_of(id).await
+                && status.term > term
+                && status.leader_id != 0
+            {
+                return ReplicaId(status.leader_id);
+            }
+        }
+    }
+
+    /// Waits until too few other voters respond to elect a leader with this replica's vote.
+    async fn wait_until_majority_is_gone(&self) {
+        let others = self.other_voters();
+        loop {
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
+            let statuses = join_all(others.iter().map(|id| self.status_of(*id))).await;
+            if statuses.iter().flatten().count() < others.len().div_ceil(2) {
+                return;
+            }
+        }
+    }
+
+    fn other_voters(&self) -> Vec<u64> {
+        self.voters().into_iter().filter(|id| *id != self.replica_id()).map(|id| id.0).collect()
     }
 
     /// Chooses the voter to transfer to: `wanted`, which may already be the leader, or else the most up-to-date other
     /// voter.
     fn choose_successor(&self, wanted: Option<u64>) -> Result<u64, TransferError> {
-        let me = self.inner.parties.identity().replica;
-        let (voters, replication) = {
-            let metrics = self.inner.raft.metrics();
-            let metrics = metrics.borrow_watched().clone();
-            (metrics.membership_config.voter_ids().collect::<Vec<_>>(), metrics.replication.unwrap_or_default())
-        };
         if let Some(wanted) = wanted {
-            return voters.contains(&wanted).then_some(wanted).ok_or(TransferError::NoVoter(wanted));
+            return self.voters().contains(&ReplicaId(wanted)).then_some(wanted).ok_or(TransferError::NoVoter(wanted));
         }
-        let others = voters
-            .into_iter()
-            .filter(|id| *id != me)
-            .map(|id| (self.is_responsive(id), replication.get(&id).copied().flatten(), id));
+
+        let replication = self.raft().metrics().borrow_watched().replication.clone().unwrap_or_default();
+        let others = self.other_voters().into_iter().map(|id| {
+            let is_responsive = self.heard_ago(ReplicaId(id)).is_some_and(|age| age < self.clock().lease());
+            (is_responsive, replication.get(&id).copied().flatten(), id)
+        });
         best_successor(others).ok_or(TransferError::Alone)
     }
 
@@ -136,7 +177,7 @@ impl Node {
         // The server may already have exited.
         let _ = self.inner.stop_serving.send(()).await;
         let shared = Arc::clone(self.shared());
-        let saved = tokio::task::spawn_blocking(move || shared.save()).await;
+        let saved = spawn_blocking(move || shared.save()).await;
         if let Err(error) = saved.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, "cannot save the state: the next start applies the last entries again");
         }
@@ -144,14 +185,15 @@ impl Node {
 
     /// Transfers leadership if this replica is the leader, so that clients do not have to wait for an election.
     pub async fn step_down(&self, timeout: Duration) {
+        let (Some(elected), Ok(to)) = (self.election(), self.choose_successor(None)) else { return };
+
         let result = tokio::select! {
-            result = self.transfer_leader(None, Instant::now() + timeout) => result,
+            result = self.hand_over(to, elected.term, Instant::now() + timeout) => result,
             // An election may never finish, as when all replicas are stopped at once.
-            error = self.wait_for_quorum_loss() => Err(error),
+            () = self.wait_until_majority_is_gone() => Err(TransferError::NoSuccessor("no majority answers".to_owned())),
         };
         match result {
             Ok(to) => tracing::info!(to = to.0, "handed leadership to another replica"),
-            Err(TransferError::NotLeader | TransferError::Alone) => {}
             Err(error) => tracing::warn!(%error, "cannot hand leadership over: the other replicas will elect a leader"),
         }
     }

@@ -111,6 +111,9 @@ pub enum TransferError {
     /// The replica that was requested as the new leader does not respond. Nothing was changed.
     #[error("replica {0} does not answer, so this replica remains the leader")]
     Silent(u64),
+    /// The replica that was to become the leader responds, but does not keep up with the log. Nothing was changed.
+    #[error("replica {0} does not keep up with the log, so this replica remains the leader")]
+    Lagging(u64),
     /// A different replica than the requested one became the leader.
     #[error("replica {leader} became the leader instead of replica {wanted}")]
     Another {

@@ -69,6 +69,7 @@ pub(super) async fn transfer_leader(
             TransferError::NoVoter(_) => reasons::REPLICA_NOT_FOUND,
             TransferError::Alone
             | TransferError::Silent(_)
+            | TransferError::Lagging(_)
             | TransferError::Another { .. }
             | TransferError::NoSuccessor(_)
             | TransferError::Late => reasons::TRANSFER_FAILED,

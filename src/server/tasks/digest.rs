@@ -71,7 +71,7 @@ async fn stop_diverged_replica(node: &Node, text: String) {
         "this replica's state differs from the majority's: stopping to avoid serving wrong data"
     );
     // The replica stops whether or not the transfer succeeds.
-    let _ = node.transfer_leader(None, Instant::now() + LEADER_TRANSFER_TIMEOUT).await;
+    node.step_down(LEADER_TRANSFER_TIMEOUT).await;
     node.stop(StopReason::Diverged(text));
 }
 

@@ -7,7 +7,7 @@
 //! progress.
 //!
 //! When free disk space falls below the reserve, the watchdog only sets a flag. The services then refuse calls that
-//! grow the state.
+//! grow the state, and `raft::trim` shrinks the log.
 //!
 //! The watchdog runs on its own thread, since the runtime's threads may be stalled too. It counts only time during
 //! which that thread runs, so a process that was suspended and resumed does not look stalled. Installing a snapshot
@@ -41,7 +41,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The divisor that sets the margin for recovering from low disk space. The low-disk flag clears once free space
 /// exceeds `reserve + reserve / divisor`, which prevents flapping.
-const LOW_DISK_RECOVERY_DIVISOR: u64 = 8;
+const LOW_DISK_RECOVERY_DIVISOR: u64 = 32;
+/// For how many further checks a disk is assumed to keep filling at its current rate. No snapshot should start just
+/// before another program has taken the last free space.
+const DISK_FORECAST_CHECKS: u64 = 4;
 /// The multiple of `storage.disk_reserve_bytes` below which log entries are no longer retained for lagging followers,
 /// because the growing log would soon cause calls to be refused.
 const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
@@ -62,6 +65,7 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
     let mut work = StallDetector::default();
     let mut checked = Instant::now();
     let mut now = checked;
+    let mut last_free = 0;
     // The last time at which the other replicas were also seen to be stalled.
     let mut waited = None;
     // This task finishes only when the runtime shuts down. The work that is left behind then is not stalled.
@@ -69,7 +73,7 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
     while let Some(node) = node.upgrade().filter(|node| !node.is_stopping() && !runtime_lifetime.is_finished()) {
         now += checked.elapsed().min(CHECK_INTERVAL * 2);
         checked = Instant::now();
-        check_disk_space(&node, data_dir, reserve);
+        check_disk_space(&node, data_dir, reserve, &mut last_free);
         let (stalled_for, part) = work.stalled_for(&node, now);
         node.record_stall_duration(stalled_for);
         if stalled_for < STALL_TIMEOUT {
@@ -162,7 +166,7 @@ fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     let leader = node.clone();
     runtime.spawn(async move {
         // The transfer may fail with a stalled log. The others then elect a leader once this process has exited.
-        let _ = leader.transfer_leader(None, Instant::now() + LEADER_TRANSFER_TIMEOUT).await;
+        leader.step_down(LEADER_TRANSFER_TIMEOUT).await;
         drop(handed_over);
     });
     // Nothing is ever sent. This waits until the sender is dropped or the timeout expires.
@@ -170,7 +174,7 @@ fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     remuda_daemon::log::abort()
 }
 
-fn check_disk_space(node: &Node, data_dir: &std::path::Path, reserve: u64) {
+fn check_disk_space(node: &Node, data_dir: &std::path::Path, reserve: u64, last_free: &mut u64) {
     let Ok(stats) = rustix::fs::statvfs(data_dir) else { return };
     let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     let flag = &node.low_disk_flag();
@@ -188,9 +192,9 @@ fn check_disk_space(node: &Node, data_dir: &std::path::Path, reserve: u64) {
     if free < reserve.saturating_mul(FOLLOWER_LOG_RESERVE_FACTOR) {
         node.stop_retaining_log_for_followers();
     }
-    if !now_low {
-        node.build_skipped_snapshot();
-    }
+
+    let used_since_last_check = std::mem::replace(last_free, free).saturating_sub(free);
+    node.record_free_space(free.saturating_sub(used_since_last_check.saturating_mul(DISK_FORECAST_CHECKS)));
 }
 
 #[cfg(test)]

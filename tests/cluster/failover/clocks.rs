@@ -1,11 +1,11 @@
-//! Tests that a lease that is being renewed never expires because of pauses, partitions or clock jumps.
+//! Tests that a lease that is being renewed never expires because of leader changes, partitions or clock jumps.
 //!
 //! Log time follows the monotonic clock, and advances only while the leader is in contact with a quorum. A paused or
 //! partitioned cluster therefore uses up none of a lease's time, and wall clocks are only for display. The tests also
 //! check the converse: a lease that is not renewed expires once log time advances again.
 //!
 //! The tests confirm that their fault took effect, from the bytes held by the proxies, the event timestamps or a change
-//! of leader.
+//! of leader. The simulation in `src/server/raft/simulation` covers pauses and the other kinds of partition.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,6 @@ use remuda_tests::support::tools;
 use remuda_tests::wall;
 use remuda_wire::v1;
 use remuda_wire::v1::lease_service_client::LeaseServiceClient;
-use rustix::process::Signal;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
@@ -48,30 +47,6 @@ fn check_renewed_lease_survives(options: ClusterOptions, fault: impl AsyncFnOnce
         let ended = cluster.events_of("WORKER_RETURNING", &key).await?;
         ensure!(ended.is_empty(), "{ended:?}");
         cluster.return_and_wait(&key).await?;
-        Ok(())
-    });
-}
-
-#[test]
-fn renewed_lease_survives_a_paused_leader() {
-    check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
-        let leader = cluster.leader(None).await?;
-        cluster.replicas[leader].signal(Signal::STOP)?;
-        tokio::time::sleep(FAULT_DURATION).await;
-        cluster.replicas[leader].signal(Signal::CONT)
-    });
-}
-
-#[test]
-fn renewed_lease_survives_a_paused_cluster() {
-    check_renewed_lease_survives(ClusterOptions::fast_elections(), async |cluster| {
-        for replica in &cluster.replicas {
-            replica.signal(Signal::STOP)?;
-        }
-        tokio::time::sleep(FAULT_DURATION).await;
-        for replica in &cluster.replicas {
-            replica.signal(Signal::CONT)?;
-        }
         Ok(())
     });
 }
@@ -116,11 +91,6 @@ async fn term_of_leader(cluster: &Cluster, min_term: u64) -> Result<u64> {
     .await
 }
 
-/// Returns each replica's current term from its metrics, which works even without a leader.
-fn terms(cluster: &Cluster) -> Result<Vec<f64>> {
-    (0..usize::from(REPLICAS)).map(|replica| counter(cluster, replica, "remuda_raft_term")).collect()
-}
-
 /// Waits for the lease to expire, and returns the event that ended it.
 async fn expired(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
     until("the lease to expire", limits::WAIT, async || {
@@ -140,53 +110,6 @@ async fn granted(cluster: &Cluster, key: &LeaseKey) -> Result<v1::Event> {
 fn wall_ms(event: &v1::Event) -> Result<i64> {
     let at = event.at.context("every event has a wall time")?;
     Ok(at.seconds * 1_000 + i64::from(at.nanos) / 1_000_000)
-}
-
-#[test]
-fn renewed_lease_and_leader_survive_a_total_partition() {
-    check_renewed_lease_survives(
-        ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
-        async |cluster| {
-            let leader = cluster.leader(None).await?;
-            let before = terms(cluster)?;
-            // Acquire right before the cut, so that most of the lease is left for afterward.
-            let unrenewed = cluster.acquire_for(TTL).await?;
-            let began = Instant::now();
-            cluster.links()?.cut(|_| true);
-            tokio::time::sleep(FAULT_DURATION).await;
-            until("each replica to call both others", limits::WAIT, async || {
-                let held = cluster.links()?.held();
-                ensure!(held.len() == 6 && held.values().all(|bytes| *bytes > 0), "{held:?}");
-                Ok(Some(()))
-            })
-            .await?;
-            let isolated = began.elapsed();
-            // With pre-vote, a candidate that gets no responses does not increase its term.
-            ensure!(terms(cluster)? == before, "before {before:?}, isolated {:?}", terms(cluster)?);
-
-            // Heal the leader's connections first, since a replica that hears from the leader does not start an election.
-            cluster.links()?.heal(|flow| flow.dialer == leader);
-            until("the leader to be acknowledged", limits::WAIT, async || {
-                let answer = read(direct_channel(cluster, leader)?, unrenewed.worker.to_string(), limits::STOP).await?;
-                Ok(answer.worker)
-            })
-            .await?;
-            // The followers remember that the leader was unreachable and could not commit, and would replace it if they could
-            // talk to each other. They have seen it work by the time that the lease expires.
-            cluster.links()?.heal(|flow| flow.touches(leader));
-            let granted = granted(cluster, &unrenewed).await?;
-            let expired = expired(cluster, &unrenewed).await?;
-            cluster.links()?.heal(|_| true);
-
-            let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
-            let wall = Duration::from_millis(u64::try_from(wall_ms(&expired)? - wall_ms(&granted)?)?);
-            ensure!(log >= TTL, "expired after {log:?} of log time");
-            ensure!(wall >= log + isolated - LOG_TIME_OVERRUN, "{wall:?} for {log:?}: log time moved without a quorum");
-            ensure!(cluster.leader(None).await? == leader, "another leader");
-            ensure!(terms(cluster)? == before, "before {before:?}, healed {:?}", terms(cluster)?);
-            Ok(())
-        },
-    );
 }
 
 /// A summary of a replica's responses while it was partitioned.
@@ -308,36 +231,6 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
         cluster.return_and_wait(&kept).await?;
         Ok(())
     });
-}
-
-#[test]
-fn renewed_lease_survives_a_leader_that_can_only_send() {
-    check_renewed_lease_survives(
-        ClusterOptions { proxied: true, ..ClusterOptions::fast_elections() },
-        async |cluster| {
-            let old = cluster.leader(None).await?;
-            let before = terms(cluster)?;
-            let began = Instant::now();
-            cluster.links()?.cut(|flow| flow.to == old);
-            // The old leader must stop sending heartbeats on its own, or the others would never start an election.
-            ensure!(cluster.leader(Some(old)).await? != old);
-            tokio::time::sleep(FAULT_DURATION.saturating_sub(began.elapsed())).await;
-            let held = cluster.links()?.held();
-            ensure!(held.len() == 2 && held.keys().all(|(_, to)| *to == old), "{held:?}");
-            cluster.links()?.heal(|_| true);
-            until("the old leader to follow", limits::WAIT, async || {
-                let seen = leader_seen_by(cluster, old).await?;
-                Ok((seen != 0 && seen != old as u64 + 1).then_some(()))
-            })
-            .await?;
-            let after = terms(cluster)?;
-            ensure!(
-                after.iter().zip(&before).all(|(after, before)| after > before),
-                "before {before:?}, after {after:?}"
-            );
-            Ok(())
-        },
-    );
 }
 
 /// Shifts the leader's wall clock. Checks that event timestamps follow it, while log time and lease expiry do not.

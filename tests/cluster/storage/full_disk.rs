@@ -19,23 +19,17 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
 use crate::fixture::cluster::{Cluster, ClusterOptions, POOL, limits, until, with_cluster};
+use crate::fixture::fake_agent::{FakeAgent, large_workers};
+use crate::fixture::metrics::counter;
 use crate::upgrade::releases::program_of;
-
-/// The tmpfs mount option that leaves just enough space for a newly started replica.
-const TMPFS_OPTIONS: &str = "size=48m";
 
 /// A mounted file system, which is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
-    fn over(directory: &Path) -> Result<Self> {
-        mount(
-            "tmpfs",
-            directory,
-            "tmpfs",
-            MountFlags::NOSUID,
-            Some(std::ffi::CString::new(TMPFS_OPTIONS)?.as_c_str()),
-        )?;
+    fn over(directory: &Path, size_mib: u64) -> Result<Self> {
+        let options = std::ffi::CString::new(format!("size={size_mib}m"))?;
+        mount("tmpfs", directory, "tmpfs", MountFlags::NOSUID, Some(options.as_c_str()))?;
         Ok(Self(directory.to_owned()))
     }
 
@@ -64,8 +58,8 @@ fn has_private_mount_namespace() -> bool {
     rustix::process::geteuid().is_root() && namespace("self").is_some() && namespace("self") != namespace("1")
 }
 
-/// Moves each replica's data to its own tmpfs, restarting the replicas one at a time.
-async fn move_data_to_tmpfs(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
+/// Moves each replica's data to its own tmpfs, restarting the replicas one at a time with `settings`.
+async fn move_data_to_tmpfs(cluster: &mut Cluster, size_mib: u64, settings: &[&str]) -> Result<Vec<Mounted>> {
     let mut mounted = Vec::new();
     for replica in 0..cluster.replicas.len() {
         let directory = cluster.data_dir(replica);
@@ -73,11 +67,11 @@ async fn move_data_to_tmpfs(cluster: &mut Cluster) -> Result<Vec<Mounted>> {
         cluster.replicas[replica].kill()?;
         fs::rename(&directory, &aside)?;
         fs::create_dir(&directory)?;
-        mounted.push(Mounted::over(&directory)?);
+        mounted.push(Mounted::over(&directory, size_mib)?);
         let copied = Command::new("cp").arg("-a").arg(aside.join(".")).arg(&directory).status()?;
         ensure!(copied.success(), "cp: {copied}");
         fs::remove_dir_all(&aside)?;
-        cluster.replicas[replica].settings(&["storage.disk_reserve_bytes=0"]);
+        cluster.replicas[replica].settings(settings);
         cluster.replicas[replica].start("")?;
         cluster.all_available().await?;
     }
@@ -202,7 +196,8 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         return;
     }
     with_cluster(ClusterOptions { agents: &[2], ..ClusterOptions::default() }, async |cluster| {
-        let mounted = move_data_to_tmpfs(cluster).await?;
+        // This is just enough space for a newly started replica.
+        let mounted = move_data_to_tmpfs(cluster, 48, &["storage.disk_reserve_bytes=0"]).await?;
         let kept = cluster.acquire().await?;
         let fillers: Vec<PathBuf> = mounted.iter().map(Mounted::fill).collect::<Result<_>>()?;
         work_until_refused(cluster).await?;
@@ -228,6 +223,52 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         cluster.return_and_wait(&kept).await?;
         move_data_back(cluster, mounted).await
     });
+}
+
+/// Release 0.3.0 lets its log use up the disk reserve. This release must free that space, and keep it free.
+#[test]
+fn cluster_recovers_when_its_own_log_has_filled_the_disks() {
+    /// The size of each disk. The default reserve is 256 MiB, and a new replica needs about 50 more.
+    const DISK_MIB: u64 = 330;
+    /// The number of registrations of 1 MB that exceed the remaining space.
+    const REGISTRATIONS: usize = 50;
+
+    let Some(earlier) = program_of("0.3.0").filter(|_| may_mount()) else { return };
+    with_cluster(
+        ClusterOptions { agents: &[1], program: Some(earlier), ..ClusterOptions::default() },
+        async |cluster| {
+            let mounted = move_data_to_tmpfs(cluster, DISK_MIB, &[]).await?;
+            cluster.client.write(v1::CreatePoolRequest { pool_id: "large".into(), ..Default::default() }).await?;
+            let mut agent = FakeAgent::join_with(&cluster.client, "large-agent", large_workers(100)).await?;
+            for _ in 0..REGISTRATIONS {
+                agent.open().await?;
+            }
+            wait_for_low_disks(cluster, true).await?;
+
+            restart_all(cluster).await?;
+            wait_for_low_disks(cluster, false).await?;
+
+            for _ in 0..REGISTRATIONS {
+                agent.open().await?;
+            }
+            wait_for_low_disks(cluster, false).await?;
+            let lease = until("a lease", limits::WAIT, async || cluster.acquire().await.map(Some)).await?;
+            cluster.return_and_wait(&lease).await?;
+            move_data_back(cluster, mounted).await
+        },
+    );
+}
+
+/// Waits until every replica reports that its disk is low, or until none does.
+async fn wait_for_low_disks(cluster: &Cluster, are_low: bool) -> Result<()> {
+    until("the replicas to report their free space", limits::WAIT, async || {
+        for replica in 0..cluster.replicas.len() {
+            let is_low = counter(cluster, replica, "remuda_raft_disk_low")? > 0.0;
+            ensure!(is_low == are_low, "the disk of replica {} is low: {is_low}", replica + 1);
+        }
+        Ok(Some(()))
+    })
+    .await
 }
 
 /// Acquires and returns workers until a call fails or times out. Successful calls are recorded for the final checks.

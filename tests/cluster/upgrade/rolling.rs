@@ -16,6 +16,7 @@ use super::releases::{self, Release};
 use crate::failover::stopped_leader::load;
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
+use crate::fixture::fake_agent::{FakeAgent, large_workers};
 
 /// Runs a test on a cluster of `release`. Skips it if the release's executable is not on this machine.
 fn on_release(release: &Release, test: impl AsyncFnOnce(&mut Cluster, &'static Path) -> Result<()>) {
@@ -320,4 +321,46 @@ fn features_missing_from_old_releases_give_explicit_errors() {
         ensure!(terminal.ok(&["jobs"]).await?.contains("held  running"));
         terminal.ok(&["return"]).await.map(drop)
     });
+}
+
+/// Crashes a leader of each release in a mixed cluster, after a large entry that a follower of the other release missed.
+async fn crash_leaders_of_both_releases(cluster: &mut Cluster, earlier: &'static Path) -> Result<()> {
+    let [new, _, old] = upgrade_order(cluster).await?;
+    replace(cluster, new, program::path(), earlier).await?;
+    Terminal::with(earlier, cluster.endpoints(), cluster.directory())?.ok(&["pool", "create", "large"]).await?;
+    let mut agent = FakeAgent::join_with(&cluster.client, "large-agent", large_workers(10)).await?;
+
+    // Only the successor has the last entry, so it must win the election and send that entry to the lagging follower.
+    let other = 3 - new - old;
+    for (leader, successor, lagging) in [(old, new, other), (new, old, other), (old, other, new)] {
+        let to = u64::try_from(leader)? + 1;
+        until("the leader to take over", limits::WAIT, async || {
+            Ok(Some(cluster.client.request(v1::TransferLeaderRequest { to }).await?))
+        })
+        .await?;
+
+        cluster.replicas[lagging].kill()?;
+        agent.open().await?;
+        cluster.replicas[leader].kill()?;
+        cluster.replicas[lagging].start("")?;
+        cluster.wait_for_readiness(lagging, 200).await?;
+        cluster.wait_for_readiness(successor, 200).await?;
+        cluster.acquire_and_return().await?;
+
+        cluster.replicas[leader].start("")?;
+        cluster.wait_for_convergence().await?;
+    }
+    Ok(())
+}
+
+#[test]
+fn leaders_crash_in_a_cluster_mixed_with_the_last_release() {
+    on_release(&releases::all().pop().expect("there is an earlier release"), crash_leaders_of_both_releases);
+}
+
+#[test]
+#[ignore = "slow; `make test-upgrades` runs it"]
+fn leaders_crash_in_a_cluster_mixed_with_the_releases_before_the_last() {
+    let releases = releases::all();
+    on_releases(&releases[..releases.len() - 1], crash_leaders_of_both_releases);
 }

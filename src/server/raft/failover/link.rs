@@ -91,6 +91,11 @@ impl LeaderLink {
         self.update(|monitor, now| monitor.record_latency(latency, now));
     }
 
+    /// Records that the leader's messages may be waiting behind a large transfer, as any other leader's would.
+    pub(in crate::raft) fn record_busy_link(&self) {
+        self.record_latency(self.timeout / 2);
+    }
+
     /// Subscribes to changes in what is known about the leader. The mere passing of time notifies nobody.
     pub(in crate::raft) fn subscribe(&self) -> watch::Receiver<LinkState> {
         self.state.subscribe()
@@ -116,7 +121,8 @@ impl LeaderLink {
         let now = Instant::now();
         let state = self.state.borrow();
         peer::AppendResponse {
-            cannot_reach_leader: state.monitor.fault(now) == Some(Fault::Unreachable),
+            // This only pauses log time, which is harmless if it is wrong, so it needs no margin.
+            cannot_reach_leader: state.monitor.unreachable_for(now) >= self.timeout / 2,
             wants_leadership: state.current_report(now).is_some_and(|report| report.wants_leadership),
             ..Default::default()
         }

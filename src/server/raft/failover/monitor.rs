@@ -1,16 +1,14 @@
 //! Decides whether a follower's leader is faulty. The current time is passed in, so this module reads no clock and does no I/O.
 //!
-//! A leader is worth replacing only if another replica would do better. Every timeout is therefore extended by a multiple of the
-//! follower's own recent *latency*: how late its timers fire, how long its disk takes, and how long the other followers take to
-//! respond. On slow disks, slow networks and overloaded machines the timeouts grow by themselves.
+//! A leader is worth replacing only if another replica would do better. Every timeout is therefore extended for the
+//! `delays` that are not the leader's fault: this follower's late timers, its slow disk, slow responses of the other
+//! followers, and a link that is busy with a large transfer.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The multiple of the follower's recent latency by which timeouts are extended. A commit takes a round trip and up to two syncs.
-const LATENCY_FACTOR: u32 = 3;
-/// A latency sample counts for at least this long, and for at most twice as long.
-const LATENCY_WINDOW: Duration = Duration::from_secs(5);
+use super::delays::RecentDelays;
+
 /// How many probes in a row must fail before the leader counts as crashed. The first may fail only because it used a connection
 /// that was reset together with the append streams.
 const FAILED_PROBE_THRESHOLD: u32 = 3;
@@ -20,6 +18,10 @@ const PAUSE_THRESHOLD: usize = 3;
 const PAUSE_WINDOW_TIMEOUTS: u32 = 4;
 /// How long pauses are ignored after they have cost a leader its role. If its successor pauses too, the leader was not the cause.
 const PAUSE_HOLDOFF: Duration = Duration::from_secs(60);
+/// A fault recurs if it costs the next leader its role within this multiple of the failover timeout.
+const RECURRENCE_TIMEOUTS: u32 = 20;
+/// The largest factor by which a recurring fault extends its timeout.
+const MAX_BACKOFF: u32 = 8;
 
 /// The way in which a leader has failed, as one follower sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +30,7 @@ pub(super) enum Fault {
     Crashed,
     /// It has sent nothing for the failover timeout.
     Silent,
-    /// It reports that it has been unable to commit for the failover timeout.
+    /// It reports that its entries have made no progress for the failover timeout.
     Stalled,
     /// It sends messages, but does not respond to this follower's calls.
     Unreachable,
@@ -51,8 +53,18 @@ pub(super) struct LeaderMonitor {
     term: u64,
     /// `None` if this replica has not heard from a leader in `term`, or is the leader itself.
     leader: Option<LeaderObservations>,
-    latency: RecentMaximum,
-    pauses_ignored_until: Instant,
+    delays: RecentDelays,
+    /// The fault that ended the previous leader's term.
+    last_fault: Option<PastFault>,
+}
+
+/// A fault that has cost one or more leaders in a row their role.
+#[derive(Debug, Clone, Copy)]
+struct PastFault {
+    fault: Fault,
+    replaced_at: Instant,
+    /// The factor by which its timeout is extended. It doubles each time that a new leader has not helped.
+    backoff: u32,
 }
 
 /// A follower's observations of the leader of one term.
@@ -101,13 +113,7 @@ impl LeaderMonitor {
     /// they have no leader without waiting for an election timeout.
     pub(super) fn new(timeout: Duration, stored_term: u64, now: Instant) -> LeaderMonitor {
         let leader = (stored_term > 0).then(|| LeaderObservations::new(now));
-        LeaderMonitor {
-            timeout,
-            term: stored_term,
-            leader,
-            latency: RecentMaximum::new(now),
-            pauses_ignored_until: now,
-        }
+        LeaderMonitor { timeout, term: stored_term, leader, delays: RecentDelays::new(timeout / 2), last_fault: None }
     }
 
     /// Returns the term whose leader is being monitored, if there is one.
@@ -120,8 +126,10 @@ impl LeaderMonitor {
         if term <= self.term {
             return;
         }
-        if self.fault(now) == Some(Fault::Pausing) {
-            self.pauses_ignored_until = now + PAUSE_HOLDOFF;
+
+        if let Some(fault) = self.fault(now) {
+            let backoff = self.backoff(fault, now).map_or(1, |backoff| (backoff * 2).min(MAX_BACKOFF));
+            self.last_fault = Some(PastFault { fault, replaced_at: now, backoff });
         }
         self.term = term;
         self.leader = None;
@@ -202,7 +210,12 @@ impl LeaderMonitor {
 
     /// Records how long something took that does not depend on the leader.
     pub(super) fn record_latency(&mut self, latency: Duration, now: Instant) {
-        self.latency.record(latency, now);
+        self.delays.record(latency, now);
+    }
+
+    /// Returns `true` if this replica is itself too slow to be a good leader.
+    pub(super) fn is_stalled_itself(&self, now: Instant) -> bool {
+        self.delays.current(now) > self.timeout
     }
 
     /// Returns `true` if the leader should be probed. Probing continues while no stream is open, because a leader that is
@@ -218,23 +231,15 @@ impl LeaderMonitor {
     /// Returns the leader's fault, or `None` if it seems healthy or no leader is being monitored.
     pub(super) fn fault(&self, now: Instant) -> Option<Fault> {
         let leader = self.leader.as_ref()?;
-        let margin = self.margin(now);
-        // Up to this length, the follower's own latency explains an interval between two heartbeats.
-        let explained = self.timeout / 5 + margin;
-        let is_long_and_recent = |(ended_at, length): &&(Instant, Duration)| {
-            *length > explained && now < *ended_at + self.timeout * PAUSE_WINDOW_TIMEOUTS
-        };
         if leader.open_streams == 0 && leader.failed_probes >= FAILED_PROBE_THRESHOLD {
             Some(Fault::Crashed)
-        } else if now >= self.silence_deadline(leader, now) {
+        } else if now >= self.silence_deadline(leader) {
             Some(Fault::Silent)
-        } else if leader.commit_stall >= self.timeout + margin {
+        } else if self.is_stalled(leader, now) {
             Some(Fault::Stalled)
         } else if self.probe_deadline(leader, now).is_some_and(|deadline| now >= deadline) {
             Some(Fault::Unreachable)
-        } else if now >= self.pauses_ignored_until
-            && leader.pauses.iter().filter(is_long_and_recent).count() >= PAUSE_THRESHOLD
-        {
+        } else if self.keeps_pausing(leader, now) {
             Some(Fault::Pausing)
         } else {
             None
@@ -244,7 +249,7 @@ impl LeaderMonitor {
     /// Returns the next time at which the leader will count as faulty unless something is heard from it.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let leader = self.leader.as_ref()?;
-        let deadlines = [Some(self.silence_deadline(leader, now)), self.probe_deadline(leader, now)];
+        let deadlines = [Some(self.silence_deadline(leader)), self.probe_deadline(leader, now)];
         deadlines.into_iter().flatten().filter(|deadline| *deadline > now).min()
     }
 
@@ -266,51 +271,39 @@ impl LeaderMonitor {
         self.leader.as_mut().filter(|_| term == self.term)
     }
 
-    fn margin(&self, now: Instant) -> Duration {
-        self.latency.get(now) * LATENCY_FACTOR
+    /// Returns the factor for the timeout of `fault`, or `None` unless it has just cost a leader its role.
+    fn backoff(&self, fault: Fault, now: Instant) -> Option<u32> {
+        let last = self.last_fault.filter(|last| last.fault == fault)?;
+        (now < last.replaced_at + self.timeout * RECURRENCE_TIMEOUTS).then_some(last.backoff)
     }
 
-    fn silence_deadline(&self, leader: &LeaderObservations, now: Instant) -> Instant {
-        leader.last_heard_at + self.timeout + self.margin(now)
+    /// Returns the time at which `fault` is assumed if its symptom began at `since`.
+    fn deadline(&self, fault: Fault, since: Instant, timeout: Duration, now: Instant) -> Instant {
+        since + timeout * self.backoff(fault, now).unwrap_or(1) + self.delays.margin(since)
+    }
+
+    /// Silence does not back off, because Raft's election timeout would then replace the leader anyway.
+    fn silence_deadline(&self, leader: &LeaderObservations) -> Instant {
+        leader.last_heard_at + self.timeout + self.delays.margin(leader.last_heard_at)
     }
 
     fn probe_deadline(&self, leader: &LeaderObservations, now: Instant) -> Option<Instant> {
-        Some(leader.probing_since? + self.timeout / 2 + self.margin(now))
-    }
-}
-
-/// The largest sample of the current and the previous [`LATENCY_WINDOW`].
-#[derive(Debug, Clone, Copy)]
-struct RecentMaximum {
-    window_began: Instant,
-    current: Duration,
-    previous: Duration,
-}
-
-impl RecentMaximum {
-    fn new(now: Instant) -> RecentMaximum {
-        RecentMaximum { window_began: now, current: Duration::ZERO, previous: Duration::ZERO }
+        Some(self.deadline(Fault::Unreachable, leader.probing_since?, self.timeout / 2, now))
     }
 
-    fn record(&mut self, sample: Duration, now: Instant) {
-        *self = self.advanced_to(now);
-        self.current = self.current.max(sample);
+    fn is_stalled(&self, leader: &LeaderObservations, now: Instant) -> bool {
+        let since = leader.last_heard_at - leader.commit_stall;
+        leader.last_heard_at >= self.deadline(Fault::Stalled, since, self.timeout, now)
     }
 
-    fn get(&self, now: Instant) -> Duration {
-        let windows = self.advanced_to(now);
-        windows.current.max(windows.previous)
-    }
-
-    fn advanced_to(self, now: Instant) -> RecentMaximum {
-        let next_window = self.window_began + LATENCY_WINDOW;
-        if now < next_window {
-            self
-        } else if now < next_window + LATENCY_WINDOW {
-            RecentMaximum { window_began: next_window, current: Duration::ZERO, previous: self.current }
-        } else {
-            RecentMaximum::new(now)
-        }
+    fn keeps_pausing(&self, leader: &LeaderObservations, now: Instant) -> bool {
+        let is_held_off = |last: PastFault| last.fault == Fault::Pausing && now < last.replaced_at + PAUSE_HOLDOFF;
+        let is_long_and_recent = |(ended_at, length): &&(Instant, Duration)| {
+            now < *ended_at + self.timeout * PAUSE_WINDOW_TIMEOUTS
+                && *length > self.timeout / 5 + self.delays.margin(*ended_at - *length)
+        };
+        !self.last_fault.is_some_and(is_held_off)
+            && leader.pauses.iter().filter(is_long_and_recent).count() >= PAUSE_THRESHOLD
     }
 }
 

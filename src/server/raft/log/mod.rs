@@ -31,6 +31,7 @@ mod queue;
 mod reader;
 mod row;
 mod seal;
+mod sizes;
 mod spare;
 mod tail;
 #[cfg(test)]
@@ -39,8 +40,7 @@ mod writer;
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::thread;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -48,12 +48,13 @@ use openraft::OptionalSend;
 use openraft::storage::{LogState, RaftLogStorage};
 use parking_lot::{Mutex, RwLock};
 use remuda_registry::Frame;
-use rocksdb::DB;
+use rocksdb::{DB, properties};
 
 use self::chain::EncodedEntries;
 use self::disk::LogStorage;
 use self::queue::{CompletionSender, Queue, Request};
 use self::seal::SealWriter;
+use self::sizes::LogSizes;
 use self::tail::Tail;
 use self::writer::Writer;
 use crate::raft::types::{Entry, EntryPayload, Identity, IoFlushed, LogId, TypeConfig, Vote};
@@ -102,6 +103,8 @@ pub struct LogStore {
 /// A lightweight handle for monitoring the log's writer. It does not keep the log open.
 #[derive(Clone)]
 pub struct LogHandle {
+    db: Weak<DB>,
+    tail: Arc<RwLock<Tail>>,
     queue: Arc<Queue>,
     metrics: LogMetrics,
     committed_at_open: u64,
@@ -147,23 +150,13 @@ impl LogStore {
             chain: opened.chain,
             queue: Arc::clone(&queue),
             tail: Arc::clone(&tail),
-            sealer: Arc::clone(&sealer),
+            sealer,
             metrics: metrics.clone(),
             startup_ends_at: Some(Instant::now() + options.settles_in),
             unevicted: None,
         };
-        let sync_seal = move || {
-            if let Err(error) = sealer.run() {
-                writer::abort("cannot sync the Raft log's seal file", &error);
-            }
-        };
-        let spawn = |name: &str, body: Box<dyn FnOnce() + Send>| {
-            let thread = thread::Builder::new().name(name.to_owned()).spawn(body);
-            thread.map_err(|error| OpenError { folder: directory.to_owned(), problem: error.into() })
-        };
-        // Start the seal thread first. If the writer then fails to start, the seal thread stays idle until the process
-        // exits.
-        let threads = vec![spawn("log-seal", Box::new(sync_seal))?, spawn("log-writer", Box::new(|| writer.run()))?];
+        let threads =
+            writer.start().map_err(|error| OpenError { folder: directory.to_owned(), problem: error.into() })?;
         let inner = Inner {
             db,
             tail,
@@ -209,9 +202,13 @@ impl LogStore {
 
     /// Returns a handle for monitoring the log's writer.
     pub fn handle(&self) -> LogHandle {
-        let queue = Arc::clone(&self.inner.queue);
-        let metrics = self.inner.metrics.clone();
-        LogHandle { queue, metrics, committed_at_open: self.inner.committed_at_open }
+        LogHandle {
+            db: Arc::downgrade(&self.inner.db),
+            tail: Arc::clone(&self.inner.tail),
+            queue: Arc::clone(&self.inner.queue),
+            metrics: self.inner.metrics.clone(),
+            committed_at_open: self.inner.committed_at_open,
+        }
     }
 }
 
@@ -242,6 +239,28 @@ impl LogHandle {
     /// Returns how long the writer has had pending requests without completing any, or `None` if none are pending.
     pub fn stalled_for(&self) -> Option<Duration> {
         self.queue.stalled_for()
+    }
+
+    /// Reads the sizes of the log's entries.
+    pub(in crate::raft) fn with_sizes<T>(&self, read: impl FnOnce(&LogSizes) -> T) -> T {
+        read(&self.tail.read().sizes)
+    }
+
+    /// Deletes purged entries from the disk if the database takes more than `max_bytes`. A purge only marks them, and
+    /// RocksDB would not delete them before much more has been written. This blocks, and may rewrite the other entries.
+    ///
+    /// Returns the index up to which the entries have been deleted, or `None` if nothing was done.
+    pub(in crate::raft) fn reclaim_space(&self, max_bytes: u64) -> Option<u64> {
+        let db = self.db.upgrade()?;
+        let size = |property| db.property_int_value(property).ok().flatten().unwrap_or(0);
+        if size(properties::TOTAL_SST_FILES_SIZE) + size(properties::CUR_SIZE_ALL_MEM_TABLES) <= max_bytes {
+            return None;
+        }
+
+        // The latest purge may not have reached the database yet.
+        let head = row::HeadRow::decode(&db.get(row::HEAD_KEY).ok()??).ok()?;
+        db.compact_range(Some(row::GROUP_KEYS_START), Some(row::group_key(head.anchor.first)));
+        head.purged.map(|id| id.index)
     }
 
     /// Returns the log's metrics.

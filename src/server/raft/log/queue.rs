@@ -80,6 +80,12 @@ pub(super) struct Queue {
     state: Mutex<State>,
     filled: Condvar,
     freed: Notify,
+    /// Takes the place of `filled` in the simulation, whose writer is a task.
+    #[cfg(test)]
+    filled_for_task: Notify,
+    /// The simulation's writer. Closing the queue drops it, which closes its files at once.
+    #[cfg(test)]
+    pub(super) simulated_writer: Mutex<Option<super::writer::Writer>>,
 }
 
 struct State {
@@ -135,6 +141,16 @@ impl Queue {
         state.requests.push_back(request);
         drop(state);
         self.filled.notify_one();
+        #[cfg(test)]
+        self.filled_for_task.notify_one();
+    }
+
+    /// Waits until [`Queue::take`] would not block.
+    #[cfg(test)]
+    pub(super) async fn wait_for_requests(&self) {
+        while self.state.lock().requests.is_empty() {
+            self.filled_for_task.notified().await;
+        }
     }
 
     /// Records the commit index to be written with the next batch. It changes after every entry and no caller waits for
@@ -226,6 +242,8 @@ impl Queue {
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
         self.filled.notify_all();
+        #[cfg(test)]
+        self.simulated_writer.lock().take();
         self.freed.notify_one();
     }
 

@@ -23,6 +23,7 @@ use super::chain::decode_group_row;
 use super::encoding::{entry_size, take_entry};
 use super::row;
 use crate::raft::types::{Entry, TypeConfig, Vote};
+use crate::raft_runtime::spawn_blocking;
 
 mod limits {
     /// The maximum size in bytes of the entries in one replication message or one step of a stream. It is large enough
@@ -51,7 +52,7 @@ impl LogReader {
             }
             let db = Arc::clone(&self.inner.db);
             let cold = found.cold.clone();
-            let read = tokio::task::spawn_blocking(move || read_stored_entries(&db, cold, max_bytes));
+            let read = spawn_blocking(move || read_stored_entries(&db, cold, max_bytes));
             let read = read.await.map_err(io::Error::other)?;
             let unchanged = {
                 let tail = self.inner.tail.read();

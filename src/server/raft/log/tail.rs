@@ -19,6 +19,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::encoding::entry_size;
+use super::sizes::LogSizes;
 use crate::raft::types::{Entry, LogId};
 
 /// The result of looking up a range of log entries in the cache: the cached entries, and the indices that must be read
@@ -47,6 +48,8 @@ pub(super) struct Tail {
     purged: Option<LogId>,
     last: Option<LogId>,
     generation: u64,
+    /// The sizes of all entries, including the evicted ones.
+    pub(super) sizes: LogSizes,
 }
 
 impl Tail {
@@ -55,7 +58,8 @@ impl Tail {
     pub(super) fn new(purged: Option<LogId>, limit: usize) -> Tail {
         let first = purged.map_or(0, |id| id.index + 1);
         let entries = VecDeque::new();
-        Tail { entries, first, start: first, bytes: 0, limit, purged, last: purged, generation: 0 }
+        let sizes = LogSizes::default();
+        Tail { entries, first, start: first, bytes: 0, limit, purged, last: purged, generation: 0, sizes }
     }
 
     /// Returns the id of the last purged entry.
@@ -83,7 +87,9 @@ impl Tail {
         let next = self.first + self.entries.len() as u64;
         assert!(index == next, "appended entries must be contiguous: {} after {:?}", entry.log_id, self.last);
         self.last = Some(entry.log_id);
-        self.bytes += entry_size(&entry);
+        let bytes = entry_size(&entry);
+        self.bytes += bytes;
+        self.sizes.push(index, bytes as u64);
         self.entries.push_back(entry);
     }
 
@@ -98,6 +104,7 @@ impl Tail {
             let entry = self.entries.pop_back().expect("the loop's condition found a last entry");
             self.bytes -= entry_size(&entry);
         }
+        self.sizes.truncate(from);
         self.first = self.first.min(from);
         self.last = last;
         self.generation += 1;
@@ -112,6 +119,7 @@ impl Tail {
         while self.entries.front().is_some_and(|entry| entry.log_id.index <= upto.index) {
             self.pop_front();
         }
+        self.sizes.purge(upto.index);
         self.purged = Some(upto);
         self.start = self.start.max(upto.index + 1);
         if self.last.is_none_or(|last| last.index <= upto.index) {

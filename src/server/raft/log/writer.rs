@@ -20,6 +20,7 @@
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use rocksdb::{DB, WriteBatch};
@@ -84,26 +85,71 @@ impl BatchSummary {
 }
 
 impl Writer {
-    /// Runs the writer thread until the queue is closed and empty.
-    pub(super) fn run(mut self) {
-        while let Some(taken) =
-            self.queue.take(limits::MAX_BATCH_REQUESTS, limits::MAX_BATCH_BYTES, self.disk.flush_deadline())
-        {
-            let count = taken.requests.len();
-            if count > 0 || taken.committed.is_some() {
-                self.write_batch(taken);
-                self.finish_startup_if_due();
-            }
-            if self.disk.flush_deadline().is_some_and(|due| due <= Instant::now()) {
-                self.flush_to_rocksdb();
-            }
-            self.queue.finish(count);
-            self.metrics.queued.dec_by(count as i64);
+    /// Starts the threads that write the log and sync its seal.
+    pub(super) fn start(self) -> io::Result<Vec<JoinHandle<()>>> {
+        #[cfg(test)]
+        if crate::raft::simulation::is_running() {
+            self.run_on_simulated_disk();
+            return Ok(Vec::new());
         }
+
+        let sealer = Arc::clone(&self.sealer);
+        let sync_seal = move || {
+            if let Err(error) = sealer.run() {
+                abort("cannot sync the Raft log's seal file", &error);
+            }
+        };
+
+        // If the writer fails to start, the seal thread stays idle until the process exits.
+        let named = |name: &str| thread::Builder::new().name(name.to_owned());
+        Ok(vec![named("log-seal").spawn(sync_seal)?, named("log-writer").spawn(|| self.run())?])
+    }
+
+    /// Runs the writer thread until the queue is closed and empty.
+    fn run(mut self) {
+        while let Some(taken) = self.take_requests() {
+            self.process(taken);
+        }
+
         if let Err(error) = self.disk.close() {
             abort("cannot sync the Raft log to disk", &error);
         }
         self.sealer.close();
+    }
+
+    /// Runs the writer as a task, which writes each batch at the end of its simulated sync.
+    #[cfg(test)]
+    fn run_on_simulated_disk(self) {
+        let queue = Arc::clone(&self.queue);
+        *queue.simulated_writer.lock() = Some(self);
+        tokio::spawn(async move {
+            loop {
+                queue.wait_for_requests().await;
+                let Some(taken) = queue.simulated_writer.lock().as_ref().and_then(Self::take_requests) else { return };
+                crate::raft::simulation::disk::sync().await;
+                if let Some(writer) = queue.simulated_writer.lock().as_mut() {
+                    writer.process(taken);
+                }
+            }
+        });
+    }
+
+    fn take_requests(&self) -> Option<PendingWrites> {
+        self.queue.take(limits::MAX_BATCH_REQUESTS, limits::MAX_BATCH_BYTES, self.disk.flush_deadline())
+    }
+
+    fn process(&mut self, taken: PendingWrites) {
+        let count = taken.requests.len();
+        if count > 0 || taken.committed.is_some() {
+            self.write_batch(taken);
+            self.finish_startup_if_due();
+        }
+        if self.disk.flush_deadline().is_some_and(|due| due <= Instant::now()) {
+            self.flush_to_rocksdb();
+        }
+
+        self.queue.finish(count);
+        self.metrics.queued.dec_by(count as i64);
     }
 
     /// Restores the normal compaction threshold once the startup period is over. This happens once and takes a few

@@ -18,6 +18,7 @@ use super::{Change, LogEnds, Progress, behind, plan};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, TypeConfig};
+use crate::raft_runtime::spawn_blocking;
 use crate::util::ticks;
 
 /// The interval between two checks of the members.
@@ -25,7 +26,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// A member counts as reachable if it has responded within this time, or within the leader lease if that is longer.
 const MAX_REACHABLE_SILENCE: Duration = Duration::from_secs(1);
 /// How long to wait for a membership change to commit. A deposed leader may never get a response.
-const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest feature level (version of the replicated command set) that allows membership changes. From this level on,
 /// state checksums are compared among the current voters.
 pub(super) const MEMBERSHIP_FEATURE_LEVEL: u32 = 2;
@@ -42,7 +43,7 @@ pub(in crate::raft) struct Reconciler {
 /// The information that the leader keeps from its previous check of the members.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct LastCheck {
-    term: u64,
+    pub(super) term: u64,
     /// The time at which each member was first checked in this term. A member that has never responded counts as silent
     /// since then.
     first_seen_at: BTreeMap<ReplicaId, Instant>,
@@ -131,7 +132,7 @@ impl Node {
     /// voter again.
     async fn delete_removed_member_data(&self) {
         let node = self.clone();
-        let deleted = tokio::task::spawn_blocking(move || node.inner.folder.delete_removed()).await;
+        let deleted = spawn_blocking(move || node.inner.folder.delete_removed()).await;
         if let Ok(Err(error)) = deleted {
             tracing::warn!(%error, "cannot delete the data of a former member, which wastes disk space");
         }

@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use remuda_registry::ReplicaId;
+use remuda_registry::{Command, ReplicaId, Request};
 use remuda_wire::raft::v1 as peer;
 
-use super::reconciler::{LastCheck, MEMBERSHIP_FEATURE_LEVEL, MembersView, member_from_response};
+use super::reconciler::{
+    LastCheck, MEMBERSHIP_CHANGE_TIMEOUT, MEMBERSHIP_FEATURE_LEVEL, MembersView, member_from_response,
+};
 use super::{Change, QuorumAtRisk, admission, limits, removal};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
@@ -164,6 +166,15 @@ impl Node {
         if level < MEMBERSHIP_FEATURE_LEVEL {
             return Err(MembershipError::UpgradeUnfinished(level));
         }
+
+        // An earlier attempt may have left a change in the log that another leader would drop. Committing a later entry
+        // settles that, before the caller concludes that there is nothing left to do.
+        let tick = vec![Request::unmarked(Command::Tick)];
+        let written = self.propose_in_term(last.term, tick, Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT).await;
+        if written.iter().any(Result::is_err) {
+            return Err(MembershipError::NotLeader);
+        }
+
         if view.membership.get_joint_config().len() < 2 {
             return Ok(view);
         }

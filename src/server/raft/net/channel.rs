@@ -35,7 +35,7 @@ pub enum Purpose {
     Append,
     /// Raft heartbeats.
     Heartbeat,
-    /// Snapshot transfers.
+    /// Snapshot transfers, and large commands that a follower forwards.
     Snapshot,
     /// All calls that are not part of the Raft protocol.
     Node,
@@ -84,6 +84,12 @@ impl Channels {
             .initial_stream_window_size(HTTP2_WINDOW_BYTES)
             .initial_connection_window_size(HTTP2_WINDOW_BYTES * 2)
             .executor(JointTasks::default());
+
+        #[cfg(test)]
+        if crate::raft::simulation::is_running() {
+            return Ok(crate::raft::simulation::network::connect(&endpoint, CONNECT_TIMEOUT));
+        }
+
         Ok(match &self.dialer {
             Some(dialer) => dialer.connect(&endpoint, CONNECT_TIMEOUT),
             None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt, TryStreamExt};
+use futures_util::{Stream, StreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -14,6 +14,7 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::{AnyError, OptionalSend, RaftNetworkFactory};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use remuda_wire::raft::v1 as peer;
 use tokio::sync::Notify;
@@ -23,7 +24,7 @@ use super::channel::{Channels, PeerClient, Purpose};
 use super::heartbeat::HeartbeatStream;
 use super::stream::{Follower, StallTimeout};
 use super::{frame, snapshot, stream};
-use crate::raft::clock::Clock;
+use crate::raft::clock::{Clock, TICK};
 use crate::raft::log::encoding::DecodeError;
 use crate::raft::purge::PurgePolicy;
 use crate::raft::quorum::Answers;
@@ -56,6 +57,8 @@ pub struct Network {
     pub stall: StallTimeout,
     /// The number of commands on the leader that are waiting for their results.
     pub pending: Gauge,
+    /// Counts the snapshot transfers that failed.
+    pub snapshot_failures: Counter,
 }
 
 impl Network {
@@ -160,9 +163,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let Network { clock, stall, pending, .. } = self.network.clone();
             // The leader is busy only if more than one command is pending, because the one just committed is still
             // counted.
-            let input = (input, move || pending.get() > 1);
-            let answers = stream::append(self.client()?, self.caller(), self.follower(), clock, input, stall).await?;
-            Ok(answers.map_ok(|result| result.map_err(Into::into)).boxed())
+            let is_busy = move || pending.get() > 1;
+            let opening =
+                stream::replicate(self.client()?, self.caller(), self.follower(), clock, input, is_busy, stall);
+            Ok(opening.await?.boxed())
         })
     }
 
@@ -196,12 +200,30 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let client = self.client().map_err(StreamingError::from)?;
         let transfer = self.network.purge.begin(self.target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
         let sending = snapshot::send(client, self.caller(), vote, snapshot.snapshot, &self.network.rebuild);
-        let response = tokio::select! {
-            closed = cancel => return Err(StreamingError::Closed(closed)),
-            response = sending => response?,
+        let report_busy_link = async {
+            loop {
+                tokio::time::sleep(TICK).await;
+                self.network.answers.record_busy_link();
+            }
         };
-        transfer.installed();
-        Ok(response)
+
+        let result = tokio::select! {
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            result = sending => result,
+            never = report_busy_link => never,
+        };
+        match result {
+            Ok(response) => {
+                transfer.installed();
+                Ok(response)
+            }
+            // openraft retries without logging anything, and backs off only if the follower is unreachable.
+            Err(error) => {
+                tracing::warn!(replica = self.target, %error, "cannot send a snapshot: trying again");
+                self.network.snapshot_failures.inc();
+                Err(StreamingError::Unreachable(Unreachable::new(&error)))
+            }
+        }
     }
 
     async fn transfer_leader(

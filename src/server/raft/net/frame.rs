@@ -6,6 +6,7 @@
 //! ```text
 //! append request     1 · vote · previous log id · commit log id · count u32 · entries
 //! append response    1 · 0 · log id  |  1 · 1 · conflicting log id  |  1 · 2 · higher vote
+//! conflict hint      1 · log ids
 //! vote request       1 · vote · last log id · transfer u8
 //! vote response      1 · vote · granted u8 · last log id
 //! transfer request   1 · vote · to u64 · last log id
@@ -18,7 +19,7 @@
 
 use bytes::{Buf, Bytes};
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
+    AppendEntriesRequest, ConflictHint, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
@@ -98,6 +99,27 @@ pub fn take_appended(body: Bytes) -> Result<StreamAppendResult<TypeConfig>, Deco
     };
     finish(&input)?;
     Ok(result)
+}
+
+/// Encodes the log ids that show a leader where a follower's log ends.
+pub(super) fn put_conflict_hint(hint: &ConflictHint<TypeConfig>) -> Bytes {
+    let mut out = vec![FORMAT_VERSION];
+    hint.log_ids.iter().for_each(|id| put_log_id(&mut out, Some(id)));
+    out.into()
+}
+
+/// Decodes a conflict hint. Returns `None` for the empty field that earlier releases send.
+pub(super) fn take_conflict_hint(body: Bytes) -> Result<Option<ConflictHint<TypeConfig>>, DecodeError> {
+    if body.is_empty() {
+        return Ok(None);
+    }
+
+    let mut input = strip_version(body)?;
+    let mut log_ids = Vec::new();
+    while !input.is_empty() {
+        log_ids.push(take_required_log_id(&mut input)?);
+    }
+    Ok(Some(ConflictHint::new(log_ids)))
 }
 
 /// Encodes a request for a vote.
@@ -295,6 +317,10 @@ mod tests {
         {
             assert_eq!(take_appended(put_appended(&result)), Ok(result));
         }
+        for hint in [vec![], vec![log_id(2, 3), id]].map(ConflictHint::new) {
+            assert_eq!(take_conflict_hint(put_conflict_hint(&hint)), Ok(Some(hint)));
+        }
+        assert_eq!(take_conflict_hint(Bytes::new()), Ok(None));
         for leadership_transfer_from in [None, Some(Vote::new_committed(4, 0))] {
             let ask = VoteRequest { vote, last_log_id: Some(id), leadership_transfer_from };
             assert_eq!(take_ask(put_ask(&ask)), Ok(ask));

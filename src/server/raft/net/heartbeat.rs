@@ -18,7 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::channel::PeerClient;
-use super::stream::{Follower, append_message, refused};
+use super::stream::{Follower, refused};
 use crate::raft::clock::Clock;
 use crate::raft::quorum::Sent;
 use crate::raft::types::TypeConfig;
@@ -54,13 +54,13 @@ impl HeartbeatStream {
         let sent = Sent { term: request.vote.leader_id.term, at: Instant::now() };
         let mut open = match self.0.take() {
             // If the follower has closed the stream, the send fails and a new stream is opened.
-            Some(open) => open.requests.send(append_message(clock, &request, None)).await.map(|()| open).ok(),
+            Some(open) => open.requests.send(follower.message(clock, &request, None)).await.map(|()| open).ok(),
             None => None,
         };
         if open.is_none() {
             let (mut client, caller) = client()?;
             let (requests, sent) = mpsc::channel(1);
-            let first = append_message(clock, &request, Some(caller));
+            let first = follower.message(clock, &request, Some(caller));
             requests.try_send(first).expect("a new channel has room for one message");
             let responses = client.append(ReceiverStream::new(sent)).await.map_err(|status| refused(&status))?;
             open = Some(OpenStream { requests, responses: responses.into_inner() });
@@ -73,6 +73,6 @@ impl HeartbeatStream {
         if result.is_ok() {
             self.0 = Some(open);
         }
-        Ok(Some(result))
+        Ok(Some(result.map_err(Into::into)))
     }
 }

@@ -10,9 +10,11 @@
 //! entries cannot delay a heartbeat. Every call identifies its caller and its callee, as described in [`caller`].
 
 pub mod addresses;
+mod append_handler;
 pub mod caller;
 pub mod channel;
 pub mod client;
+mod fragments;
 pub mod frame;
 pub mod heartbeat;
 pub mod proposal_client;

@@ -4,36 +4,29 @@
 //! `UNAVAILABLE` until the node is running, though a vote request waits briefly for that.
 //!
 //! # Invariants
-//! * Every call except `Identify` and `Administer` passes [`Parties::check`], or [`Parties::check_raft`] for Raft's own
+//! * Every call except `Identify` and `Administer` passes `Parties::check`, or `Parties::check_raft` for Raft's own
 //!   calls, before it has any effect. `Administer` only has to name this cluster, because `remuda join` calls it for a
 //!   replica that is not a member yet.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use futures_util::future::BoxFuture;
+use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::AppendEntriesRequest;
-use parking_lot::Mutex;
-use remuda_registry::{LogTime, ReplicaId};
+use remuda_registry::ReplicaId;
 use remuda_wire::raft::v1 as peer;
 use remuda_wire::raft::v1::peer_service_server::PeerService;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Response, Status, Streaming};
 
-use super::caller::Parties;
 use super::proposal_handler::{self, deadline_from_timeout};
-use super::{frame, snapshot};
-use crate::failpoint;
-use crate::raft::failover::{LeaderLink, OpenStream, yield_to_rival};
+use super::{append_handler, frame, snapshot};
+use crate::raft::failover::yield_to_rival;
 use crate::raft::introduction::{EarlyCallers, Introduction};
 use crate::raft::node::{Node, NodeSlot};
-use crate::raft::types::{TypeConfig, term_of};
-use crate::raft::view::StopReason;
+use crate::raft::types::TypeConfig;
 use crate::util::method::method;
 
 /// How long a vote request waits for a starting replica. This is the default minimum election timeout, after which the
@@ -96,7 +89,6 @@ impl Service {
     }
 }
 
-type AppendRequest = AppendEntriesRequest<TypeConfig>;
 type AppendRequestStream = Streaming<peer::AppendRequest>;
 type Snapshot = Streaming<peer::InstallSnapshotRequest>;
 type ProposalStream = Streaming<peer::ProposeAllRequest>;
@@ -126,27 +118,7 @@ impl PeerService for Service {
 
     method!(Service, append, AppendRequestStream, AppendResponseStream, |service, request| {
         let node = service.node()?;
-        let incoming = AppendRequests::new(&node, request.into_inner());
-        let accepted = Arc::clone(&incoming.received);
-        let failed = Arc::clone(&incoming.failed);
-        let clock = Arc::clone(node.clock_handle());
-        let leader_link = Arc::clone(&node.inner.leader_link);
-        let call = track_call(&node)?;
-        let answers = node.raft().stream_append(incoming.into_stream()).map(move |result| match result {
-            Ok(result) => {
-                let _ = &call;
-                let result = result.map_err(Into::into);
-                let message = accepted.lock().pop_front();
-                if let Some(message) = message.filter(|_| !is_higher_vote(&result)) {
-                    clock.record_contact(message.at, message.quorum_age, message.term, message.log_time);
-                    leader_link.record_latency(message.at.elapsed());
-                }
-                Ok(peer::AppendResponse { body: frame::put_appended(&result), ..leader_link.feedback() })
-            }
-            Err(fatal) => Err(Status::unavailable(format!("the replica has stopped: {fatal}"))),
-        });
-        let epilogue = stream::once(async move { failed.lock().take() }).filter_map(|failed| async { failed.map(Err) });
-        Ok(Response::new(answers.chain(epilogue).boxed()))
+        Ok(append_handler::serve(&node, request.into_inner(), track_call(&node)?))
     });
 
     method!(Service, vote, peer::VoteRequest, peer::VoteResponse, |service, request| {
@@ -189,7 +161,10 @@ impl PeerService for Service {
         let _receive_guard = node.shared().receiving.try_lock();
         let _receive_guard = _receive_guard.map_err(|_| Status::unavailable("another snapshot is being received"))?;
         tracing::info!(from, %vote, "receiving a snapshot");
-        let received = snapshot::receive(node.shared(), &head, &mut parts).await?;
+        let received = snapshot::receive(node.shared(), &head, &mut parts).await.inspect_err(|status| {
+            tracing::warn!(from, error = status.message(), "cannot receive a snapshot: the leader will try again");
+            node.metrics().snapshot_failures.inc();
+        })?;
         let meta = received.meta().clone();
         let snapshot = openraft::alias::SnapshotOf::<TypeConfig, _> { meta, snapshot: received };
         let _call = track_call(&node)?;
@@ -260,99 +235,6 @@ fn track_call(node: &Node) -> Result<TaskTrackerToken, Status> {
     node.track_call().ok_or_else(|| Status::unavailable("the replica is stopping"))
 }
 
-fn decode_error(error: crate::raft::log::encoding::DecodeError) -> Status {
+pub(super) fn decode_error(error: crate::raft::log::encoding::DecodeError) -> Status {
     Status::invalid_argument(error.to_string())
-}
-
-fn is_higher_vote(result: &openraft::raft::StreamAppendResult<TypeConfig>) -> bool {
-    matches!(result, Err(openraft::raft::StreamAppendError::HigherVote(_)))
-}
-
-/// Removes the commit index from `request` if it belongs to a later term than the request's vote.
-///
-/// A leader of release 0.2.0 or earlier that has lost and regained its leadership may send such a request, because it reads
-/// the two values at different times. The follower might still hold an entry at that index that the later term overwrote, and would apply
-/// it. Requests from the later term deliver the commit index again.
-fn strip_later_term_commit(mut request: AppendRequest) -> AppendRequest {
-    request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
-    request
-}
-
-/// The timing information from an append message, kept until openraft has accepted its request.
-struct AppendTiming {
-    at: Instant,
-    quorum_age: Duration,
-    term: u64,
-    log_time: LogTime,
-}
-
-/// Validates and decodes the requests of one append stream. The stream ends at an invalid request, and also when the
-/// node stops, because the leader would otherwise keep it open.
-struct AppendRequests {
-    parties: Arc<Parties>,
-    stopped: BoxFuture<'static, StopReason>,
-    messages: Streaming<peer::AppendRequest>,
-    first: bool,
-    leader_link: Arc<LeaderLink>,
-    /// The guard that counts this stream as an open connection from the leader. It is set by the first request, which
-    /// names the leader's term.
-    open: Option<OpenStream>,
-    received: Arc<Mutex<VecDeque<AppendTiming>>>,
-    failed: Arc<Mutex<Option<Status>>>,
-}
-
-impl AppendRequests {
-    fn new(node: &Node, messages: Streaming<peer::AppendRequest>) -> AppendRequests {
-        let parties = node.parties_handle();
-        let stopped = node.stopped().boxed();
-        AppendRequests {
-            parties,
-            stopped,
-            messages,
-            first: true,
-            leader_link: Arc::clone(&node.inner.leader_link),
-            open: None,
-            received: Arc::default(),
-            failed: Arc::default(),
-        }
-    }
-
-    fn into_stream(self) -> impl Stream<Item = AppendRequest> + Send + 'static {
-        stream::unfold(self, |mut incoming| async move {
-            match incoming.next().await {
-                Ok(request) => request.map(|request| (request, incoming)),
-                Err(status) => {
-                    *incoming.failed.lock() = Some(status);
-                    None
-                }
-            }
-        })
-    }
-
-    async fn next(&mut self) -> Result<Option<AppendRequest>, Status> {
-        let message = loop {
-            let message = tokio::select! {
-                message = self.messages.message() => message?,
-                _ = &mut self.stopped => return Err(Status::unavailable("the replica is stopping")),
-            };
-            let Some(message) = message else { return Ok(None) };
-            if std::mem::take(&mut self.first) {
-                self.parties.check_raft(message.caller.as_ref())?;
-            }
-            // This failpoint drops a request without responding to it.
-            if !failpoint::fails("net.append.swallow") {
-                break message;
-            }
-        };
-        let request = strip_later_term_commit(frame::take_append(message.body).map_err(decode_error)?);
-        let stream = self.open.get_or_insert_with(|| self.leader_link.open_stream(request.vote.leader_id.term));
-        stream.message_received(Duration::from_millis(message.commit_stall_ms));
-        self.received.lock().push_back(AppendTiming {
-            at: Instant::now(),
-            quorum_age: Duration::from_millis(message.quorum_age_ms),
-            term: request.vote.leader_id.term,
-            log_time: LogTime(message.log_time_ms),
-        });
-        Ok(Some(request))
-    }
 }

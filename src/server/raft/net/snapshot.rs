@@ -37,6 +37,7 @@ use crate::raft::state::manifest::{CHUNK_BYTES, Manifest};
 use crate::raft::state::record::{decode_meta, encode_meta};
 use crate::raft::state::{Shared, SnapshotDir};
 use crate::raft::types::{TypeConfig, Vote};
+use crate::raft_runtime::spawn_blocking;
 use crate::util::incremental_sync::IncrementalSyncFile;
 
 /// The longest that either side waits for the next chunk to be sent or accepted.
@@ -90,8 +91,7 @@ pub async fn send(
 /// Verifies the local snapshot after a transfer suggested damage, and requests a rebuild if it is damaged.
 async fn verify_local_snapshot(snapshot: SnapshotDir, rebuild: &Notify) {
     let files = snapshot.clone();
-    let verified =
-        tokio::task::spawn_blocking(move || files.verify()).await.unwrap_or_else(|e| Err(io::Error::other(e)));
+    let verified = spawn_blocking(move || files.verify()).await.unwrap_or_else(|e| Err(io::Error::other(e)));
     if let Err(error) = verified {
         tracing::error!(path = %snapshot.path().display(), %error, "this snapshot is damaged: building another");
         snapshot.condemn();
@@ -143,7 +143,7 @@ async fn send_parts(
         send_part(&parts, Part::File(file)).await?;
         let mut file = Arc::new(File::open(snapshot.path().join(&entry.name)).map_err(SendError::Read)?);
         loop {
-            let read = tokio::task::spawn_blocking(move || read_chunk(file)).await;
+            let read = spawn_blocking(move || read_chunk(file)).await;
             let (back, chunk) = read.map_err(|error| SendError::Read(io::Error::other(error)))?;
             file = back;
             let chunk = chunk.map_err(SendError::Read)?;
@@ -202,8 +202,16 @@ pub async fn receive(
 ) -> Result<SnapshotDir, Status> {
     let manifest = Manifest::decode(&head.manifest).map_err(invalid_argument_error)?;
     let meta = decode_meta(&head.meta).map_err(invalid_argument_error)?;
+    let bytes = manifest.total_bytes();
+    if !shared.has_room_for(bytes) {
+        let free = shared.free_bytes();
+        let message = format!("too little disk space for a snapshot of {bytes} bytes: {free} are free");
+        return Err(Status::unavailable(message));
+    }
+
     let path = shared.next_incoming();
-    tokio::fs::create_dir(&path).await.map_err(storage_error)?;
+    let directory = path.clone();
+    run_blocking_io(move || std::fs::create_dir(directory)).await?;
     let snapshot = SnapshotDir::new(path.clone(), manifest.clone(), meta, true);
     let mut file: Option<IncrementalSyncFile> = None;
     loop {
@@ -240,7 +248,7 @@ pub async fn receive(
 
 async fn verify_received(shared: Arc<Shared>, snapshot: SnapshotDir) -> Result<SnapshotDir, Status> {
     let files = snapshot.clone();
-    let examined = tokio::task::spawn_blocking(move || verify_received_snapshot(&shared, &files)).await;
+    let examined = spawn_blocking(move || verify_received_snapshot(&shared, &files)).await;
     match examined.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(()) => Ok(snapshot),
         Err(error) => {
@@ -274,7 +282,7 @@ async fn close_file(file: Option<IncrementalSyncFile>) -> Result<(), Status> {
 async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?.map_err(storage_error)
+    spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?.map_err(storage_error)
 }
 
 fn invalid_argument_error(error: io::Error) -> Status {

@@ -6,7 +6,7 @@
 //! then, because a dead follower would otherwise be redialed in a tight loop.
 //!
 //! A follower that catches up over a narrow link must not run into that timeout, or into HTTP/2's. Large requests are
-//! therefore split, and each acknowledgement restarts the timeout.
+//! therefore split, a large entry is sent in `fragments`, and each response restarts the timeout.
 //!
 //! openraft sends each new commit index to every follower immediately, in a request without entries. Under load, the
 //! next entries follow soon and carry the index too, so such a request is briefly held back. If no other command is in
@@ -18,17 +18,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{FutureExt as _, Stream, StreamExt, TryStreamExt as _, stream};
 use openraft::AnyError;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use remuda_wire::raft::v1 as peer;
+use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tonic::{Code, Status, Streaming};
 
 use super::channel::PeerClient;
+use super::fragments::{self, ACCEPTS_FRAGMENTS, FRAGMENT_BYTES};
 use super::frame;
 use crate::failpoint;
 use crate::raft::clock::Clock;
@@ -92,27 +94,44 @@ pub struct Follower {
 }
 
 impl Follower {
+    /// Builds the message that carries `request` to this follower.
+    pub(super) fn message(
+        &self,
+        clock: &Clock,
+        request: &AppendEntriesRequest<TypeConfig>,
+        caller: Option<peer::Caller>,
+    ) -> peer::AppendRequest {
+        peer::AppendRequest { link_is_busy: self.answers.is_link_busy(), ..append_message(clock, request, caller) }
+    }
+
     /// Decodes and records the follower's response to the request `sent`.
     pub(super) fn receive(
         &self,
         sent: Sent,
         response: peer::AppendResponse,
-    ) -> Result<StreamAppendResult<TypeConfig>, Error> {
-        let result =
-            frame::take_appended(response.body).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
+    ) -> Result<AppendResult<TypeConfig>, Error> {
+        let undecodable = |error| RPCError::Network(NetworkError::new(&error));
+        let result = frame::take_appended(response.body).map_err(undecodable)?;
+        let hint = frame::take_conflict_hint(response.conflict_hint).map_err(undecodable)?;
+
         self.answers.record(self.id, sent, &result);
         self.answers.record_cannot_reach_leader(self.id, sent.term, response.cannot_reach_leader);
         if response.wants_leadership {
             self.answers.request_handover(HandoverRequest { follower: self.id, term: sent.term });
         }
-        Ok(result)
+
+        Ok(result.map_err(|error| match error {
+            StreamAppendError::Conflict(log_id) => AppendError::Conflict { log_id, hint },
+            StreamAppendError::HigherVote(vote) => AppendError::HigherVote(vote),
+        }))
     }
 }
 
 /// The requests that have been sent to a follower but not yet acknowledged. Responses arrive in the same order.
 struct UnacknowledgedRequests {
     follower: Follower,
-    sent: Mutex<VecDeque<Sent>>,
+    /// The requests, with their sizes in bytes.
+    sent: Mutex<VecDeque<(Sent, usize)>>,
 }
 
 impl UnacknowledgedRequests {
@@ -121,29 +140,32 @@ impl UnacknowledgedRequests {
     }
 
     /// Records that a request of `term` is about to be sent.
-    fn send(&self, term: u64) {
-        self.sent.lock().push_back(Sent { term, at: Instant::now() });
+    fn send(&self, term: u64, bytes: usize) {
+        self.sent.lock().push_back((Sent { term, at: Instant::now() }, bytes));
     }
 
     /// Returns the send time of the oldest unacknowledged request.
     fn oldest_send_time(&self) -> Option<Instant> {
-        self.sent.lock().front().map(|sent| sent.at)
+        self.sent.lock().front().map(|(sent, _)| sent.at)
     }
 
     /// Decodes and records the response to the oldest unacknowledged request.
-    fn receive(&self, response: peer::AppendResponse) -> Result<StreamAppendResult<TypeConfig>, Error> {
-        let sent = self.sent.lock().pop_front();
+    fn receive(&self, response: peer::AppendResponse) -> Result<AppendResult<TypeConfig>, Error> {
         let unexpected = || RPCError::Network(NetworkError::new(&AnyError::error("a response has no request")));
-        self.follower.receive(sent.ok_or_else(unexpected)?, response)
+        let (sent, bytes) = self.sent.lock().pop_front().ok_or_else(unexpected)?;
+
+        let result = self.follower.receive(sent, response)?;
+        if result.is_ok() && bytes > MAX_REQUEST_BYTES / 2 {
+            self.follower.answers.record_transfer_progress();
+        }
+        Ok(result)
     }
 }
 
-/// Sends the requests from `input` over one stream and returns the stream of acknowledgements.
-///
-/// # Errors
-/// Fails if the stream cannot be opened in time.
+#[doc(hidden)]
+#[deprecated(note = "this drops the followers' conflict hints")]
 pub async fn append<S>(
-    mut client: PeerClient,
+    client: PeerClient,
     caller: peer::Caller,
     follower: Follower,
     clock: Arc<Clock>,
@@ -153,16 +175,50 @@ pub async fn append<S>(
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
+    let responses = replicate(client, caller, follower, clock, input, is_busy, stall).await?;
+    Ok(responses.map_ok(|result| result.map_err(Into::into)))
+}
+
+/// Sends the requests from `input` over one stream and returns the stream of acknowledgements.
+///
+/// # Errors
+/// Fails if the stream cannot be opened in time.
+pub(super) async fn replicate(
+    mut client: PeerClient,
+    caller: peer::Caller,
+    follower: Follower,
+    clock: Arc<Clock>,
+    input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    is_busy: impl Fn() -> bool + Send + 'static,
+    stall: StallTimeout,
+) -> Result<impl Stream<Item = Result<AppendResult<TypeConfig>, Error>> + Send + 'static, Error> {
     let outstanding = UnacknowledgedRequests::new(follower);
     let sent = Arc::clone(&outstanding);
     let mut caller = Some(caller);
     let requests = coalesce_commit_updates(wait_for_first_item(input).await, is_busy);
-    let requests = requests.flat_map(|request| stream::iter(split_request(request))).map(move |request| {
-        sent.send(request.vote.leader_id.term);
-        append_message(&clock, &request, caller.take())
+    let messages = requests.flat_map(|request| stream::iter(split_request(request))).map(move |request| {
+        let message = sent.follower.message(&clock, &request, caller.take());
+        sent.send(request.vote.leader_id.term, message.body.len());
+        message
     });
-    let opened = tokio::time::timeout(stall.after, client.append(requests)).await;
-    let responses = opened.map_err(|_| stall.timeout_error())?.map_err(|status| refused(&status))?.into_inner();
+
+    // Only a large message waits for the response's headers, which say whether it may be split.
+    let (headers_received, accepts_fragments) = oneshot::channel();
+    let accepts_fragments = accepts_fragments.shared();
+    let messages = messages.then(move |message| {
+        let accepts_fragments = accepts_fragments.clone();
+        async move {
+            let is_split = message.body.len() > FRAGMENT_BYTES && accepts_fragments.await == Ok(true);
+            stream::iter(fragments::split(message, if is_split { FRAGMENT_BYTES } else { usize::MAX }))
+        }
+    });
+
+    let opened = tokio::time::timeout(stall.after, client.append(messages.flatten())).await;
+    let response = opened.map_err(|_| stall.timeout_error())?.map_err(|status| refused(&status))?;
+    // The receiver is gone if all requests have been sent already.
+    let _ = headers_received.send(response.metadata().contains_key(ACCEPTS_FRAGMENTS));
+
+    let responses = response.into_inner();
     let state = Some(Acknowledgements { responses, outstanding, stall });
     Ok(stream::unfold(state, |state| async move {
         let mut acknowledgements = state?;
@@ -239,13 +295,17 @@ struct Acknowledgements {
 }
 
 impl Acknowledgements {
-    async fn next(&mut self) -> Result<Option<StreamAppendResult<TypeConfig>>, Error> {
+    async fn next(&mut self) -> Result<Option<AppendResult<TypeConfig>>, Error> {
         // The previous acknowledgement has just arrived, or the stream has just been opened.
-        let progress_at = Instant::now();
+        let mut progress_at = Instant::now();
         loop {
             let waiting_since = self.outstanding.oldest_send_time().map_or_else(Instant::now, |at| at.max(progress_at));
             let deadline = waiting_since + self.stall.after;
             match tokio::time::timeout_at(deadline.into(), self.responses.message()).await {
+                Ok(Ok(Some(response))) if response.confirms_fragment => {
+                    progress_at = Instant::now();
+                    self.outstanding.follower.answers.record_transfer_progress();
+                }
                 Ok(Ok(Some(response))) => return self.outstanding.receive(response).map(Some),
                 Ok(Ok(None)) => return Ok(None),
                 Ok(Err(status)) => return Err(refused(&status)),
@@ -286,9 +346,9 @@ mod tests {
         let answers = Arc::new(Answers::default());
         let outstanding = UnacknowledgedRequests::new(Follower { id: 2, answers: Arc::clone(&answers) });
         // Simulate one request with entries, and a second that carries only their commit index.
-        outstanding.send(1);
+        outstanding.send(1, 0);
         let between = Instant::now();
-        outstanding.send(1);
+        outstanding.send(1, 0);
         let body = frame::put_appended(&Ok(Some(log_id(1, 10))));
         let response = peer::AppendResponse { body, ..Default::default() };
         outstanding.receive(response.clone()).unwrap().unwrap();

@@ -17,7 +17,6 @@ use std::fs;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use openraft::storage::RaftSnapshotBuilder;
 use rocksdb::checkpoint::Checkpoint;
@@ -28,6 +27,7 @@ use super::manifest::{Manifest, SnapshotDir, read_meta};
 use super::shared::Shared;
 use crate::failpoint;
 use crate::raft::types::{SnapshotMeta, TypeConfig, term_of};
+use crate::raft_runtime::spawn_blocking;
 
 /// Builds one snapshot of the state.
 pub struct Builder {
@@ -48,7 +48,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let shared = Arc::clone(&self.shared);
         let building = shared.folder.building(shared.next_temp_dir_number());
         let work = move || build(&shared, &building).inspect_err(|_| remove_failed_attempt(&building));
-        let built = tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?;
+        let built = spawn_blocking(work).await.map_err(io::Error::other)?;
         let snapshot = built?;
         let meta = snapshot.meta().clone();
         Ok(openraft::alias::SnapshotOf::<TypeConfig, SnapshotDir> { meta, snapshot })
@@ -85,7 +85,7 @@ pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
         let (manifest, meta) = described.inspect_err(|_| remove_failed_attempt(&path))?;
         Ok(SnapshotDir::new(path, manifest, meta, true))
     };
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// Writes a checkpoint of the current state to `path`. Returns the metadata read from that checkpoint, and the cluster
@@ -145,9 +145,6 @@ pub(super) fn replace_newest(shared: &Shared, snapshot: SnapshotDir) {
     if same_path && newest.as_ref().is_some_and(|newest| !newest.is_damaged()) {
         return;
     }
-    // This snapshot satisfies any pending need for a new one. Clear the flag here, because openraft ignores requests
-    // that arrive during a build.
-    shared.snapshot_needed.store(false, Ordering::Relaxed);
     shared.metrics.newest_snapshot(&snapshot);
     // If a damaged snapshot had the same path, its directory has already been replaced and must not be deleted.
     if let Some(old) = newest.replace(snapshot).filter(|_| !same_path) {

@@ -58,6 +58,8 @@ impl Database {
             check_for_hanging_records(path)?;
         }
         let mut options = options();
+        #[cfg(test)]
+        crate::raft::simulation::disk::adapt_state_options(&mut options);
         options.create_if_missing(create);
         let db = DB::open(&options, path).map_err(storage)?;
         Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false) })

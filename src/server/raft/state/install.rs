@@ -31,6 +31,7 @@ use super::record::AppliedRecord;
 use super::shared::{Applied, CurrentDatabase, Shared, cluster_of};
 use crate::failpoint;
 use crate::raft::types::{SnapshotMeta, term_of};
+use crate::raft_runtime::spawn_blocking;
 
 /// Replaces the state with `snapshot`. The change is durable when this returns.
 ///
@@ -41,7 +42,7 @@ pub(super) async fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, snapshot:
     let _exclusive = shared.snapshots.lock().await;
     let worker = Arc::clone(shared);
     let meta = meta.clone();
-    let result = tokio::task::spawn_blocking(move || install_blocking(&worker, &meta, snapshot)).await;
+    let result = spawn_blocking(move || install_blocking(&worker, &meta, snapshot)).await;
     result.map_err(io::Error::other)?
 }
 

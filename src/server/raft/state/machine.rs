@@ -37,7 +37,7 @@ use crate::failpoint;
 use crate::raft::log::LogHandle;
 use crate::raft::types::{Answer, Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig, term_of};
 use crate::raft::view::{AppliedEntry, EntryCommands};
-use crate::raft_runtime::run_blocking;
+use crate::raft_runtime::{run_blocking, spawn_blocking};
 
 /// The maximum number of log entries to apply before making them visible to readers and watchers. This limits how far
 /// reads can lag behind the results that callers have received.
@@ -178,7 +178,7 @@ impl StateMachine {
             let shared = Arc::clone(&self.shared);
             let (taken, are_taken) = oneshot::channel();
             let write = move || shared.write_rows_with_callback(|| drop(taken));
-            self.writing = Some(tokio::task::spawn_blocking(write));
+            self.writing = Some(spawn_blocking(write));
             // Wait until the changes have been taken, or another write would be due after the next entry.
             let _: Result<(), RecvError> = are_taken.await;
         }
@@ -234,16 +234,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.write_rows().await
     }
 
-    /// Skips a routine snapshot while disk space is low, because building one needs space and a failure would stop the
-    /// replica. The log grows meanwhile. openraft counts a skipped snapshot as built, so the watchdog triggers it again
-    /// later.
+    /// Skips a snapshot that would fill the disk, because a failed build stops the replica. `trim` asks again.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        let needed = self.shared.snapshot_needed.swap(false, Ordering::Relaxed);
-        if !force && !needed && self.shared.disk_is_low.load(Ordering::Relaxed) {
-            self.shared.snapshot_refused.store(true, Ordering::Relaxed);
-            return None;
-        }
-        Some(Builder::new(Arc::clone(&self.shared)))
+        let has_room = self.shared.has_room_for(run_blocking(|| self.shared.unflushed_bytes()));
+        (force || has_room).then(|| Builder::new(Arc::clone(&self.shared)))
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {

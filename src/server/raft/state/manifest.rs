@@ -75,6 +75,11 @@ impl Manifest {
         Ok(Manifest { format: FORMAT_VERSION, cluster, revision, term, files })
     }
 
+    /// Returns the size of all files together.
+    pub(in crate::raft) fn total_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.length).fold(0, u64::saturating_add)
+    }
+
     /// Encodes the manifest as JSON.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).expect("a manifest can be serialized as JSON")

@@ -26,7 +26,7 @@ use crate::raft::log::Progress;
 use crate::raft::metrics::RaftMetrics;
 use crate::raft::types::{Identity, LogId, Membership};
 use crate::raft::view::Sink;
-use crate::raft_runtime::run_blocking;
+use crate::raft_runtime::{run_blocking, spawn_blocking};
 
 /// The last entry that this replica has applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -62,6 +62,8 @@ mod limits {
     /// short-lived rows, such as request results and worker cleanings in progress, no longer need writing. Unwritten
     /// changes are applied again after a crash, which takes less time than this.
     pub(super) const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+    /// The disk space that must remain after a snapshot or a compaction, for the writes that continue meanwhile.
+    pub(super) const DISK_HEADROOM_BYTES: u64 = 16 << 20;
 }
 
 /// The progress of writes to the state database.
@@ -97,21 +99,19 @@ pub struct Shared {
     pub(crate) sink: Arc<dyn Sink>,
     pub(super) marks: mpsc::UnboundedSender<Mark>,
     /// Held while a snapshot is built or installed.
-    pub(super) snapshots: tokio::sync::Mutex<()>,
+    pub(in crate::raft) snapshots: tokio::sync::Mutex<()>,
     /// The newest complete snapshot on disk.
     pub(crate) newest: Mutex<Option<SnapshotDir>>,
     /// The start time of the snapshot installation in progress, if any.
     pub(crate) installing: Mutex<Option<Instant>>,
-    /// Notified when a new snapshot must be built, because the newest one is unusable or a build was skipped.
+    /// Notified when a new snapshot must be built, because the newest one is damaged.
     pub(crate) rebuild: Arc<Notify>,
-    /// Whether the next snapshot must be built even if disk space is low, because followers cannot catch up without it.
-    pub(crate) snapshot_needed: AtomicBool,
-    /// Whether a snapshot build was skipped because disk space was low.
-    pub(crate) snapshot_refused: AtomicBool,
     /// Held while a snapshot is being received. Only one is received at a time, because each may fill the disk.
     pub(crate) receiving: tokio::sync::Mutex<()>,
     /// Whether free disk space is below `storage.disk_reserve_bytes`.
     pub(crate) disk_is_low: AtomicBool,
+    /// The disk space that the watchdog expects to stay free for the next few seconds.
+    pub(in crate::raft) free_bytes: AtomicU64,
     /// Whether to compute the state's checksum after every log entry, instead of only at the entries where replicas
     /// compare their states.
     pub(crate) entry_digests: AtomicBool,
@@ -188,10 +188,9 @@ impl Shared {
             newest: Mutex::new(newest),
             installing: Mutex::new(None),
             rebuild: Arc::default(),
-            snapshot_needed: AtomicBool::new(false),
-            snapshot_refused: AtomicBool::new(false),
             receiving: tokio::sync::Mutex::new(()),
             disk_is_low: AtomicBool::new(false),
+            free_bytes: AtomicU64::new(u64::MAX),
             entry_digests: AtomicBool::new(false),
             attempts: AtomicU64::new(1),
             metrics,
@@ -296,6 +295,23 @@ impl Shared {
         database.flush()
     }
 
+    /// Returns the disk space that the watchdog expects to stay free for the next few seconds.
+    pub(in crate::raft) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if `bytes` can be written without filling the disk. This ignores the disk reserve, which exists
+    /// for work that keeps the replica running.
+    pub(in crate::raft) fn has_room_for(&self, bytes: u64) -> bool {
+        self.free_bytes() >= bytes.saturating_add(limits::DISK_HEADROOM_BYTES)
+    }
+
+    /// Returns the disk space that a snapshot needs. It links the existing files, so that is only the unflushed rows.
+    pub(super) fn unflushed_bytes(&self) -> u64 {
+        let database = Arc::clone(&self.open.read().database);
+        database.db().property_int_value(rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES).ok().flatten().unwrap_or(0)
+    }
+
     /// Returns the last applied membership.
     pub fn membership(&self) -> Membership {
         self.record.lock().membership.membership().clone()
@@ -310,7 +326,7 @@ impl Shared {
         if self.written.try_lock().is_none_or(|written| written.last < last) {
             let shared = Arc::clone(self);
             // A slow disk must not block the runtime's threads.
-            tokio::task::spawn_blocking(move || shared.write_rows()).await.map_err(io::Error::other)??;
+            spawn_blocking(move || shared.write_rows()).await.map_err(io::Error::other)??;
         }
         let reader = self.open.read().reader.clone();
         reader.take().await

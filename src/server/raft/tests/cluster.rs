@@ -130,14 +130,6 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a new cluster of three replicas behind proxies, with the product's default timeouts.
-    pub(super) async fn with_default_timeouts() -> Cluster {
-        let mut cluster = Cluster { timing: Timing::default(), ..Cluster::new(10_000) };
-        cluster.add_proxies().await;
-        cluster.start(&[1, 2, 3]).await;
-        cluster
-    }
-
     /// Starts a new cluster with a single replica.
     pub(super) async fn alone() -> Cluster {
         Cluster::alone_with(10_000).await

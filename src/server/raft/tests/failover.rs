@@ -1,11 +1,9 @@
-//! Tests that a faulty leader is replaced, and that a healthy one is not.
+//! Tests over real sockets that a crashed leader is replaced. `raft::simulation` covers the other faults and their timing.
 //!
-//! Every election here was started by `raft::failover`: either the election timeout is far longer than any test waits, or the
-//! leader's heartbeats keep it from expiring.
+//! Every election here was started by `raft::failover`, because the election timeout is far longer than any test waits.
 
 use std::time::{Duration, Instant};
 
-use openraft::async_runtime::watch::WatchReceiver;
 use remuda_registry::Command;
 
 use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually, propose};
@@ -18,14 +16,12 @@ const NO_TIMEOUTS: Timing = Timing {
     election_max: Duration::from_secs(601),
 };
 
-async fn start(size: u64, behind_proxies: bool) -> Cluster {
+async fn start_behind_proxies() -> Cluster {
     let mut cluster = Cluster::new(10_000);
-    cluster.size = size;
-    if behind_proxies {
-        cluster.add_proxies().await;
-    }
+    cluster.add_proxies().await;
+
     // Forming a cluster may take an election timeout, so the replicas get the long one only when they restart.
-    let mut ids = Vec::from_iter(1..=size);
+    let mut ids = [1, 2, 3];
     cluster.start(&ids).await;
     replicate(&cluster).await;
     let leader = cluster.leader().await;
@@ -35,11 +31,6 @@ async fn start(size: u64, behind_proxies: bool) -> Cluster {
     }
     cluster.timing = NO_TIMEOUTS;
     cluster.start(&ids).await;
-    // Three replicas always agree on a leader at once. Five that start together can split their votes three ways.
-    if size > 3 && tokio::time::timeout(TEST_TIMEOUT / 3, cluster.leader()).await.is_err() {
-        let last_log = |node: &&Node| node.raft().data_metrics().borrow_watched().last_log;
-        cluster.nodes.values().max_by_key(last_log).unwrap().raft().trigger().elect(false).await.unwrap();
-    }
     replicate(&cluster).await;
     cluster
 }
@@ -76,15 +67,8 @@ async fn replace_leader(cluster: &mut Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_replicas_replace_two_crashed_leaders_in_a_row() {
-    let mut cluster = start(5, false).await;
-    replace_leader(&mut cluster).await;
-    replace_leader(&mut cluster).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crashed_leader_behind_a_proxy_is_replaced() {
-    let mut cluster = start(3, true).await;
+    let mut cluster = start_behind_proxies().await;
     let former = replace_leader(&mut cluster).await;
     cluster.start(&[former]).await;
     replicate(&cluster).await;
@@ -93,7 +77,7 @@ async fn a_crashed_leader_behind_a_proxy_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_survivor_with_the_longest_log_takes_over_and_requests_wait_for_it() {
-    let mut cluster = start(3, true).await;
+    let mut cluster = start_behind_proxies().await;
     let (leader, [behind, ahead]) = roles(&cluster).await;
     let before = term(&cluster.nodes[&leader]);
     cluster.proxy(behind).reject().await;
@@ -131,91 +115,4 @@ async fn the_survivor_with_the_longest_log_takes_over_and_requests_wait_for_it()
         assert!(read >= written.revision);
     }
     assert_eq!(cluster.leader().await, ahead);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connection_resets_cause_no_election() {
-    let cluster = start(3, true).await;
-    let before = term(&cluster.nodes[&cluster.leader().await]);
-    for _ in 0..5 {
-        cluster.proxies.values().for_each(|proxy| proxy.reset_connections());
-        replicate(&cluster).await;
-    }
-    assert!(cluster.nodes.values().all(|node| term(node) == before));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_that_a_firewall_rejects_in_turn_cause_no_election() {
-    let mut cluster = start(3, true).await;
-    let (leader, followers) = roles(&cluster).await;
-    let before = term(&cluster.nodes[&leader]);
-    // The leader's own connections to its followers are not affected by this.
-    cluster.proxy(leader).reject().await;
-    for follower in followers {
-        cluster.proxy(follower).reject().await;
-        eventually("the follower has lost the leader", || has_lost_leader(&cluster.nodes[&follower])).await;
-        // The follower polls the other one while log time advances.
-        let clock = cluster.nodes[&leader].clock();
-        let lost_at = clock.now();
-        eventually("the leader keeps its quorum", || clock.now().since(lost_at).0 >= 300).await;
-        cluster.proxy(follower).accept().await.unwrap();
-        replicate(&cluster).await;
-        assert!(!has_lost_leader(&cluster.nodes[&follower]));
-    }
-    assert!(cluster.nodes.values().all(|node| term(node) == before));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_leader_completes_the_majority_that_replaces_it() {
-    let mut cluster = start(3, false).await;
-    let (leader, [follower, _]) = roles(&cluster).await;
-    let before = term(&cluster.nodes[&leader]);
-    cluster.kill(follower).await;
-    cluster.kill(leader).await;
-    cluster.start(&[leader]).await;
-    replicate(&cluster).await;
-    assert!(cluster.nodes.values().all(|node| term(node) == before + 1));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_behind_a_firewall_is_replaced_although_it_reaches_its_followers() {
-    let mut cluster = Cluster::with_default_timeouts().await;
-    let (leader, [follower, _]) = roles(&cluster).await;
-    let before = term(&cluster.nodes[&leader]);
-    cluster.proxy(leader).reject().await;
-    assert!(commit(&cluster.nodes[&follower], Command::Tick).await.term > before);
-}
-
-/// Returns a command that does not fit into [`SMALL_MTU`].
-fn large_command() -> Command {
-    Command::DeletePool { pool: "absent".into(), etag: None, actor: "x".repeat(SMALL_MTU * 20).into() }
-}
-
-/// The size above which a faulty link loses packets. Heartbeats and a batch of small entries are well below it.
-const SMALL_MTU: usize = 8 << 10;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_cannot_commit_is_replaced_although_its_heartbeats_arrive() {
-    let cluster = Cluster::with_default_timeouts().await;
-    let (leader, [follower, _]) = roles(&cluster).await;
-    let before = term(&cluster.nodes[&leader]);
-    cluster.proxies.values().for_each(|proxy| proxy.lose_packets_above(SMALL_MTU));
-    propose(&cluster.nodes[&leader], large_command()).await.unwrap_err();
-    assert!(commit(&cluster.nodes[&follower], Command::Tick).await.term > before);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_gets_heartbeats_but_no_entries_reports_that_it_is_stalled() {
-    let mut cluster = start(3, true).await;
-    let (leader, [faulty, healthy]) = roles(&cluster).await;
-    cluster.proxy(faulty).lose_packets_above(SMALL_MTU);
-    commit(&cluster.nodes[&leader], large_command()).await;
-    let stalled_ms = |id| cluster.nodes[&id].status().own.stalled_ms;
-    // A slow disk is reported as a stall too, but does not affect the contact age.
-    let lost_contact = || cluster.nodes[&faulty].contact_age() >= Some(Duration::from_millis(500));
-    eventually("only that follower is stalled", || {
-        lost_contact() && stalled_ms(faulty) >= 500 && stalled_ms(healthy) == 0
-    })
-    .await;
-    assert_eq!(cluster.leader().await, leader);
 }

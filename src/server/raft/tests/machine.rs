@@ -127,28 +127,15 @@ async fn apply_continues_after_a_truncation_is_written() {
 }
 
 #[tokio::test]
-async fn low_disk_skips_snapshots_unless_required() {
+async fn a_snapshot_may_use_the_disk_reserve_but_not_fill_the_disk() {
     let (_guard, _log, mut machine, shared) = fresh();
+    shared.disk_is_low.store(true, Ordering::Relaxed);
+    shared.free_bytes.store(100 << 20, Ordering::Relaxed);
     assert!(machine.try_create_snapshot_builder(false).await.is_some());
-    shared.disk_is_low.store(true, Ordering::Relaxed);
-    assert!(!shared.snapshot_refused.load(Ordering::Relaxed));
-    assert!(machine.try_create_snapshot_builder(false).await.is_none());
-    assert!(shared.snapshot_refused.load(Ordering::Relaxed), "it is not built later");
-    assert!(machine.try_create_snapshot_builder(true).await.is_some());
-    shared.snapshot_needed.store(true, Ordering::Relaxed);
-    assert!(machine.try_create_snapshot_builder(false).await.is_some(), "the newest is damaged");
-    assert!(machine.try_create_snapshot_builder(false).await.is_none(), "that was made up for");
-}
 
-#[tokio::test]
-async fn snapshot_in_progress_clears_the_needed_flag() {
-    let (_guard, _log, mut machine, shared) = fresh();
-    let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
-    // openraft ignores a request that arrives during a build, so the build itself must clear the flag.
-    shared.snapshot_needed.store(true, Ordering::Relaxed);
-    builder.build_snapshot().await.unwrap();
-    shared.disk_is_low.store(true, Ordering::Relaxed);
-    assert!(machine.try_create_snapshot_builder(false).await.is_none(), "this one is not needed");
+    shared.free_bytes.store(1 << 20, Ordering::Relaxed);
+    assert!(machine.try_create_snapshot_builder(false).await.is_none());
+    assert!(machine.try_create_snapshot_builder(true).await.is_some(), "openraft requires a forced snapshot");
 }
 
 #[tokio::test]

@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use openraft::raft::TransferLeaderRequest;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::{Command, LogTime, Outcome, ReplicaId, Request};
 use remuda_wire::raft::v1 as peer;
 
 use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually, propose};
+use crate::raft::Timing;
 use crate::raft::propose::ProposeError;
 use crate::raft::state::database::{open_checkpoint, read_applied};
 use crate::raft::state::directory::Folder;
 use crate::raft::types::Membership;
-use crate::raft::{ReadError, Timing, TransferError};
 use crate::tasks::watchdog;
 
 fn soon() -> Instant {
@@ -73,23 +72,6 @@ async fn every_entry_is_published_once_and_in_order_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_replaced_and_catches_up_when_it_returns() {
-    let mut cluster = Cluster::started(10_000).await;
-    let first = cluster.leader().await;
-    let term = cluster.nodes[&first].leadership().borrow().term;
-    commit(&cluster.nodes[&first], Command::Tick).await;
-    cluster.kill(first).await;
-    let second = cluster.leader().await;
-    assert_ne!(first, second);
-    let committed = commit(&cluster.nodes[&second], Command::Tick).await;
-    assert!(committed.term > term);
-    cluster.start(&[first]).await;
-    cluster.wait_for_agreement(committed.revision).await;
-    let read = cluster.nodes[&first].read_index(soon()).await.unwrap();
-    assert!(read >= committed.revision);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_restart_with_what_was_acknowledged() {
     let mut cluster = Cluster::started(10_000).await;
     let leader = cluster.leader().await;
@@ -120,26 +102,6 @@ async fn after_a_stop_no_entry_has_to_be_applied_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_minority_neither_writes_nor_reads() {
-    let mut cluster = Cluster::with_default_timeouts().await;
-    let leader = cluster.leader().await;
-    let others: Vec<_> = cluster.nodes.keys().copied().filter(|id| *id != leader).collect();
-    for id in others {
-        cluster.kill(id).await;
-    }
-    let node = &cluster.nodes[&leader];
-    let deadline = Instant::now() + Duration::from_secs(3);
-    let answer = node.propose(vec![Request::unmarked(Command::Tick)], deadline).await.remove(0);
-    assert!(answer.is_err(), "{answer:?}");
-    let read = node.read_index(Instant::now() + Duration::from_secs(3)).await;
-    assert!(matches!(read, Err(ReadError::NoLeader { .. } | ReadError::Deadline)), "{read:?}");
-    eventually("the leader loses contact with the quorum", || !node.clock().has_quorum()).await;
-    let stood = node.clock().now();
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(node.clock().now(), stood, "log time stands still without a quorum");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_is_handed_over_on_request_and_on_shutdown() {
     let mut cluster = Cluster::started(10_000).await;
     let first = cluster.leader().await;
@@ -155,16 +117,6 @@ async fn leadership_is_handed_over_on_request_and_on_shutdown() {
     let next = cluster.leader().await;
     assert_ne!(next, to);
     commit(&cluster.nodes[&next], Command::Tick).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_not_transferred_to_a_replica_that_has_just_stopped() {
-    let mut cluster = Cluster::started(10_000).await;
-    let leader = cluster.nodes[&cluster.leader().await].clone();
-    let stopped = cluster.follower().await;
-    cluster.nodes.remove(&stopped).unwrap().shutdown().await;
-    let transferred = leader.transfer_leader(Some(ReplicaId(stopped)), soon()).await;
-    assert_eq!(transferred, Err(TransferError::Silent(stopped)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -382,49 +334,6 @@ async fn large_commands_get_own_frames_and_oversized_ones_are_rejected() {
         let refused = propose(node, large(9 << 20)).await;
         assert!(matches!(refused, Err(ProposeError::NotAccepted { .. })), "{refused:?}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_catches_up_over_a_narrow_link() {
-    let mut cluster = Cluster::with_default_timeouts().await;
-    let behind = cluster.follower().await;
-    cluster.kill(behind).await;
-    let leader = cluster.nodes[&cluster.leader().await].clone();
-    for _ in 0..100 {
-        commit(&leader, large(20_000)).await;
-    }
-    let last = commit(&leader, Command::Tick).await;
-    // The missing entries take five seconds, which is several times the timeout of an acknowledgement.
-    cluster.proxy(behind).limit_bandwidth(400_000);
-    cluster.start(&[behind]).await;
-    cluster.wait_for_agreement(last.revision).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn candidates_on_slow_links_do_not_keep_splitting_the_vote() {
-    // The timeouts of two candidates differ by less than a request takes, so chance does not separate them.
-    let election_min = Duration::from_secs(5);
-    let mut cluster = Cluster::new(10_000);
-    cluster.timing =
-        Timing { election_min, election_max: election_min + Duration::from_millis(1), ..Timing::default() };
-    cluster.add_proxies().await;
-    cluster.start(&[1, 2, 3]).await;
-    let leader = cluster.leader().await;
-    let revision = commit(&cluster.nodes[&leader], Command::Tick).await.revision;
-    cluster.wait_for_agreement(revision).await;
-    let term = cluster.nodes[&leader].leadership().borrow().term;
-    cluster.proxies.values().for_each(|proxy| proxy.delay_packets(Duration::from_millis(250)));
-    let stopped = cluster.nodes.remove(&leader).unwrap();
-    for node in cluster.nodes.values() {
-        let (vote, last_log) =
-            node.read_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await.unwrap();
-        let request = TransferLeaderRequest::new(vote, node.replica_id().0, last_log);
-        node.raft().handle_transfer_leader(request).await.unwrap().unwrap();
-    }
-    stopped.shutdown().await;
-    let successor = cluster.leader().await;
-    let elections = cluster.nodes[&successor].leadership().borrow().term - term;
-    assert!((2..=3).contains(&elections), "{elections} elections were needed, and the first must fail");
 }
 
 #[tokio::test]

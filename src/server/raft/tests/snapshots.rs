@@ -1,6 +1,5 @@
 //! Tests of snapshot transfers, in which a follower that is far behind installs a snapshot and continues from there.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -125,16 +124,6 @@ async fn a_damaged_snapshot_is_refused_and_another_is_sent() {
     newest.verify().expect("a new snapshot was built");
     let jumps = cluster.recorders[&behind].jumps.lock().clone();
     assert_eq!(jumps.len(), 2, "it was caught up by a snapshot: {jumps:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn skipped_snapshot_is_built_once_disk_space_recovers() {
-    let cluster = Cluster::alone().await;
-    write(&cluster, 10).await;
-    let node = &cluster.nodes[&1];
-    assert_eq!(node.status().own.snapshot, 0);
-    node.shared().snapshot_refused.store(true, Ordering::Relaxed);
-    eventually("it is built", || node.status().own.snapshot >= 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -183,27 +183,48 @@ fn repeated_pauses_replace_one_leader_but_not_its_successor() {
 
 #[test]
 fn a_follower_that_is_slow_itself_waits_longer() {
-    let slow_follower = || {
-        let mut follower = Follower::new();
+    let mut follower = Follower::new();
+    for _ in 0..10 {
         follower.monitor.record_latency(ms(300), follower.now);
-        follower
-    };
-    assert_eq!(slow_follower().heartbeats(10, 300), None, "heartbeats are a round trip apart");
-    assert_eq!(slow_follower().stall_until_faulty(0), 1_400);
-    let mut follower = slow_follower();
-    follower.monitor.probe_sent(TERM, follower.now);
-    assert_eq!(follower.heartbeats(11, 100), None);
-    assert_eq!(follower.heartbeats(1, 100), Some(Fault::Unreachable));
-    let mut follower = slow_follower();
-    assert_eq!([follower.wait(1_399), follower.wait(1)], [None, Some(Fault::Silent)]);
+        assert_eq!(follower.heartbeats(1, 300), None, "heartbeats are a round trip apart");
+    }
+
+    for _ in 0..13 {
+        assert_eq!(follower.wait(100), None);
+        follower.monitor.record_latency(ms(300), follower.now);
+    }
+    assert_eq!([follower.wait(99), follower.wait(1)], [None, Some(Fault::Silent)]);
 }
 
 #[test]
-fn latency_is_forgotten_after_five_to_ten_seconds() {
-    let start = Instant::now();
-    let mut latency = RecentMaximum::new(start);
-    latency.record(ms(300), start + ms(4_000));
-    latency.record(ms(20), start + ms(6_000));
-    let at = |milliseconds| latency.get(start + ms(milliseconds));
-    assert_eq!([at(9_999), at(10_000), at(15_000)], [ms(300), ms(20), Duration::ZERO]);
+fn a_delay_that_is_over_adds_at_most_half_a_timeout() {
+    let recovered_follower = || {
+        let mut follower = Follower::new();
+        follower.monitor.record_latency(ms(3_000), follower.now);
+        follower
+    };
+    assert_eq!(recovered_follower().stall_until_faulty(0), 800);
+
+    let mut follower = recovered_follower();
+    follower.monitor.probe_sent(TERM, follower.now);
+    assert_eq!([follower.heartbeats(4, 100), follower.heartbeats(1, 100)], [None, Some(Fault::Unreachable)]);
+
+    let mut follower = recovered_follower();
+    assert_eq!([follower.wait(749), follower.wait(1)], [None, Some(Fault::Silent)]);
+
+    follower.heartbeats(100, 100);
+    follower.monitor.record_latency(Duration::ZERO, follower.now);
+    assert_eq!(follower.wait(500), Some(Fault::Silent), "the delay is forgotten after ten seconds");
+}
+
+#[test]
+fn a_fault_that_recurs_under_each_successor_backs_off() {
+    let mut follower = Follower::new();
+    for expected in [500, 500, 1_000, 2_000, 4_000, 4_000] {
+        assert_eq!(follower.stall_until_faulty(0), expected);
+        follower.follow(follower.term + 1);
+    }
+
+    follower.heartbeats(100, 100);
+    assert_eq!(follower.stall_until_faulty(0), 500, "this leader has worked for ten seconds");
 }

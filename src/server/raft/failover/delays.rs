@@ -1,0 +1,62 @@
+//! Remembers the recent delays that were not the leader's fault, and derives from them how much longer to wait for it.
+//!
+//! A delay extends a timeout by three times its length, but only by a short grace period beyond the moment at which it
+//! ended. A delay that continues therefore keeps extending the timeout, and one that is over cannot slow down the
+//! response to a later fault by more than that period.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// The multiple of a delay by which timeouts are extended. A commit takes a round trip and up to two syncs.
+const DELAY_FACTOR: u32 = 3;
+/// How long a delay is remembered.
+const RETENTION: Duration = Duration::from_secs(10);
+/// Shorter delays are ignored. Under load there are thousands of them per second.
+const MIN_DELAY: Duration = Duration::from_millis(5);
+
+#[derive(Debug)]
+struct Delay {
+    ended_at: Instant,
+    length: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct RecentDelays {
+    grace_period: Duration,
+    /// The delays in the order of their ends. Each is longer than all later ones, or it would never matter.
+    delays: VecDeque<Delay>,
+}
+
+impl RecentDelays {
+    pub(super) fn new(grace_period: Duration) -> RecentDelays {
+        RecentDelays { grace_period, delays: VecDeque::new() }
+    }
+
+    /// Records a delay that has lasted until `now`.
+    pub(super) fn record(&mut self, length: Duration, now: Instant) {
+        while self.delays.pop_front_if(|delay| delay.ended_at + RETENTION <= now).is_some() {}
+
+        if length >= MIN_DELAY {
+            while self.delays.pop_back_if(|delay| delay.length <= length).is_some() {}
+            // Delays of almost the same length are kept as one, which bounds their number.
+            match self.delays.back_mut().filter(|delay| delay.length <= length + length / 8) {
+                Some(delay) => delay.ended_at = now,
+                None => self.delays.push_back(Delay { ended_at: now, length }),
+            }
+        }
+    }
+
+    /// Returns the time by which to extend a timeout that began at `since`.
+    pub(super) fn margin(&self, since: Instant) -> Duration {
+        let margin = |delay: &Delay| {
+            (delay.length * DELAY_FACTOR).min(delay.ended_at.saturating_duration_since(since) + self.grace_period)
+        };
+        self.delays.iter().map(margin).max().unwrap_or_default()
+    }
+
+    /// Returns the length of the longest delay that ended within the grace period.
+    pub(super) fn current(&self, now: Instant) -> Duration {
+        let current = self.delays.iter().find(|delay| now < delay.ended_at + self.grace_period);
+        current.map_or(Duration::ZERO, |delay| delay.length)
+    }
+}

@@ -1,0 +1,40 @@
+//! A deterministic simulation of the consensus layer.
+//!
+//! Real replicas run with their default timeouts, including openraft, tonic, the log's writer, RocksDB and the
+//! registry. Each has its own single-threaded runtime, and one thread runs them in turn. Dropping a runtime is a crash,
+//! and skipping it is a pause.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `system` | Replaces the clocks and the random numbers of the C library |
+//! | `network` | Models TCP connections over links with bandwidth and queues |
+//! | `disk` | Delays the log's syncs and the state's blocking work |
+//! | `cluster` | Starts the replicas and advances time |
+//! | `faults` | Breaks and repairs single replicas |
+//! | `clients` | Writes, reads and renews a lease, and checks the safety properties |
+//! | `scenarios` | Combines faults, and checks what they cost |
+//! | `runner` | Runs each seed in its own process |
+//!
+//! The product calls into this module where it connects, accepts, starts the log's writer, spawns blocking work and
+//! chooses RocksDB's options. Those calls are compiled only into the tests. The watchdog, TLS and the client services
+//! do not run.
+
+mod clients;
+mod cluster;
+pub(crate) mod disk;
+mod faults;
+pub(super) mod network;
+mod runner;
+mod scenarios;
+mod system;
+
+use std::time::Duration;
+
+pub(crate) use system::is_running;
+
+/// The number of a simulated machine, counted from 1. A founder's replica id equals it.
+type HostId = u64;
+
+const fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}

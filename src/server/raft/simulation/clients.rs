@@ -1,0 +1,276 @@
+//! The workload, and the properties that hold in every scenario:
+//!
+//! * All replicas apply the same entry at each revision, and have the same checksum afterward.
+//! * A read sees every write that was acknowledged before it began.
+//! * A lease whose holder keeps renewing it never expires.
+//!
+//! Calls go to the replicas in turn and do not wait for each other, like those of many clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use remuda_registry::command::{AcquireWorker, JobPresence, OpenSession, WorkerPresence};
+use remuda_registry::lease::Renewal;
+use remuda_registry::plan::{Evidence, Measures, Receipt, StepOutcome, StepReceipt};
+use remuda_registry::{Command, Digest, Millis, Outcome, ReplicaId, Request, Revision, SecretHash, State, WorkerId};
+use remuda_wire::raft::v1 as peer;
+
+use super::cluster::{Cluster, WAIT_TIMEOUT};
+use super::system::now;
+use super::{HostId, ms};
+use crate::raft::propose::Committed;
+use crate::raft::{AppliedEntry, RelaySink, Sink};
+
+const POOL: &str = "ci";
+const CALL_INTERVAL: Duration = ms(100);
+const CALL_TIMEOUT: Duration = ms(3_000);
+const LEASE_TTL_MS: u64 = 5_000;
+/// The number of writes per read. It is coprime to the numbers of replicas, so that each gets its turn.
+const READ_EVERY: usize = 7;
+
+/// What a replica has applied at one revision.
+#[derive(Debug, PartialEq, Eq)]
+struct EntryRecord {
+    term: u64,
+    digest: Option<Digest>,
+    commands: Option<Bytes>,
+}
+
+/// What the replicas have applied and the clients have seen.
+#[derive(Default)]
+pub(super) struct History {
+    entries: Mutex<BTreeMap<Revision, EntryRecord>>,
+    /// The highest revision of an acknowledged write.
+    acknowledged: Mutex<Revision>,
+    /// The times at which writes succeeded.
+    writes: Mutex<Vec<Duration>>,
+    /// The time at which the last successful renewal was sent.
+    renewed_at: Mutex<Duration>,
+}
+
+impl History {
+    pub(super) fn acknowledged(&self) -> Revision {
+        *self.acknowledged.lock()
+    }
+
+    /// Returns the longest time without a successful write between `since` and now.
+    pub(super) fn longest_gap(&self, since: Duration) -> Duration {
+        let mut times = vec![since];
+        times.extend(self.writes.lock().iter().filter(|at| **at > since));
+        times.push(now());
+        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
+    }
+}
+
+impl Sink for History {
+    fn published(&self, entry: AppliedEntry) {
+        let commands = entry.executed.map(|executed| executed.frame.clone());
+        let record = EntryRecord { term: entry.term, digest: entry.digest, commands };
+
+        let mut entries = self.entries.lock();
+        let agrees = entries.get(&entry.revision).is_none_or(|earlier| *earlier == record);
+        assert!(agrees, "the replicas disagree about revision {}", entry.revision);
+        entries.insert(entry.revision, record);
+    }
+
+    fn jumped(&self, _revision: Revision) {}
+}
+
+impl RelaySink for History {
+    fn relayed(&self, _from: ReplicaId, _term: u64, _request: peer::RelayRequest) -> Option<peer::RelayResponse> {
+        None
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Clients {
+    pub(super) history: Arc<History>,
+    /// The hosts that clients cannot reach.
+    pub(super) unreachable: BTreeSet<HostId>,
+    /// The lease that is being renewed. The clients start once they have it.
+    lease: Option<Renewal>,
+    calls: usize,
+    next_call_at: Duration,
+}
+
+impl Cluster {
+    /// Creates a pool with one worker and leases it.
+    pub(super) fn start_clients(&mut self) {
+        let (leader, _) = self.roles();
+        let create = Command::CreatePool { pool: POOL.into(), spec: Box::default(), actor: "test".into() };
+        self.commit(leader, create).result.unwrap();
+        self.commit(leader, registration("leased", 1, 0)).result.unwrap();
+
+        let worker = WorkerId::new(POOL, "leased-0");
+        let report = self.inspect(leader, |node| node.read(|state| clean_report(state, &worker)));
+        self.commit(leader, report).result.unwrap();
+
+        let secret = SecretHash([1; 32]);
+        let acquire = AcquireWorker {
+            pool: POOL.into(),
+            selector: Default::default(),
+            name: None,
+            job: "job".into(),
+            job_labels: Default::default(),
+            holder: "test".into(),
+            secret,
+            ttl: Some(Millis(LEASE_TTL_MS)),
+            wait: Millis(0),
+            priority: 0,
+        };
+        match self.commit(leader, Command::AcquireWorker(Box::new(acquire))).result {
+            Ok(Outcome::Granted(grant)) => {
+                self.clients.lease = Some(Renewal { worker, epoch: grant.epoch, secret, ttl: None });
+            }
+            other => panic!("the worker was not leased: {other:?}"),
+        }
+    }
+
+    /// Makes the calls that are due, and returns the time of the next ones.
+    pub(super) fn run_clients(&mut self) -> Duration {
+        if now() < self.clients.next_call_at {
+            return self.clients.next_call_at;
+        }
+        self.clients.next_call_at = now() + CALL_INTERVAL;
+        self.clients.calls += 1;
+
+        let mut hosts = self.serving();
+        hosts.retain(|host| !self.clients.unreachable.contains(host));
+        if let Some(lease) = self.clients.lease.clone().filter(|_| !hosts.is_empty()) {
+            let host = hosts[self.clients.calls % hosts.len()];
+            self.write(host, Command::Tick);
+            self.renew_if_due(host, lease);
+            if self.clients.calls.is_multiple_of(READ_EVERY) {
+                self.read(host);
+            }
+        }
+        self.clients.next_call_at
+    }
+
+    /// Proposes `command` once through `host`, and waits until it is committed.
+    pub(super) fn commit(&mut self, host: HostId, command: Command) -> Committed {
+        let mut results = self.call(host, |replica| async move {
+            replica.node.propose(vec![Request::unmarked(command)], Instant::now() + WAIT_TIMEOUT).await
+        });
+        results.remove(0).expect("the command is committed at the first attempt")
+    }
+
+    /// Starts a write that may fail.
+    pub(super) fn write(&mut self, host: HostId, command: Command) {
+        let history = Arc::clone(&self.clients.history);
+        let earlier = history.acknowledged();
+        self.spawn(host, |replica| async move {
+            let results = replica.node.propose(vec![Request::unmarked(command)], Instant::now() + CALL_TIMEOUT).await;
+            let Ok(committed) = &results[0] else { return };
+            assert!(committed.revision > earlier, "a write was ordered before revision {earlier}");
+
+            history.writes.lock().push(now());
+            let mut acknowledged = history.acknowledged.lock();
+            *acknowledged = committed.revision.max(*acknowledged);
+        });
+    }
+
+    /// Starts a read that may fail.
+    pub(super) fn read(&mut self, host: HostId) {
+        let acknowledged = self.clients.history.acknowledged();
+        self.spawn(host, |replica| async move {
+            if replica.node.read_index(Instant::now() + CALL_TIMEOUT).await.is_ok() {
+                let seen = replica.node.applied().borrow().revision;
+                assert!(seen >= acknowledged, "a stale read saw revision {seen} after {acknowledged} was acknowledged");
+            }
+        });
+    }
+
+    fn renew_if_due(&mut self, host: HostId, lease: Renewal) {
+        let history = Arc::clone(&self.clients.history);
+        let sent_at = now();
+        if sent_at < *history.renewed_at.lock() + ms(LEASE_TTL_MS / 3) {
+            return;
+        }
+
+        self.spawn(host, |replica| async move {
+            if replica.renewals.renew(vec![lease], Instant::now() + CALL_TIMEOUT).await.is_ok() {
+                let mut renewed_at = history.renewed_at.lock();
+                *renewed_at = sent_at.max(*renewed_at);
+            }
+        });
+    }
+
+    /// Checks that the lease can still be renewed.
+    pub(super) fn check_lease(&mut self) {
+        let (leader, _) = self.roles();
+        let renewals = Vec::from_iter(self.clients.lease.clone());
+        let result = self.commit(leader, Command::RenewLeases { renewals }).result;
+        let is_renewed = matches!(&result, Ok(Outcome::Renewed { results }) if results[0].is_ok());
+        assert!(is_renewed, "the lease has expired although its holder kept renewing it: {result:?}");
+    }
+}
+
+/// Returns a command of about `bytes` that has no effect.
+pub(super) fn padding(bytes: usize) -> Command {
+    Command::DeletePool { pool: "absent".into(), etag: None, actor: "x".repeat(bytes).into() }
+}
+
+/// Returns the command with which `agent` registers workers that have `kilobytes` of annotations each.
+pub(super) fn registration(agent: &str, workers: usize, kilobytes: usize) -> Command {
+    let worker = |number| WorkerPresence {
+        worker: WorkerId::new(POOL, format!("{agent}-{number}").as_str()),
+        labels: Default::default(),
+        annotations: (0..kilobytes).map(|key| (format!("key-{key}").into(), "x".repeat(1_000).into())).collect(),
+        epoch: None,
+        job: JobPresence::Alive,
+    };
+    Command::OpenSession(Box::new(OpenSession {
+        agent: agent.into(),
+        key: SecretHash([7; 32]),
+        incarnation: 1,
+        machine: agent.into(),
+        boot: "boot".into(),
+        endpoint: format!("http://{agent}:1").into(),
+        capabilities: Vec::new(),
+        missing_capabilities: Vec::new(),
+        version: "test".into(),
+        workers: (0..workers).map(worker).collect(),
+    }))
+}
+
+/// Returns the command that reports the first cleaning of `worker` as successful.
+fn clean_report(state: &State, worker: &WorkerId) -> Command {
+    let row = state.worker(worker).unwrap();
+    let cleaning = row.cleaning().unwrap();
+    let plan = state.pool(&worker.pool).unwrap().spec.plan.for_attempt(cleaning.attempt, cleaning.cause);
+
+    let steps = plan.steps.iter().map(|step| StepReceipt {
+        name: step.name.clone(),
+        outcome: StepOutcome::Done,
+        observed: true,
+        tries: 1,
+        took: Millis(1),
+        removed: 0,
+        left: 0,
+        evidence: Evidence::default(),
+    });
+    let receipt = Receipt {
+        generation: cleaning.generation,
+        steps: steps.collect(),
+        measures: Measures {
+            disk_free_bytes: Some(1 << 40),
+            disk_free_permille: Some(500),
+            inodes_free_permille: Some(500),
+            memory_available_bytes: Some(1 << 33),
+            read_only: Some(0),
+            ..Measures::default()
+        },
+        checks: Vec::new(),
+        shared_residue: false,
+        missing_capabilities: Vec::new(),
+        declared: None,
+        took: Millis(9),
+    };
+
+    let session = row.session.unwrap();
+    Command::CompleteCleaning { worker: worker.clone(), run: row.token, session, receipt: receipt.into() }
+}

@@ -1,0 +1,259 @@
+//! Starts and stops simulated replicas, and advances time from one event to the next.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use rand::seq::SliceRandom as _;
+use remuda_registry::ReplicaId;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::clients::Clients;
+use super::network::{endpoint_of, with_interface, with_network};
+use super::system::{self, now};
+use super::{HostId, ms};
+use crate::metrics::Metrics;
+use crate::raft::{Hooks, Node, NodeSettings, StopReason};
+use crate::tasks::renewals::Renewals;
+use crate::tasks::{coordinator, digest};
+
+/// How long a scenario waits for something whose duration it does not check.
+pub(super) const WAIT_TIMEOUT: Duration = ms(30_000);
+
+/// The parts of a started replica that clients call.
+#[derive(Clone)]
+pub(super) struct Replica {
+    pub(super) node: Node,
+    pub(super) renewals: Arc<Renewals>,
+}
+
+/// A replica's process.
+struct Process {
+    runtime: Runtime,
+    /// How far this host's clocks are ahead. It keeps the replicas' timers from firing together.
+    clock_offset: Duration,
+    /// The time at which the runtime has work next.
+    wakes_at: Option<Duration>,
+    is_paused: bool,
+    /// The node, as soon as Raft runs.
+    node: Arc<OnceLock<Node>>,
+    /// The replica, as soon as it serves clients.
+    replica: Arc<OnceLock<Replica>>,
+}
+
+pub(super) struct Cluster {
+    directory: PathBuf,
+    pub(super) founders: u64,
+    /// Changes the default settings of the replicas that start from now on.
+    pub(super) configure: fn(&mut NodeSettings),
+    processes: BTreeMap<HostId, Process>,
+    pub(super) clients: Clients,
+}
+
+impl Cluster {
+    pub(super) fn new(directory: &Path, founders: u64) -> Cluster {
+        let directory = directory.to_owned();
+        Cluster { directory, founders, configure: |_| (), processes: BTreeMap::new(), clients: Clients::default() }
+    }
+
+    /// Starts the founders and the clients, and returns the leader and its followers.
+    pub(super) fn start(&mut self) -> (HostId, Vec<HostId>) {
+        for host in 1..=self.founders {
+            with_interface(host, |interface| interface.latency = ms(rand::random_range(0..3)));
+            self.start_replica(host);
+        }
+        self.run_until("all replicas serve", WAIT_TIMEOUT, |cluster| {
+            cluster.serving().len() == cluster.processes.len()
+        });
+
+        self.start_clients();
+        self.run_for(ms(rand::random_range(200..600)));
+        self.roles()
+    }
+
+    /// Starts a process on `host`, unless it has one.
+    pub(super) fn start_replica(&mut self, host: HostId) {
+        if self.processes.contains_key(&host) {
+            return;
+        }
+
+        let clock_offset = ms(rand::random_range(0..100));
+        let runtime = system::on_host(host, clock_offset, || Builder::new_current_thread().enable_all().build());
+        let process = Process {
+            runtime: runtime.unwrap(),
+            clock_offset,
+            wakes_at: Some(now()),
+            is_paused: false,
+            node: Arc::default(),
+            replica: Arc::default(),
+        };
+
+        let history = Arc::clone(&self.clients.history);
+        let hooks = Hooks { sink: Arc::clone(&history) as _, relay: history, progress: watch::Sender::default() };
+        process.runtime.spawn(run_replica(self.settings(host), hooks, process.node.clone(), process.replica.clone()));
+        self.processes.insert(host, process);
+    }
+
+    fn settings(&self, host: HostId) -> NodeSettings {
+        let peers = (1..=self.founders).map(|id| (ReplicaId(id), endpoint_of(id))).collect();
+        let id = (host <= self.founders).then_some(ReplicaId(host));
+        let data_dir = self.directory.join(host.to_string());
+        let mut settings = NodeSettings::new(data_dir, id, peers, ([127, 0, 0, 1], 0).into());
+
+        settings.peer_advertise = endpoint_of(host);
+        settings.entry_digests = true;
+        (self.configure)(&mut settings);
+        settings
+    }
+
+    pub(super) fn wait_until_raft_runs(&mut self, host: HostId) {
+        self.run_until("Raft runs", WAIT_TIMEOUT, |cluster| cluster.processes[&host].node.get().is_some());
+    }
+
+    /// Ends the process on `host` at once. Whatever it has not synced is lost.
+    pub(super) fn kill(&mut self, host: HostId) {
+        // Only the node gives access to the state database, which must be closed before the next start.
+        self.wait_until_raft_runs(host);
+        let process = self.processes.remove(&host).unwrap();
+        let node = process.node.get().unwrap();
+        let state = Arc::clone(node.shared());
+        node.inner.slot.write().take();
+
+        system::on_host(host, process.clock_offset, || drop(process));
+        assert_eq!(Arc::strong_count(&state), 1, "the killed replica's state is still in use");
+        state.close();
+    }
+
+    pub(super) fn set_paused(&mut self, host: HostId, is_paused: bool) {
+        self.processes.get_mut(&host).unwrap().is_paused = is_paused;
+    }
+
+    /// Returns the hosts whose replicas have finished starting.
+    pub(super) fn serving(&self) -> Vec<HostId> {
+        self.processes.iter().filter(|(_, process)| process.replica.get().is_some()).map(|(host, _)| *host).collect()
+    }
+
+    /// Inspects the node on `host`, whose Raft must be running.
+    pub(super) fn inspect<T>(&self, host: HostId, read: impl FnOnce(&Node) -> T) -> T {
+        let process = &self.processes[&host];
+        system::on_host(host, process.clock_offset, || read(process.node.get().unwrap()))
+    }
+
+    /// Returns the highest term of any replica.
+    pub(super) fn term(&self) -> u64 {
+        let term_of = |host| self.inspect(host, |node| node.leadership().borrow().term);
+        self.serving().into_iter().map(term_of).max().unwrap_or(0)
+    }
+
+    /// Waits until the highest term has a leader, and returns it and the other serving hosts in random order.
+    pub(super) fn roles(&mut self) -> (HostId, Vec<HostId>) {
+        let find_leader = |cluster: &Cluster| {
+            let term = Some(cluster.term());
+            cluster.serving().into_iter().find(|host| cluster.inspect(*host, |node| node.clock().leads_in()) == term)
+        };
+        self.run_until("a leader is elected", WAIT_TIMEOUT, |cluster| find_leader(cluster).is_some());
+
+        let leader = find_leader(self).unwrap();
+        let mut followers = self.serving();
+        followers.retain(|host| *host != leader);
+        followers.shuffle(&mut rand::rng());
+        (leader, followers)
+    }
+
+    /// Waits until every running replica has applied a write that was acknowledged after this call began.
+    pub(super) fn converge(&mut self, timeout: Duration) {
+        let deadline = now() + timeout;
+        let earlier = self.clients.history.acknowledged();
+        self.run_until("a write succeeds", timeout, |cluster| cluster.clients.history.acknowledged() > earlier);
+
+        let revision = self.clients.history.acknowledged();
+        let has_applied = |replica: &Replica| replica.node.applied().borrow().revision >= revision;
+        self.run_until("all replicas catch up", deadline - now(), |cluster| {
+            cluster.processes.values().all(|process| process.replica.get().is_some_and(has_applied))
+        });
+    }
+
+    /// Starts a task on `host`, which must be serving.
+    pub(super) fn spawn<F>(&mut self, host: HostId, task: impl FnOnce(Replica) -> F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let process = self.processes.get_mut(&host).unwrap();
+        process.wakes_at = Some(now());
+        process.runtime.spawn(task(process.replica.get().unwrap().clone()).boxed())
+    }
+
+    /// Runs a task on `host`, and returns its result.
+    pub(super) fn call<F>(&mut self, host: HostId, task: impl FnOnce(Replica) -> F) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let task = self.spawn(host, task);
+        self.run_until("the call ends", WAIT_TIMEOUT * 2, |_| task.is_finished());
+        task.now_or_never().unwrap().unwrap()
+    }
+
+    pub(super) fn run_for(&mut self, duration: Duration) {
+        let end = now() + duration;
+        while now() < end {
+            self.step(end);
+        }
+    }
+
+    pub(super) fn run_until(&mut self, what: &str, timeout: Duration, condition: impl Fn(&Cluster) -> bool) {
+        let deadline = now() + timeout;
+        while !condition(self) {
+            assert!(now() < deadline, "timed out after {timeout:?} while waiting until {what}");
+            self.step(deadline);
+        }
+    }
+
+    /// Runs the replicas that have work now. If none has any, advances to the next event, but not beyond `limit`.
+    fn step(&mut self, limit: Duration) {
+        let next_call = self.run_clients();
+        for host in with_network(|network| network.advance()) {
+            self.processes.entry(host).and_modify(|process| process.wakes_at = Some(now()));
+        }
+
+        let mut next_event = with_network(|network| network.next_event()).unwrap_or(limit).min(limit).min(next_call);
+        for (host, process) in self.processes.iter_mut().filter(|(_, process)| !process.is_paused) {
+            let Some(wakes_at) = process.wakes_at else { continue };
+            next_event = next_event.min(wakes_at);
+            if wakes_at <= now() {
+                let run = || system::run_until_idle(&process.runtime);
+                process.wakes_at = system::on_host(*host, process.clock_offset, run);
+            }
+        }
+        system::advance_to(next_event.max(now()));
+    }
+}
+
+/// Runs a node with the tasks that compare checksums, renew leases and let them expire.
+async fn run_replica(
+    settings: NodeSettings,
+    hooks: Hooks,
+    built: Arc<OnceLock<Node>>,
+    serving: Arc<OnceLock<Replica>>,
+) {
+    let (marks, reached_marks) = mpsc::unbounded_channel();
+    let on_built = move |node: &Node| {
+        built.get_or_init(|| node.clone());
+        tokio::spawn(digest::run(node.clone(), reached_marks));
+        Ok(())
+    };
+    let node = Node::start(settings, hooks, marks, on_built).await.unwrap();
+
+    let renewals = Renewals::new(node.clone(), Arc::new(Metrics::new()), CancellationToken::new());
+    tokio::spawn(Arc::clone(&renewals).run());
+    tokio::spawn(coordinator::run(node.clone(), Arc::clone(&renewals), CancellationToken::new()));
+    serving.get_or_init(|| Replica { node: node.clone(), renewals });
+
+    let reason = node.stopped().await;
+    let is_removed = matches!(&reason, StopReason::Removed(reason) if reason.contains("not a member"));
+    assert!(is_removed, "the replica has stopped: {reason:?}");
+}

@@ -1,0 +1,186 @@
+//! Scenarios in which a faulty leader must be replaced, and a healthy one must not.
+
+use std::time::{Duration, Instant};
+
+use openraft::raft::TransferLeaderRequest;
+use remuda_registry::ReplicaId;
+
+use super::{MAX_GAP, Observation, random_ms};
+use crate::raft::simulation::clients::padding;
+use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::raft::simulation::faults::Fault;
+use crate::raft::simulation::network::{with_interface, with_network};
+use crate::raft::simulation::system::now;
+use crate::raft::simulation::{HostId, disk, ms};
+
+/// How long a leader that has lost its quorum deliberately sends nothing, so that the others can elect a successor.
+const QUORUM_LOSS_SILENCE: Duration = ms(2_400);
+
+/// Gives `leader` a random fault, checks that it costs at most one election and a short gap, and returns the fault.
+fn fail_leader(cluster: &mut Cluster, leader: HostId) -> Fault {
+    let observation = Observation::begin(cluster);
+    let fault = Fault::random();
+    cluster.inject(leader, fault);
+
+    // The state is written once a second, so it may take that long until a blocked one matters.
+    cluster.run_for(MAX_GAP + ms(if fault == Fault::BlockedState { 1_300 } else { 200 }));
+    observation.expect_at_most(cluster, 1, MAX_GAP);
+    fault
+}
+
+/// The leader fails for any length of time, and its return causes no second election.
+pub(super) fn faulty_leader(cluster: &mut Cluster) {
+    let (leader, _) = cluster.start();
+    let observation = Observation::begin(cluster);
+    let fault = Fault::random();
+
+    cluster.inject(leader, fault);
+    cluster.run_for(random_ms(0..3_500));
+    cluster.repair(leader, fault);
+
+    cluster.converge(WAIT_TIMEOUT);
+    observation.expect_at_most(cluster, 1, MAX_GAP);
+}
+
+/// The leader fails soon after a minority of the followers has recovered.
+pub(super) fn second_fault(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let minority = &followers[..followers.len() / 2];
+    let first_fault = Fault::random();
+
+    minority.iter().for_each(|follower| cluster.inject(*follower, first_fault));
+    cluster.run_for(random_ms(300..3_000));
+    minority.iter().for_each(|follower| cluster.repair(*follower, first_fault));
+    cluster.converge(WAIT_TIMEOUT);
+    cluster.run_for(random_ms(0..1_000));
+
+    let second_fault = fail_leader(cluster, leader);
+    cluster.repair(leader, second_fault);
+}
+
+/// The leader's successor fails too. With five replicas, the first leader is still faulty then.
+pub(super) fn two_faulty_leaders(cluster: &mut Cluster) {
+    let (first, followers) = cluster.start();
+    let first_fault = fail_leader(cluster, first);
+    if cluster.founders == 3 {
+        cluster.repair(first, first_fault);
+        cluster.converge(WAIT_TIMEOUT);
+    }
+
+    // A leader whose only fault is a slow log keeps its role.
+    let (leader, _) = cluster.roles();
+    let second = if leader == first { followers[0] } else { leader };
+    let second_fault = fail_leader(cluster, second);
+    cluster.repair(second, second_fault);
+    cluster.repair(first, first_fault);
+}
+
+/// Faulty followers, a cut between the leader and one of them, and connection resets cause no election.
+pub(super) fn faulty_minority(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let observation = Observation::begin(cluster);
+
+    with_network(|network| network.reset_connections(leader));
+    cluster.converge(WAIT_TIMEOUT);
+
+    let mut faults: Vec<_> = followers[..followers.len() / 2].iter().map(|host| (*host, Fault::random())).collect();
+    let cut_off = faults.pop_if(|_| rand::random_bool(0.2)).map(|(host, _)| host);
+    with_interface(leader, |interface| interface.cut_off_from = cut_off);
+    faults.iter().for_each(|(host, fault)| cluster.inject(*host, *fault));
+    cluster.commit(leader, padding(2_000));
+    cluster.run_for(random_ms(2_000..4_000));
+
+    // A follower that gets heartbeats but cannot apply entries must tell its clients and the operator.
+    for (host, _) in faults.iter().filter(|(_, fault)| matches!(fault, Fault::BlockedState | Fault::WrongMtu)) {
+        assert!(cluster.inspect(*host, |node| node.may_be_outdated() && node.status().own.stalled_ms >= 500));
+    }
+
+    with_interface(leader, |interface| interface.cut_off_from = None);
+    faults.iter().for_each(|(host, fault)| cluster.repair(*host, *fault));
+    cluster.converge(WAIT_TIMEOUT);
+    observation.expect_at_most(cluster, 0, ms(600));
+}
+
+/// A majority is down, paused or cut off for longer than the lease lasts. Nothing is written or read meanwhile.
+pub(super) fn lost_majority(cluster: &mut Cluster) {
+    let (leader, mut hosts) = cluster.start();
+    hosts.insert(rand::random_range(0..=hosts.len()), leader);
+    let majority = hosts.len() / 2 + 1;
+    let (faulty, survivors) = hosts.split_at(rand::random_range(majority..=hosts.len()));
+    let fault = [Fault::Crash, Fault::Crash, Fault::Pause, Fault::Isolated][rand::random_range(0..4)];
+
+    faulty.iter().for_each(|host| cluster.inject(*host, fault));
+    cluster.run_for(ms(100));
+    let acknowledged = cluster.clients.history.acknowledged();
+    let term = cluster.term();
+    cluster.run_for(random_ms(5_000..7_000));
+
+    for host in survivors {
+        let read =
+            cluster.call(*host, |replica| async move { replica.node.read_index(Instant::now() + ms(300)).await });
+        assert!(read.is_err(), "a minority has confirmed a read");
+    }
+    assert_eq!(cluster.clients.history.acknowledged(), acknowledged, "a minority has acknowledged a write");
+    assert_eq!(cluster.term(), term, "a minority has raised the term");
+
+    // A bare majority is enough.
+    let observation = Observation { since: now(), term: term.max(1) };
+    let (repaired, remaining) = faulty.split_at(majority - survivors.len());
+    repaired.iter().for_each(|host| cluster.repair(*host, fault));
+    cluster
+        .run_until("a write succeeds", WAIT_TIMEOUT, |cluster| cluster.clients.history.acknowledged() > acknowledged);
+
+    let has_leader_crashed = fault == Fault::Crash && faulty.contains(&leader);
+    observation.expect_at_most(cluster, 2, if has_leader_crashed { MAX_GAP } else { MAX_GAP + QUORUM_LOSS_SILENCE });
+    remaining.iter().for_each(|host| cluster.repair(*host, fault));
+}
+
+/// All disks or all links are slow, so no other leader would do better.
+pub(super) fn slow_cluster(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let observation = Observation::begin(cluster);
+
+    let has_slow_disks = rand::random();
+    let delay = if has_slow_disks { random_ms(100..1_000) } else { random_ms(20..200) };
+    tracing::info!(has_slow_disks, ?delay, "FAULT");
+    for host in cluster.serving() {
+        if has_slow_disks {
+            disk::configure(host, |disk| disk.sync_delay = delay);
+        } else {
+            with_interface(host, |interface| interface.latency = delay);
+        }
+    }
+
+    cluster.run_for(ms(4_000));
+    observation.expect_at_most(cluster, 0, MAX_GAP.max(delay * 3));
+
+    // A transfer waits for the slow election, which needs two syncs within the election timeout.
+    if delay < ms(300) {
+        let successor = ReplicaId(followers[0]);
+        let result = cluster.call(leader, |replica| async move {
+            replica.node.transfer_leader(Some(successor), Instant::now() + ms(5_000)).await
+        });
+        assert_eq!(result, Ok(successor));
+    }
+}
+
+/// All followers campaign at once, over links that take longer than their election timeouts differ.
+pub(super) fn split_vote(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let observation = Observation::begin(cluster);
+    let latency = random_ms(100..240);
+
+    cluster.inject(leader, Fault::Crash);
+    for host in followers {
+        with_interface(host, |interface| interface.latency = latency);
+        cluster.spawn(host, |replica| async move {
+            let state = replica.node.read_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
+            let (vote, last_log) = state.await.unwrap();
+            replica.node.raft().handle_transfer_leader(TransferLeaderRequest::new(vote, host, last_log)).await
+        });
+    }
+
+    cluster.run_for(ms(500));
+    cluster.converge(WAIT_TIMEOUT);
+    observation.expect_at_most(cluster, 3, WAIT_TIMEOUT);
+}

@@ -1,0 +1,162 @@
+//! Scenarios in which much data crosses narrow links. A busy link must not be taken for a faulty replica, and a
+//! follower must receive at most twice the bytes that it lacks.
+
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use remuda_registry::{Frame, Request};
+
+use super::{MAX_GAP, Observation};
+use crate::raft::simulation::clients::{padding, registration};
+use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::raft::simulation::faults::Fault;
+use crate::raft::simulation::network::{Link, with_interface, with_network};
+use crate::raft::simulation::system::now;
+use crate::raft::simulation::{HostId, ms};
+use crate::raft::types::Payload;
+
+/// An upper bound for what a replica receives without catching up: heartbeats, small entries and status calls.
+const BACKGROUND_BYTES_PER_SECOND: f64 = 20_000.0;
+
+/// Returns a narrow link whose queue is either as short as a host's or as long as a router's.
+fn narrow_link(min_megabits: u64) -> Link {
+    let queue_bytes = if rand::random() { 70_000 } else { 1_500_000 };
+    let link = Link::new(rand::random_range(min_megabits..=20), queue_bytes);
+    tracing::info!(?link, "NARROW");
+    link
+}
+
+fn set_uplinks(cluster: &Cluster, link: Link) {
+    (1..=cluster.founders).for_each(|host| with_interface(host, |interface| interface.uplink = link));
+}
+
+/// Runs `catch_up`, and checks that `host` receives at most twice the `lacking` bytes meanwhile.
+#[track_caller]
+fn expect_little_traffic(host: HostId, lacking: usize, catch_up: impl FnOnce()) {
+    let started = now();
+    with_interface(host, |interface| interface.received_bytes = 0);
+    catch_up();
+
+    let received = with_interface(host, |interface| interface.received_bytes);
+    let background = ((now() - started + ms(1_000)).as_secs_f64() * BACKGROUND_BYTES_PER_SECOND) as usize;
+    assert!(received <= 2 * lacking + background, "host {host} lacked {lacking} bytes, but received {received}");
+}
+
+/// One large entry is proposed, at the leader or through a follower.
+pub(super) fn large_entry(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let link = narrow_link(10);
+    set_uplinks(cluster, link);
+    let observation = Observation::begin(cluster);
+
+    let bytes = rand::random_range(300_000..3_000_000);
+    expect_little_traffic(followers[0], bytes, || {
+        cluster.commit(if rand::random() { leader } else { followers[1] }, padding(bytes));
+        cluster.converge(WAIT_TIMEOUT);
+    });
+
+    // Other writes wait behind the entry.
+    observation.expect_at_most(cluster, 0, link.time_for(bytes * followers.len()) + MAX_GAP);
+}
+
+/// A follower behind a narrow link has missed many small entries or a few large ones.
+pub(super) fn catch_up(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let observation = Observation::begin(cluster);
+
+    cluster.inject(followers[0], Fault::Crash);
+    let bytes = rand::random_range(500_000..2_000_000);
+    let entries = 1 << rand::random_range(0..8);
+    append_entries(cluster, leader, entries, bytes / entries);
+
+    with_interface(followers[0], |interface| interface.downlink = narrow_link(2));
+    cluster.repair(followers[0], Fault::Crash);
+    expect_little_traffic(followers[0], bytes, || cluster.converge(WAIT_TIMEOUT));
+    observation.expect_at_most(cluster, 0, ms(600));
+}
+
+/// A minority needs a snapshot, which shares the leader's narrow uplink with the heartbeats.
+pub(super) fn snapshot(cluster: &mut Cluster) {
+    cluster.configure = |settings| settings.log_keep = 0;
+    let (leader, followers) = cluster.start();
+    let minority = &followers[..followers.len() / 2];
+    let observation = Observation::begin(cluster);
+
+    minority.iter().for_each(|host| cluster.inject(*host, Fault::Crash));
+    cluster.commit(leader, registration("large", rand::random_range(100..300), 10)).result.unwrap();
+    cluster.call(leader, |replica| async move { replica.node.raft().trigger().snapshot().await }).unwrap();
+    cluster.run_until("the log is purged", WAIT_TIMEOUT, |cluster| {
+        cluster.inspect(leader, |node| node.raft().metrics().borrow_watched().purged.is_some())
+    });
+
+    let bytes = cluster.inspect(leader, |node| node.metrics().snapshot_bytes.get()) as usize;
+    assert!(bytes > 1_000_000, "the snapshot is too small to fill a queue");
+    set_uplinks(cluster, narrow_link(10));
+    minority.iter().for_each(|host| cluster.repair(*host, Fault::Crash));
+    expect_little_traffic(minority[0], bytes, || cluster.converge(WAIT_TIMEOUT));
+    observation.expect_at_most(cluster, 0, MAX_GAP);
+}
+
+/// The leader crashes while the followers that its successor needs lack the last entries of a long log.
+pub(super) fn lagging_survivor(cluster: &mut Cluster) {
+    let (leader, _) = cluster.start();
+    append_entries(cluster, leader, rand::random_range(100..300), 2_000);
+    crash_leader_while_followers_lag(cluster);
+}
+
+/// The same crash costs at most twice as much with 300,000 entries as with a short log.
+pub(super) fn mature_log(cluster: &mut Cluster) {
+    cluster.configure = |settings| settings.log_keep = 1_000_000;
+    cluster.start();
+    let median_gap = |cluster: &mut Cluster| {
+        let mut gaps = [(); 3].map(|()| crash_leader_while_followers_lag(cluster));
+        gaps.sort();
+        tracing::info!(?gaps, "MEASURED");
+        gaps[1]
+    };
+    let with_short_log = median_gap(cluster);
+
+    let (leader, _) = cluster.roles();
+    (0..300).for_each(|_| append_entries(cluster, leader, 1_000, 100));
+    let with_long_log = median_gap(cluster);
+    assert!(with_long_log <= with_short_log * 2, "a crash costs {with_long_log:?} instead of {with_short_log:?}");
+}
+
+/// Crashes and restarts the leader, and returns the time from the crash until its successor accepts commands.
+fn crash_leader_while_followers_lag(cluster: &mut Cluster) -> Duration {
+    cluster.converge(WAIT_TIMEOUT);
+    let (leader, followers) = cluster.roles();
+    let lagging = &followers[..followers.len() / 2];
+    set_uplinks(cluster, Link::new(20, 70_000));
+
+    lagging.iter().for_each(|host| cluster.inject(*host, Fault::Deaf));
+    append_entries(cluster, leader, 5, 1_000);
+    lagging.iter().for_each(|host| cluster.repair(*host, Fault::Deaf));
+
+    let observation = Observation::begin(cluster);
+    cluster.inject(leader, Fault::Crash);
+    with_network(|network| network.reset_connections(leader));
+    expect_little_traffic(lagging[0], 5_000, || drop(cluster.roles()));
+    let gap = now() - observation.since;
+
+    set_uplinks(cluster, Link::default());
+    cluster.repair(leader, Fault::Crash);
+    cluster.converge(WAIT_TIMEOUT);
+    observation.expect_at_most(cluster, 1, MAX_GAP);
+    gap
+}
+
+/// Commits `count` entries of about `bytes` each. They bypass the leader's queue, which would merge them.
+fn append_entries(cluster: &mut Cluster, leader: HostId, count: usize, bytes: usize) {
+    cluster.call(leader, |replica| async move {
+        let clock = replica.node.clock();
+        let requests = vec![Request::unmarked(padding(bytes))];
+        let frame = Frame { term: clock.leads_in().unwrap(), stamp: clock.now(), wall_ms: 0, gap: false, requests };
+
+        let payload = Payload::from(frame.encode());
+        for _ in 0..count {
+            replica.node.raft().write(payload.clone()).await.unwrap();
+        }
+    });
+    cluster.commit(leader, padding(0));
+}

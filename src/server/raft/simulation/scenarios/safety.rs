@@ -1,0 +1,66 @@
+//! Scenarios that try to break the properties which `clients` checks. The majority may be unhealthy in them.
+
+use std::collections::BTreeMap;
+
+use super::random_ms;
+use crate::raft::simulation::clients::padding;
+use crate::raft::simulation::cluster::Cluster;
+use crate::raft::simulation::faults::Fault;
+use crate::raft::simulation::ms;
+use crate::raft::simulation::network::with_interface;
+
+/// Any replicas fail and recover at any time, while snapshots keep the log short.
+pub(super) fn overlapping_faults(cluster: &mut Cluster) {
+    cluster.configure = |settings| (settings.snapshot_threshold, settings.log_keep) = (20, 2);
+    cluster.start();
+
+    let mut faults = BTreeMap::new();
+    for _ in 0..12 {
+        let host = rand::random_range(1..=cluster.founders);
+        match faults.remove(&host) {
+            Some(fault) => cluster.repair(host, fault),
+            None => cluster.inject(host, *faults.entry(host).or_insert_with(Fault::random)),
+        }
+        cluster.serving().into_iter().for_each(|host| cluster.read(host));
+        cluster.run_for(random_ms(0..1_000));
+    }
+
+    faults.into_iter().for_each(|(host, fault)| cluster.repair(host, fault));
+    cluster.run_for(ms(1_000));
+}
+
+/// The followers commit entries that the leader has not synced. It loses them, and is back before they miss it.
+pub(super) fn leader_loses_unsynced_entries(cluster: &mut Cluster) {
+    let (leader, _) = cluster.start();
+    cluster.inject(leader, Fault::SlowSync);
+    cluster.run_for(random_ms(100..1_500));
+
+    cluster.inject(leader, Fault::PowerLoss);
+    cluster.repair(leader, Fault::SlowSync);
+    cluster.run_for(random_ms(0..300));
+    cluster.repair(leader, Fault::PowerLoss);
+    cluster.run_for(ms(1_000));
+}
+
+/// A leader is asked for a read after it was replaced, and then receives acknowledgements from before that.
+pub(super) fn late_acknowledgements(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    cluster.clients.unreachable.extend(cluster.serving());
+    cluster.run_for(ms(50));
+
+    for host in &followers {
+        with_interface(*host, |interface| interface.latency = random_ms(900..960));
+    }
+    cluster.write(leader, padding(0));
+    cluster.run_for(ms(10));
+    cluster.inject(leader, Fault::Isolated);
+    for host in &followers {
+        with_interface(*host, |interface| interface.latency = ms(0));
+        cluster.clients.unreachable.remove(host);
+    }
+
+    cluster.run_for(random_ms(850..890));
+    cluster.read(leader);
+    cluster.run_for(ms(300));
+    cluster.repair(leader, Fault::Isolated);
+}
