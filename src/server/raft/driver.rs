@@ -37,8 +37,6 @@ const MAX_LOG_TIME_LAG: Millis = Millis::secs(10);
 const FAILPOINT_TIME_LEAP: Duration = Duration::from_secs(3_700);
 /// How long the leader waits for one of its own commands to commit before it tries again.
 const INTERNAL_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most that a late tick counts as latency. A longer delay means that the process was suspended, not that it is slow.
-const MAX_LATENESS: Duration = Duration::from_millis(500);
 
 /// Runs the background loop that follows Raft's status and does the leader's periodic work, until the node stops.
 pub(super) async fn run(node: Node) {
@@ -103,7 +101,7 @@ impl Driver {
     fn tick(&mut self, lateness: Duration) {
         self.measure_progress();
         let disk_delay = self.node.log().stalled_for().unwrap_or_default().max(self.apply_delay);
-        self.node.inner.leader_link.record_latency(lateness.min(MAX_LATENESS).max(disk_delay));
+        self.node.inner.leader_link.record_latency(lateness.max(disk_delay));
 
         if let Some(elected) = self.node.election()
             && self.node.clock().leads_in() == Some(elected.term)
