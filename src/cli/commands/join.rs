@@ -19,6 +19,7 @@ mod certificate;
 mod files;
 mod host;
 mod membership;
+mod preset;
 mod replica;
 mod replica_settings;
 mod restore;

@@ -14,6 +14,7 @@ use remuda_wire::v1::{Account, Role};
 
 use super::Plan;
 use super::files::{Layout, NewFile, SECRET_FILE_MODE, read_if_present};
+use super::preset::Preset;
 use super::settings::{SettingsFile, toml_path};
 use super::startup::StartupCheck;
 use crate::args::JoinArgs;
@@ -35,11 +36,14 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     }
     let mut files = Vec::from_iter(layout.plan_ca(invite.ca(), "invite")?);
     let settings_path = layout.settings_dir.join("agent.toml");
-    let settings = SettingsFile::read(settings_path.clone(), SETTINGS_TEMPLATE, AgentConfig::load, |config| {
-        config.ca == Some(layout.ca_path()) && config.join_file == Some(token_path(layout))
-    })?;
-    let state_dir =
-        settings.current().map_or_else(|| layout.data_root.join("agent"), |config| config.state_dir.clone());
+    let has_options = !args.label.is_empty()
+        || args.workers.is_some()
+        || args.pool.is_some()
+        || args.listen.is_some()
+        || args.advertise.is_some();
+    let (settings, preset) = read_settings(layout, &settings_path, has_options)?;
+    let state_dir = settings.current().map(|config| &config.state_dir).or(preset.as_ref().map(|it| &it.state_dir));
+    let state_dir = state_dir.cloned().unwrap_or_else(|| layout.data_root.join("agent"));
     let installed_token = read_if_present(&token_path(layout))?.and_then(|text| AccessToken::parse(&text).ok());
     let is_repeated = installed_token.as_ref() == Some(invite.token());
 
@@ -60,17 +64,22 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     let mut notes = Vec::new();
     let labels = remuda_daemon::labels::parse_labels("--label", &args.label).map_err(Failure::usage)?;
     let labels: BTreeMap<String, String> = labels.into_iter().collect();
-    let has_options = !labels.is_empty()
-        || args.workers.is_some()
-        || args.pool.is_some()
-        || args.listen.is_some()
-        || args.advertise.is_some();
-    let generate = |previous: Option<&AgentConfig>| {
+    let generate = |previous: Option<&AgentConfig>| -> Result<String, Failure> {
         let known_pool = settings.current().and_then(|config| config.workers.first()).map(|worker| &worker.pool);
-        let pool = choose_pool(args.pool.as_deref(), known_pool.map(String::as_str), account.as_ref())?;
+        let known_pool = known_pool.map(String::as_str).or(preset.as_ref().and_then(Preset::pool));
+        let pool = choose_pool(args.pool.as_deref(), known_pool, account.as_ref())?;
         Ok(generate_settings(layout, invite, args, &pool, &labels, previous))
     };
-    let (config, settings_file) = settings.plan(has_options, generate, &mut notes)?;
+    let (config, settings_file) = match &preset {
+        Some(preset) => {
+            let generated = generate(None)?;
+            let (config, file) = settings.plan_completion(&generated, &preset.complete(&generated, args)?)?;
+            files.push(preset.backup());
+            notes.push(format!("kept your other settings in {}", settings_path.display()));
+            (config, Some(file))
+        }
+        None => settings.plan(has_options, generate, &mut notes)?,
+    };
     if settings_file.is_some() {
         check_can_serve(&config, agent_account.as_ref())?;
     }
@@ -89,6 +98,23 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
         started: StartupCheck::Serving(state_dir),
         notes,
     })
+}
+
+/// Reads the agent's settings file. Also returns it as a preset if it is one and cannot be used as it is.
+fn read_settings(
+    layout: &Layout,
+    path: &Path,
+    has_options: bool,
+) -> Result<(SettingsFile<AgentConfig>, Option<Preset>), Failure> {
+    let settings = SettingsFile::read(path.to_owned(), SETTINGS_TEMPLATE, AgentConfig::load, |config| {
+        config.ca == Some(layout.ca_path()) && config.join_file == Some(token_path(layout))
+    });
+    match Preset::read(path, SETTINGS_TEMPLATE, &layout.data_root.join("agent"))? {
+        Some(preset) if has_options || settings.is_err() => {
+            Ok((SettingsFile::unjoined(path.to_owned(), AgentConfig::load), Some(preset)))
+        }
+        Some(_) | None => Ok((settings?, None)),
+    }
 }
 
 fn token_path(layout: &Layout) -> PathBuf {

@@ -7,9 +7,11 @@
 //! | None, or the package's commented template | It is replaced. |
 //! | Generated and unchanged | It is regenerated, and options that were not given keep their values. |
 //! | Edited, and it uses the keys that `join` installs | It is kept or amended, unless the options ask for other settings. |
+//! | A host's, from before its agent first ran | It is completed, as `preset.rs` describes. |
 //! | Anything else | The command fails. |
 
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::settings::{ConfigError, Sources};
@@ -31,6 +33,11 @@ pub(super) struct SettingsFile<C> {
 }
 
 impl<C: Clone> SettingsFile<C> {
+    /// Represents the file at `path` on a machine that has not joined before.
+    pub(super) fn unjoined(path: PathBuf, load: fn(&Sources) -> Result<C, ConfigError>) -> Self {
+        Self { path, load, existing: None }
+    }
+
     /// Reads the file at `path`. Fails if it was edited and `uses_joined_files` returns `false` for its settings.
     pub(super) fn read(
         path: PathBuf,
@@ -39,7 +46,7 @@ impl<C: Clone> SettingsFile<C> {
         uses_joined_files: impl FnOnce(&C) -> bool,
     ) -> Result<Self, Failure> {
         let Some(text) = read_if_present(&path)?.filter(|text| text != template && !text.trim().is_empty()) else {
-            return Ok(Self { path, load, existing: None });
+            return Ok(Self::unjoined(path, load));
         };
         let refuse = |reason: String| {
             Failure::File(format!(
@@ -91,6 +98,15 @@ impl<C: Clone> SettingsFile<C> {
         Ok((config, is_changed.then(|| NewFile { path: self.path.clone(), text, mode: PUBLIC_FILE_MODE, owner: None })))
     }
 
+    /// Checks the `completed` text of a preset, and returns its settings and the file to write. From then on, the file
+    /// counts as an edited version of `generated`.
+    pub(super) fn plan_completion(&self, generated: &str, completed: &str) -> Result<(C, NewFile), Failure> {
+        let text = format!("{}\n{completed}", header_for(generated));
+        // The preset may have been made private because it contains secrets.
+        let mode = self.path.metadata().map_or(PUBLIC_FILE_MODE, |file| file.permissions().mode() & 0o777);
+        Ok((self.validate(&text)?, NewFile { path: self.path.clone(), text, mode, owner: None }))
+    }
+
     /// Returns the text of the file if someone has edited it.
     pub(super) fn edited_text(&self) -> Option<&str> {
         self.existing.as_ref().map(|(text, _)| text.as_str()).filter(|text| !is_unedited(text))
@@ -120,6 +136,11 @@ fn sources(path: &Path) -> Sources {
 
 fn header_for(body: &str) -> String {
     format!("{HEADER}{}", checksum(body.as_bytes()))
+}
+
+/// Returns `true` if `text` was generated, whether or not it has been edited since.
+pub(super) fn is_from_join(text: &str) -> bool {
+    text.contains(HEADER)
 }
 
 /// Returns `true` if `text` is exactly as it was generated.
