@@ -21,7 +21,7 @@ use futures_util::stream::FuturesUnordered;
 use remuda_client::{CallOptions, Client};
 use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape::line;
-use remuda_wire::v1::GetPoolStatsRequest;
+use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -345,7 +345,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                     self.source.connect().await?;
                     is_connected = true;
                 }
-                workers = self.count_workers().await.unwrap_or(workers);
+                workers = self.read_capacity().await.unwrap_or(workers);
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
                 self.taken_during_poll.borrow_mut().clear();
                 self.source.poll(PollRequest { capacity, runners: self.registrations(), store: &self.store }).await
@@ -395,18 +395,10 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.changed.notify_one();
     }
 
-    /// Returns the number of the pool's workers that are in service. The result is at least one, so that jobs queue
-    /// visibly in the pool.
-    async fn count_workers(&self) -> Option<usize> {
-        let request = GetPoolStatsRequest { name: self.settings.pool.clone(), ..Default::default() };
-        let workers = self
-            .client
-            .request_with(CallOptions::once(RECONCILE_INTERVAL), request)
-            .await
-            .ok()?
-            .answer
-            .stats?
-            .workers?;
-        usize::try_from((workers.available + workers.ready + workers.busy + workers.cleaning).max(1)).ok()
+    /// Returns the number of jobs to accept from the CI server, or `None` if the cluster does not respond.
+    async fn read_capacity(&self) -> Option<usize> {
+        let request = GetPoolRequest { name: self.settings.pool.clone(), read: None };
+        let response = self.client.request_with(CallOptions::once(RECONCILE_INTERVAL), request).await.ok()?;
+        Some(crate::plan::capacity(&response.answer.pool?))
     }
 }

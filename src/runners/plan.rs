@@ -100,6 +100,15 @@ pub(crate) fn plan_scaling<'a>(
     ScalingPlan { missing: missing.into_iter().map(|(.., job)| job).collect(), surplus }
 }
 
+/// Returns the number of jobs that a pool can take. A pool with managed hosts grows only for jobs that wait in its
+/// queue, so it takes more than it has workers.
+pub(crate) fn capacity(pool: &remuda_wire::v1::Pool) -> usize {
+    let workers = pool.workers.unwrap_or_default();
+    let in_service = (workers.available + workers.ready + workers.busy + workers.cleaning) as usize;
+    let can_grow = pool.spec.as_ref().and_then(|spec| spec.hosts).is_some_and(|hosts| hosts.max > 0);
+    if can_grow { in_service + MAX_PENDING_ACQUIRES } else { in_service.max(1) }
+}
+
 #[cfg(test)]
 mod tests {
     use rand::{RngExt as _, SeedableRng as _};
@@ -112,6 +121,16 @@ mod tests {
 
     fn ids<'a>(plan: &ScalingPlan<'a>) -> Vec<&'a str> {
         plan.missing.iter().map(|job| &*job.id).collect()
+    }
+
+    #[test]
+    fn a_pool_with_managed_hosts_takes_more_jobs_than_it_has_workers() {
+        let mut pool = remuda_wire::v1::Pool::default();
+        assert_eq!(capacity(&pool), 1);
+        pool.workers.get_or_insert_default().busy = 2;
+        assert_eq!(capacity(&pool), 2);
+        pool.spec.get_or_insert_default().hosts.get_or_insert_default().max = 5;
+        assert_eq!(capacity(&pool), 130);
     }
 
     #[test]
