@@ -130,13 +130,11 @@ impl Renewals {
             Outcome::Renewed { results } => results,
             other => return Err(Failure::unexpected(&other)),
         };
-        let fair = self.node.read(fair_interval);
-        let out = renewals.iter().zip(results).map(|(renewal, result)| match result {
-            Ok(renewed) => {
-                let drained = |state: &State| state.worker(&renewal.worker).and_then(cordon_out);
-                let draining = renewed.drain_at.and_then(|_| self.node.read(drained));
-                renewed_out(&renewed, renew_in(renewed.granted, fair), draining)
-            }
+        let (fair, notices): (_, Vec<_>) = self.node.read(|state| {
+            (fair_interval(state), renewals.iter().map(|renewal| drain_notice(state, renewal)).collect())
+        });
+        let out = renewals.iter().zip(results).zip(notices).map(|((renewal, result), draining)| match result {
+            Ok(renewed) => renewed_out(&renewed, renew_in(renewed.granted, fair), draining),
             Err(refusal) => unrenewed_out(renewal, refusal.code(), refusal.to_string()),
         });
         Ok((revision, out.collect()))
@@ -213,6 +211,14 @@ fn pack_into_commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<Re
     }
     let proposal = |renewals| Request::unmarked(Command::RenewLeases { renewals });
     (commands.into_iter().map(proposal).collect(), groups)
+}
+
+/// Returns who is waiting for a lease to end, and why, so that a holder without work can give its worker back.
+fn drain_notice(state: &State, renewal: &Renewal) -> Option<v1::Cordon> {
+    state
+        .worker(&renewal.worker)
+        .filter(|worker| worker.drain.is_some() || worker.pending_move.is_some())
+        .and_then(cordon_out)
 }
 
 /// Returns the renewal interval per lease that keeps the cluster's total renewal rate within its limit.

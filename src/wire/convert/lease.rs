@@ -249,8 +249,7 @@ pub fn renew_after(granted: Millis) -> Millis {
     Millis(granted.0 / RENEWAL_TTL_DIVISOR)
 }
 
-/// Converts a granted lease renewal to its protobuf form. `draining` is included only if an operator is draining the
-/// worker and that will end the lease.
+/// Converts a granted lease renewal to its protobuf form.
 pub fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Option<v1::Cordon>) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewed.worker),
@@ -258,7 +257,7 @@ pub fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Opti
         granted: Some(duration(renewed.granted)),
         renew_after: Some(duration(renew_after.min(Millis(renewed.granted.0 / 2)))),
         agent_silent: renewed.agent_silent,
-        draining: draining.filter(|_| renewed.drain_at.is_some()),
+        draining,
         ..Default::default()
     }
 }
