@@ -15,7 +15,7 @@ mod imports;
 use imports::Imports;
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
     ("remuda-transport", &[]),
@@ -25,6 +25,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
     ("remuda-transfer", &["remuda-daemon", "remuda-wire"]),
     ("remuda-agent", &["remuda-client", "remuda-daemon", "remuda-transfer", "remuda-transport", "remuda-wire"]),
     ("remuda-server", &["remuda-daemon", "remuda-registry", "remuda-transport", "remuda-wire"]),
+    ("remuda-hosts", &["remuda-client", "remuda-wire"]),
     ("remuda-runners", &["remuda-client", "remuda-daemon", "remuda-transfer", "remuda-transport", "remuda-wire"]),
     (
         "remuda",
@@ -32,6 +33,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
             "remuda-agent",
             "remuda-client",
             "remuda-daemon",
+            "remuda-hosts",
             "remuda-measure",
             "remuda-runners",
             "remuda-server",

@@ -356,7 +356,8 @@ impl Command {
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::CreatePool { spec, .. } | Self::UpdatePool { spec, .. } => spec.feature_level(),
-            Self::ManageHosts { .. } | Self::AdvanceHost { .. } => limits::HOSTS_LEVEL,
+            Self::ManageHosts { action, .. } => action.feature_level(),
+            Self::AdvanceHost { .. } => limits::HOSTS_LEVEL,
             Self::CreateAccount(account) | Self::CreateTeamAccount { account, .. } if account.role == Role::Hosts => {
                 limits::HOSTS_LEVEL
             }

@@ -55,6 +55,7 @@ pub use id::{
 pub use model::handover::Handover;
 pub use outcome::Outcome;
 pub use refusal::{Refusal, RefusalCode};
+pub use scheduling::demand::{HostDemand, HostShape};
 pub use scheduling::hosts::HostUsage;
 pub use store::changes::Changes;
 pub use store::digest::Digest;

@@ -171,6 +171,12 @@ pub const SETTINGS_LEVEL: u32 = 6;
 /// The feature level from which workers can be returned by their job's ID, agents need no execution endpoint, every
 /// cleaning of a lease-only worker waits for its former holders, and such a worker is not judged by its agent's host.
 pub const SCHEDULERS_LEVEL: u32 = 6;
+/// The feature level from which managed hosts are filled oldest first, count as started only once a worker passes its
+/// checks and are kept for unread results, and from which a pool without a controller is reported.
+pub const HOST_STATUS_LEVEL: u32 = 6;
+/// The most unread results that are recorded for a host. Every heartbeat lists them, and only the latest one determines
+/// how long the host is kept.
+pub const UNREAD_RESULTS_MAX: usize = 32;
 /// The maximum number of workers whose deadlines one update of a pool moves, which bounds the work of its log entry.
 /// The others follow the new settings from their next change of state.
 pub(crate) const RESCHEDULED_WORKERS_MAX: usize = 10_000;

@@ -209,8 +209,8 @@ reasons! {
         "The worker ran more than one job with this id within the last hour, so the call could be a retry for an earlier one."
         "Pass the epoch of the lease that you mean, or give each job its own id."
     OUTPUT_NOT_KEPT NotFound Absent 0
-        "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has expired."
-        "Check the `keep_output_seconds` and `job_output_bytes` settings of the host's agent."
+        "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has expired or was deleted with a managed host."
+        "Check the `keep_output_seconds` and `job_output_bytes` settings of the host's agent, and the pool's `hosts.keep_results`."
     HOST_UNREACHABLE FailedPrecondition Absent 0
         "The job's host is not responding, or this replica cannot reach it."
         "Wait until the host is back, or let the replicas reach the `listen` port of its agent. `remuda logs` also tries the host directly."

@@ -259,7 +259,7 @@ state_reasons! {
             "Many jobs in a row have failed, and none has succeeded on any worker of the pool. The workers stay in service."
             "`remuda jobs` lists the jobs, and `remuda logs NAME` shows why one failed. The next successful job clears this."
         HostsFailing HOSTS_FAILING
-            "The pool's managed hosts cannot be started, listed or deleted. The DETAIL column of `remuda needs` has the provider's error."
+            "The pool's managed hosts cannot be started, listed or deleted, or the pool has no controller. The DETAIL column of `remuda needs` says which."
             "Read the log of `remuda hosts serve`. If hosts do not join, check that their image has `remuda` and can reach the replicas. The controller keeps trying, one host at a time."
         HostsAwaitAdoption HOSTS_AWAIT_ADOPTION
             "This cluster was restored from a backup, so it neither creates nor deletes the pool's managed hosts."

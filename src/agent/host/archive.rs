@@ -15,13 +15,15 @@
 //!
 //! * Only the agent's user can access the archive. Nothing is archived if jobs run as that user and could read it.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use remuda_wire::UNREAD_RESULTS_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::os::record;
@@ -71,6 +73,10 @@ pub(crate) struct Archive {
     max_age: Duration,
     /// The archived jobs by lease epoch, loaded from disk on first use.
     index: Mutex<Option<BTreeMap<u64, ArchivedJob>>>,
+    /// The epochs of the latest unread jobs. Heartbeats read this copy, because the index is locked during disk access.
+    latest_unread: Mutex<Vec<u64>>,
+    /// The epochs of the detached jobs that were read before they were archived. It is locked after the index.
+    read_early: Mutex<BTreeSet<u64>>,
 }
 
 impl Archive {
@@ -78,7 +84,14 @@ impl Archive {
     /// retention time.
     pub(super) fn new(state: &Path, stream_bytes: u64, max_age: Duration) -> Self {
         let bytes = stream_bytes.saturating_mul(ARCHIVE_SIZE_FACTOR);
-        Self { directory: state.join("jobs"), bytes, max_age, index: Mutex::default() }
+        Self {
+            directory: state.join("jobs"),
+            bytes,
+            max_age,
+            index: Mutex::default(),
+            latest_unread: Mutex::default(),
+            read_early: Mutex::default(),
+        }
     }
 
     /// Returns the path of the archive directory of the job with this lease epoch, which may not exist.
@@ -95,6 +108,8 @@ impl Archive {
         fill: impl FnOnce(&Path) -> io::Result<RetentionInfo>,
     ) -> io::Result<()> {
         let mut index = self.index();
+        let was_read = self.read_early.lock().remove(&epoch);
+        let unread = unread && !was_read;
         let directory = self.job_directory(epoch);
         let filled = create_private_directory(&directory).and_then(|()| {
             if unread {
@@ -105,14 +120,37 @@ impl Archive {
         // After a failure, the default weight makes this the oldest job, so the next trim deletes it.
         let weight = *filled.as_ref().unwrap_or(&RetentionInfo::default());
         index.insert(epoch, ArchivedJob { weight, unread });
+        if unread {
+            self.publish_unread(&index);
+        }
         filled.map(drop)
     }
 
-    /// Records that a client has read the output of a detached job.
-    pub(crate) fn mark_output_read(&self, epoch: u64) {
-        if let Some(job) = self.index().get_mut(&epoch).filter(|job| job.unread) {
-            job.unread = fs::remove_file(self.job_directory(epoch).join(UNREAD_OUTPUT_MARKER)).is_err();
+    /// Records that a client has read a job to its end. `will_be_added` is set for a detached job that may not have
+    /// been archived yet.
+    pub(crate) fn mark_output_read(&self, epoch: u64, will_be_added: bool) {
+        let mut index = self.index();
+        match index.get_mut(&epoch) {
+            Some(job) if job.unread => {
+                job.unread = fs::remove_file(self.job_directory(epoch).join(UNREAD_OUTPUT_MARKER)).is_err();
+                self.publish_unread(&index);
+            }
+            None if will_be_added => {
+                self.read_early.lock().insert(epoch);
+            }
+            Some(_) | None => {}
         }
+    }
+
+    /// Returns the epochs of the latest unread jobs, without waiting for the disk.
+    pub(crate) fn latest_unread(&self) -> Vec<u64> {
+        self.latest_unread.lock().clone()
+    }
+
+    fn publish_unread(&self, index: &BTreeMap<u64, ArchivedJob>) {
+        let mut unread: Vec<_> = index.iter().filter(|(_, job)| job.unread).collect();
+        unread.sort_by_key(|(_, job)| Reverse(job.weight.ended));
+        *self.latest_unread.lock() = unread.into_iter().take(UNREAD_RESULTS_MAX).map(|(epoch, _)| *epoch).collect();
     }
 
     /// Returns the total bytes and inodes that archived jobs use.
@@ -130,6 +168,9 @@ impl Archive {
                 return Ok(());
             };
             let removed = index.remove(&epoch);
+            if removed.is_some_and(|job| job.unread) {
+                self.publish_unread(&index);
+            }
             drop(index);
             if removed.is_some_and(|job| job.unread && job.weight.ended > oldest) {
                 tracing::warn!(epoch, ?space, "deleting the unread output and results of a detached job to make room");
@@ -149,7 +190,11 @@ impl Archive {
             let job = ArchivedJob { weight, unread: entry.path().join(UNREAD_OUTPUT_MARKER).exists() };
             Some((entry.file_name().to_str()?.parse().ok()?, job))
         };
-        let load = || fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read_entry).collect();
+        let load = || {
+            let index = fs::read_dir(&self.directory).into_iter().flatten().flatten().filter_map(read_entry).collect();
+            self.publish_unread(&index);
+            index
+        };
         MutexGuard::map(self.index.lock(), |index| index.get_or_insert_with(load))
     }
 }
@@ -207,6 +252,22 @@ mod tests {
             index.remove(&epoch);
         }
         (1..).zip(jobs.chars()).filter(|(epoch, _)| index.contains_key(epoch)).map(|(_, letter)| letter).collect()
+    }
+
+    #[test]
+    fn a_job_is_unread_until_it_is_read_or_deleted() {
+        let state = tempfile::tempdir().unwrap();
+        let archive = Archive::new(state.path(), 1 << 20, Duration::from_secs(60));
+        archive.mark_output_read(1, true);
+        for epoch in 1..=4 {
+            archive.add(epoch, epoch < 4, |_| Ok(RetentionInfo { ended: epoch, ..RetentionInfo::default() })).unwrap();
+        }
+        assert_eq!(archive.latest_unread(), [3, 2]);
+
+        archive.mark_output_read(3, false);
+        assert_eq!(archive.latest_unread(), [2]);
+        archive.trim(|| Ok(DiskSpaceLevel::Enough)).unwrap();
+        assert!(archive.latest_unread().is_empty());
     }
 
     #[test]

@@ -63,6 +63,11 @@ pub trait Cleaner: Send + Sync + 'static {
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
+
+    /// Returns the epochs of the latest detached jobs that were archived and have not been read.
+    fn unread_results(&self) -> Vec<u64> {
+        Vec::new()
+    }
 }
 
 /// The cause of a cleaning run that starts because an operator resumed the worker.
@@ -186,6 +191,10 @@ impl Cleaner for HostCleaner {
 
     fn outdated(&self) -> Vec<String> {
         self.templates.outdated()
+    }
+
+    fn unread_results(&self) -> Vec<u64> {
+        self.host.archive().latest_unread()
     }
 
     fn accepted(&self, worker: &str, run_token: u64, receipt: &v1::CleaningReceipt) {

@@ -59,6 +59,8 @@ mod limits {
     /// How often the stream of assignments from a replica is checked for silence and lag. This is almost the only thing
     /// that wakes an idle agent.
     pub(super) const WATCH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+    /// How often an agent without workers checks for unread results, which are loaded in the background at its start.
+    pub(super) const RESULTS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a session must last to count as stable, which resets the backoff for opening the next one.
     pub(super) const STABLE_SESSION_DURATION: Duration = Duration::from_secs(10);
     /// The minimum heartbeat interval, regardless of what the registry requests.
@@ -185,11 +187,7 @@ impl SessionManager {
         let mut floor = 0;
         let mut joined = false;
         loop {
-            if (self.describe_workers)().is_empty() {
-                // The cluster accepts no session without workers.
-                self.report_failure(status::ALL_RETIRED.to_owned());
-                return std::future::pending().await;
-            }
+            self.wait_until_session_is_needed().await;
             let advertised = self.advertised_endpoint().await;
             let endpoint = advertised.endpoint.clone();
             let message = self.build_open_session_request(self.advance_incarnation(floor).await?, endpoint);
@@ -241,6 +239,22 @@ impl SessionManager {
             floor = refusal.fact("last_incarnation").and_then(|last| last.parse().ok()).unwrap_or(0);
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Waits until the agent has a worker or an unread result, because the cluster accepts no other session.
+    async fn wait_until_session_is_needed(&self) {
+        if !(self.describe_workers)().is_empty() {
+            return;
+        }
+
+        self.report_failure(status::ALL_RETIRED.to_owned());
+        while !self.has_unread_results() {
+            tokio::time::sleep(limits::RESULTS_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn has_unread_results(&self) -> bool {
+        !self.workers.context().cleaner.unread_results().is_empty()
     }
 
     /// Logs why no session can be opened, and makes the reason available to `/readyz`.
@@ -298,6 +312,7 @@ impl SessionManager {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             // That field is for custom agents. This one reports a missing capability, which older clusters know too.
             lease_only: false,
+            serves_results: self.has_unread_results(),
         }
     }
 
@@ -425,6 +440,8 @@ impl SessionManager {
             watch_term,
             retired: self.workers.retired(),
             recheck: self.workers.context().cleaner.outdated(),
+            // This must follow `retired`, so that it covers those workers' last jobs.
+            unread_results: self.workers.context().cleaner.unread_results(),
         }
     }
 

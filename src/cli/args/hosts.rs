@@ -43,6 +43,9 @@ pub(crate) enum HostsCommand {
         /// Reason to show to other operators
         #[arg(long, default_value = "drained by an operator")]
         reason: String,
+        /// Delete the host even if nobody has read the results of its detached jobs
+        #[arg(long)]
+        discard_results: bool,
     },
     /// Let a restored cluster manage the hosts of the cluster that it replaces
     #[command(after_help = ADOPT_HELP_FOOTER)]
@@ -97,7 +100,8 @@ pub(crate) struct HostsServeArgs {
     /// Endpoints at which the hosts reach the cluster. Defaults to those that this command uses
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value_parsers::parse_endpoint)]
     pub(crate) advertise: Vec<String>,
-    /// Interval at which the pool is checked. Machines are listed every 30 intervals, and while hosts are being deleted
+    /// Interval at which the pool is checked. Machines are listed every 30 intervals, and more often while hosts
+    /// are silent or being deleted
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = value_parsers::parse_duration)]
     pub(crate) interval: Duration,
 }

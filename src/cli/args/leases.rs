@@ -133,7 +133,8 @@ pub(crate) struct RunArgs {
     #[arg(short = 'n', long)]
     pub(crate) no_input: bool,
     /// Print the job's name and exit once the job has started. The worker's host then renews the lease, and keeps the
-    /// output and any --fetch files for a day
+    /// output and any --fetch files for a day. A managed host keeps them until they are read, for at most the pool's
+    /// hosts.keep_results
     #[arg(short, long, conflicts_with_all = ["wait_clean", "is_wanted"])]
     pub(crate) detach: bool,
     /// Wait until the worker has been cleaned and checked. Exits with 125 if it is not clean after 5 minutes

@@ -1,15 +1,6 @@
 //! The `remuda hosts` commands, which show a pool's managed hosts and run the controller that creates and deletes them.
-//!
-//! ```text
-//!   controller.rs ──list, create, delete──> provider.rs ──> the provider program ──> machines that run bootstrap.rs's script
-//!        │  └── plan.rs decides
-//!        └──ListHosts, AddHost, DrainHost, RemoveHost──> the cluster
-//! ```
 
-mod bootstrap;
-mod controller;
-mod plan;
-mod provider;
+mod serve;
 
 use remuda_client::CallOptions;
 use remuda_wire::v1;
@@ -23,18 +14,28 @@ pub(crate) async fn run_hosts_command(context: &Context, command: HostsCommand) 
     let client = context.client()?;
     let write = || CallOptions::default().with_effect();
     match command {
-        HostsCommand::Serve(args) => controller::serve(context, client, &args).await,
+        HostsCommand::Serve(args) => serve::serve(context, client, &args).await,
         HostsCommand::List(args) => {
             run_until_signal(async {
                 let pool = names::resolve_pool_or_worker(&client, args.pool.as_deref()).await?;
-                output::print(context.output, &client.request(v1::ListHostsRequest { pool, read: None }).await?)
+                output::print(
+                    context.output,
+                    &client.request(v1::ListHostsRequest { pool, ..Default::default() }).await?,
+                )
             })
             .await
         }
-        HostsCommand::Drain { host, pool, reason } => {
+        HostsCommand::Drain { host, pool, reason, discard_results } => {
             run_until_signal(async {
                 let pool = names::resolve_pool_or_worker(&client, pool.pool.as_deref()).await?;
-                let request = v1::DrainHostRequest { pool, host, reason, actor: user_at_host(), etag: String::new() };
+                let request = v1::DrainHostRequest {
+                    pool,
+                    host,
+                    reason,
+                    actor: user_at_host(),
+                    etag: String::new(),
+                    keep_results: !discard_results,
+                };
                 output::print(context.output, &client.request_with(write(), request).await?.answer)
             })
             .await

@@ -169,6 +169,9 @@ pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::Po
     if spec.breaker.is_some_and(|breaker| breaker.suspend_probes == Some(false)) {
         cluster::require_feature_level(client, "breaker.suspend_probes = false", AVAILABILITY_FEATURE_LEVEL).await?;
     }
+    if spec.hosts.is_some_and(|hosts| hosts.keep_results.is_some()) {
+        cluster::require_feature_level(client, "hosts.keep_results", remuda_wire::HOST_STATUS_LEVEL).await?;
+    }
     if spec.cache_bytes == 0 {
         Ok(())
     } else {

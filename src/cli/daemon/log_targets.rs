@@ -1,8 +1,9 @@
 //! Translates the old module paths in a log filter, so that operators' filters keep working after a module has moved.
 
 /// The modules that write to the log and have moved, each as its path in earlier releases and its current path.
-const MOVED_LOG_TARGETS: [(&str, &str); 13] = [
+const MOVED_LOG_TARGETS: [(&str, &str); 14] = [
     ("remuda::bench", "remuda::commands::bench"),
+    ("remuda::commands::hosts", "remuda_hosts"),
     ("remuda::runners", "remuda::commands::runners"),
     ("remuda::runners", "remuda_runners"),
     ("remuda::runners", "remuda_runners::providers"),

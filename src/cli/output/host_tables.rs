@@ -34,6 +34,9 @@ impl Tabular for v1::ListHostsResponse {
                 "This cluster was restored, and leaves the hosts alone: see `remuda hosts adopt --help`.".to_owned(),
             );
         }
+        if fleet.controller_missing {
+            lines.push("The pool has no controller: start `remuda hosts serve`.".to_owned());
+        }
         if !fleet.start_error.is_empty() {
             let age = format_rough_duration(fleet.start_error_age);
             lines.push(format!("A host did not start {age} ago: {}", escape::line(&fleet.start_error)));
@@ -51,11 +54,24 @@ fn describe_host(host: &v1::Host) -> String {
     let parts = [
         Some(host.reason.clone()).filter(|reason| !reason.is_empty()),
         host.held.then(|| "held by an operator".to_owned()),
-        host.worn_out.then(|| "no usable worker".to_owned()),
+        (host.worn_out || host.failing).then(|| "no usable worker".to_owned()),
+        host.awaits_checks.then(|| "has not passed its checks yet".to_owned()),
+        (!host.connection_error.is_empty()).then(|| format!("unreachable: {}", host.connection_error)),
         host.silent_for.filter(|_| is_running).map(|time| format!("silent for {}", format_rough_duration(Some(time)))),
         host.idle_for.map(|time| format!("idle for {}", format_rough_duration(Some(time)))),
+        describe_results(host),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+}
+
+/// Says how much longer results keep a host, or returns `None` if they do not.
+fn describe_results(host: &v1::Host) -> Option<String> {
+    let time = format_rough_duration(Some(host.results_kept_for?));
+    Some(match host.unread_results {
+        0 => format!("kept {time} more for a result that was just read"),
+        1 => format!("kept {time} more for 1 unread result"),
+        count => format!("kept {time} more for {count} unread results"),
+    })
 }
 
 impl Tabular for v1::DrainHostResponse {

@@ -7,7 +7,7 @@
 
 use crate::id::{Token, WorkerId};
 use crate::limits;
-use crate::model::pool::{Policy, PoolSpec};
+use crate::model::pool::{Policy, Pool, PoolSpec};
 use crate::model::worker::{Cause, Offer, StateKind, Step, Worker, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
@@ -44,12 +44,7 @@ impl Entry<'_> {
             return;
         }
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
-        let rank = match pool.spec.placement.policy {
-            Policy::LeastRecentlyUsed => worker.last_used_at.0,
-            Policy::MostRecentlyUsed | Policy::Warm => u64::MAX - worker.last_used_at.0,
-            Policy::LeastUsed => worker.uses,
-        };
-        let offer = Offer { policy_changes: pool.policy_changes, rank };
+        let offer = self.offer_for(worker, pool);
         let idle_check_at = if self.has_feature_level(limits::SETTINGS_LEVEL) {
             next_check_time(worker, &pool.spec, self.now())
         } else {
@@ -58,6 +53,26 @@ impl Entry<'_> {
         let to = WorkerState::Available { cleaned_at, idle_check_at, offer };
         self.transition_worker(id, Step::Admit, to, TransitionDetail::default());
         self.serve_waiter(id);
+    }
+
+    /// Returns the sort key of a worker that becomes free.
+    fn offer_for(&self, worker: &Worker, pool: &Pool) -> Offer {
+        let policy = pool.spec.placement.policy;
+
+        // A managed host can be deleted only when all its workers are idle, so jobs are packed onto the oldest ones.
+        if let Some((_, host)) = self.state.host_of_agent(&worker.agent)
+            && policy != Policy::LeastUsed
+            && self.has_feature_level(limits::HOST_STATUS_LEVEL)
+        {
+            return Offer { policy_changes: u32::MAX, rank: host.added_at.0 };
+        }
+
+        let rank = match policy {
+            Policy::LeastRecentlyUsed => worker.last_used_at.0,
+            Policy::MostRecentlyUsed | Policy::Warm => u64::MAX - worker.last_used_at.0,
+            Policy::LeastUsed => worker.uses,
+        };
+        Offer { policy_changes: pool.policy_changes, rank }
     }
 
     pub(super) fn begin_idle_check(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {

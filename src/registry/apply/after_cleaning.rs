@@ -28,6 +28,7 @@ impl Entry<'_> {
     /// Ends the cleaning of a worker whose receipt was accepted.
     pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, mut run_result: CleaningRunResult<'_>) {
         self.record_passed_check(id);
+        self.complete_host_start(id);
         let now = self.now();
         let spec = self.spec(id).clone();
         let next = self.state.change_worker(id, |worker| {

@@ -89,10 +89,10 @@ impl Entry<'_> {
         self.check_deadline_passed(deadline(worker).ok_or(Refusal::NothingOwed)?)?;
 
         // Without its row, the worker could be registered again and cleaned while its former holder is using it.
-        if let Some(handover_deadline) = self.enforced_handover_deadline(id) {
+        if let Some(later) = self.enforced_handover_deadline(id).or_else(|| self.postponed_removal(id)) {
             self.state.change_worker(id, |worker| {
                 if let WorkerState::Retired { remove_at, .. } = &mut worker.state {
-                    *remove_at = handover_deadline;
+                    *remove_at = later;
                 }
             });
             return Ok(self.state_change_outcome(id));
@@ -113,6 +113,7 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
         if !acknowledged {
+            let agent = worker.agent.clone();
             let retention_end = self.now() + self.spec(id).retention.retired;
             self.state.change_worker(id, |worker| {
                 if let WorkerState::Retired { acknowledged, remove_at, .. } = &mut worker.state {
@@ -121,6 +122,7 @@ impl Entry<'_> {
                 }
             });
             self.emit_worker_note(id, Note::RetiredAcknowledged);
+            self.wake_host_keeping_results(&agent);
         }
         Ok(Outcome::RetiredAcknowledged { worker: id.clone() })
     }

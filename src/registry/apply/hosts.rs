@@ -7,6 +7,9 @@
 //! * A host enters Deleting only when it has no worker that is not Retired, and loses its accounts in the same entry.
 //! * A restored cluster changes no host on request or by deadline until its fleet is adopted.
 
+mod results;
+mod starts;
+
 use std::sync::Arc;
 
 use crate::command::{NewAccount, Operation};
@@ -28,6 +31,13 @@ use super::pools::check_etag;
 /// The actor of the retirements that a draining host causes after the request to drain it.
 const DRAIN_ACTOR: &str = "hosts";
 
+/// What a drain does with the results of detached jobs that nobody has read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UnreadResults {
+    Keep,
+    Discard,
+}
+
 impl Entry<'_> {
     pub(super) fn manage_hosts(
         &mut self,
@@ -35,7 +45,7 @@ impl Entry<'_> {
         action: &HostAction,
         actor: &Arc<str>,
     ) -> Result<Outcome, Refusal> {
-        self.require_feature_level(limits::HOSTS_LEVEL)?;
+        self.require_feature_level(action.feature_level())?;
         self.pool(pool)?;
         validate_action(action, actor)?;
         if self.state.fleet(pool).awaits_adoption && *action != HostAction::Adopt {
@@ -54,7 +64,16 @@ impl Entry<'_> {
                     }
                 };
             }
-            HostAction::Drain { host, etag, reason } => self.drain_host(&id(host), *etag, actor, reason)?,
+            HostAction::Drain { host, etag, reason } => {
+                self.drain_host(&id(host), *etag, UnreadResults::Discard, actor, reason)?
+            }
+            HostAction::DrainKeepingResults { host, etag, reason } => {
+                self.drain_host(&id(host), *etag, UnreadResults::Keep, actor, reason)?
+            }
+            HostAction::ReportResults { host, unread } => self.record_unread_results(&id(host), unread)?,
+            HostAction::CheckIn => {
+                self.state.controllers_seen.put(pool.clone(), self.moment.at);
+            }
             HostAction::Remove { host } => self.remove_host(&id(host), actor)?,
             HostAction::FailCreation { host, error } => self.fail_creation(&id(host), error, actor)?,
             HostAction::ReportProvider { error } => self.report_provider(pool, error.as_ref(), actor),
@@ -141,27 +160,36 @@ impl Entry<'_> {
         &mut self,
         id: &HostId,
         etag: Option<u64>,
+        results: UnreadResults,
         actor: &Arc<str>,
         reason: &Arc<str>,
     ) -> Result<(), Refusal> {
         let state = self.host(id)?.state;
-        if state >= HostState::Draining {
+        let stops_keeping_results = results == UnreadResults::Discard
+            && self.state.host_statuses.get(id).is_some_and(|status| status.drain_keeps_results);
+        if state >= HostState::Draining && !stops_keeping_results {
             return Ok(());
         }
         check_etag(etag, self.state.fleet(&id.0).etag)?;
         self.renew_fleet_etag(&id.0);
+
+        self.fail_unchecked_start(id, actor);
         self.state.change_host(id, |host| host.reason = reason.clone());
         if state == HostState::Starting {
             self.begin_deletion(id, actor);
-        } else {
-            self.enter_host_state(id, HostState::Draining, actor);
-            self.retire_workers_of_host(id, actor);
+            return Ok(());
         }
+
+        self.state.change_host_status(id, |status| status.drain_keeps_results = results == UnreadResults::Keep);
+        if state == HostState::Running {
+            self.enter_host_state(id, HostState::Draining, actor);
+        }
+        self.retire_workers_of_host(id, actor);
         Ok(())
     }
 
     /// Retires the workers of a Draining host, each after its lease, except those that an operator keeps out of service. Moves
-    /// the host to Deleting if no other worker is left.
+    /// the host to Deleting if no other worker is left and no result keeps it.
     fn retire_workers_of_host(&mut self, id: &HostId, actor: &Arc<str>) {
         let host = self.state.hosts.get(id).expect("the caller has found the host");
         let agent = host.agent.clone().expect("a Draining host has an agent");
@@ -180,15 +208,19 @@ impl Entry<'_> {
             self.operate(&worker, &Operation::Retire { now: false }, actor, &reason, None)
                 .expect("a worker that is not Retired can be retired");
         }
+
+        let mut deadline = self.now() + self.host_rules(&id.0).boot_timeout;
         if self.state.workers_of(&agent).all(is_retired) {
-            self.begin_deletion(id, actor);
-        } else {
-            let deadline = self.now() + self.host_rules(&id.0).boot_timeout;
-            self.state.change_host(id, |host| host.deadline = Some(deadline));
+            match self.end_of_wait_for_results(id, &agent) {
+                Some(end) => deadline = deadline.min(end),
+                None => return self.begin_deletion(id, actor),
+            }
         }
+        self.state.change_host(id, |host| host.deadline = Some(deadline));
     }
 
     fn begin_deletion(&mut self, id: &HostId, actor: &Arc<str>) {
+        self.discard_results(id);
         if let Some(agent) = self.state.hosts.get(id).and_then(|host| host.agent.clone()) {
             if let Some(session) = self.state.agents.get(&agent).and_then(|row| row.session) {
                 self.end_session(session).expect("the session of an agent's row is live");
@@ -235,25 +267,6 @@ impl Entry<'_> {
         self.state.remove_host(id);
         self.emit_host_event(id, HostChange::Removed, actor, &Arc::default());
         Ok(())
-    }
-
-    fn fail_creation(&mut self, id: &HostId, error: &Arc<str>, actor: &Arc<str>) -> Result<(), Refusal> {
-        if self.host(id)?.is_expected() {
-            self.record_start_failure(id, error, actor);
-        }
-        Ok(())
-    }
-
-    fn record_start_failure(&mut self, id: &HostId, error: &Arc<str>, actor: &Arc<str>) {
-        self.state.change_host(id, |host| host.reason = error.clone());
-        let added_at = self.state.hosts.get(id).expect("the caller has found the host").added_at;
-        let failure = FleetFailure { at: self.now(), error: error.clone() };
-        self.state.change_fleet(&id.0, |fleet| {
-            let is_new_attempt = fleet.start_failure.as_ref().is_none_or(|last| added_at > last.at);
-            fleet.failures = fleet.failures.saturating_add(u32::from(is_new_attempt));
-            fleet.start_failure = Some(failure);
-        });
-        self.emit_host_event(id, HostChange::Failed, actor, error);
     }
 
     fn report_provider(&mut self, pool: &PoolId, error: Option<&Arc<str>>, actor: &Arc<str>) {
@@ -329,7 +342,6 @@ impl Entry<'_> {
     pub(super) fn host_connected(&mut self, agent: &AgentId) {
         let Some((id, host)) = self.state.host_of_agent(agent) else { return };
         let has_joined = host.state == HostState::Starting && self.state.workers_of(agent).next().is_some();
-        let added_at = host.added_at;
         let id = id.clone();
         self.state.change_host(&id, |host| host.silent_since = None);
         if !has_joined {
@@ -337,12 +349,7 @@ impl Entry<'_> {
         }
         self.state.change_host(&id, |host| host.reason = Arc::default());
         self.enter_host_state(&id, HostState::Running, &Arc::default());
-        self.state.change_fleet(&id.0, |fleet| {
-            // A host from before the failure says nothing about a quota that has run out since.
-            if fleet.start_failure.take_if(|last| added_at > last.at).is_some() {
-                fleet.failures = 0;
-            }
-        });
+        self.record_join(&id);
     }
 
     /// Records that the session of an agent has ended, if it runs on a managed host.
@@ -353,7 +360,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Makes a Draining host due at once, because one of its agent's workers has changed state.
+    /// Makes a Draining host due at once, because something that it may be waiting for has changed.
     pub(super) fn wake_draining_host(&mut self, agent: &AgentId) {
         let now = self.now();
         let is_waiting = |host: &Host| host.state == HostState::Draining && host.deadline.is_some_and(|at| at > now);
@@ -383,14 +390,21 @@ fn validate_action(action: &HostAction, actor: &str) -> Result<(), Refusal> {
             violations.check_at_most("labels", labels.len(), limits::LABELS_MAX);
             ""
         }
-        HostAction::Drain { reason, .. } => reason,
+        HostAction::Drain { reason, .. } | HostAction::DrainKeepingResults { reason, .. } => reason,
+        HostAction::ReportResults { unread, .. } => {
+            violations.check_at_most("unread", unread.len(), limits::UNREAD_RESULTS_MAX);
+            ""
+        }
         HostAction::FailCreation { error, .. } | HostAction::ReportProvider { error: Some(error) } => {
             if error.is_empty() {
                 violations.add("error", "must not be empty");
             }
             error
         }
-        HostAction::Remove { .. } | HostAction::ReportProvider { error: None } | HostAction::Adopt => "",
+        HostAction::Remove { .. }
+        | HostAction::ReportProvider { error: None }
+        | HostAction::Adopt
+        | HostAction::CheckIn => "",
     };
     violations.into_result()?;
     validate_actor_and_reason(actor, reason)

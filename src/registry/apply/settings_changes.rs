@@ -17,6 +17,10 @@ use super::entry::Entry;
 impl Entry<'_> {
     /// Reschedules a pool's workers if a setting that their deadlines depend on differs from `before`.
     pub(super) fn reschedule_after_update(&mut self, pool: &PoolId, before: &PoolSpec, after: &PoolSpec) {
+        if before.hosts.keep_results != after.hosts.keep_results {
+            self.wake_hosts_keeping_results(pool);
+        }
+
         let is_affected = before.idle_check != after.idle_check
             || before.reuse != after.reuse
             || before.retention != after.retention

@@ -13,11 +13,12 @@
 //! * A host never returns to an earlier state.
 //! * A Starting host has no workers. All workers of a Deleting host are Retired, and it can register no others.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{AgentId, ClusterId, PoolId, SecretHash};
+use crate::id::{AgentId, ClusterId, PoolId, SecretHash, Token};
 use crate::limits;
 use crate::scheduling::capacity::WAIT_ACCEPTED;
 use crate::scheduling::selector::Labels;
@@ -26,6 +27,8 @@ use crate::violation::Violations;
 
 /// The number of bytes of the pool's name that appear in a host's name, which must also be a valid account name.
 const POOL_BYTES_IN_NAME: usize = 36;
+/// How long a host stays after a result was read, so that the reader can also get the job's log or repeat a download.
+const KEPT_AFTER_READ: Millis = Millis::mins(1);
 
 /// A host's pool and name.
 pub type HostId = (PoolId, Arc<str>);
@@ -43,6 +46,14 @@ pub struct HostRules {
     pub boot_timeout: Millis,
     /// How long a job may be expected to wait before the pool counts as short of workers.
     pub max_wait: Millis,
+    /// How long an unread result of a detached job keeps its host. It is stored as a separate setting of the pool.
+    #[serde(skip, default = "default_keep_results")]
+    pub keep_results: Millis,
+}
+
+/// Returns the default of `hosts.keep_results`, which is as long as agents keep results.
+pub(crate) const fn default_keep_results() -> Millis {
+    Millis::hours(24)
 }
 
 impl Default for HostRules {
@@ -53,6 +64,7 @@ impl Default for HostRules {
             idle_timeout: Millis::mins(10),
             boot_timeout: Millis::mins(10),
             max_wait: WAIT_ACCEPTED,
+            keep_results: default_keep_results(),
         }
     }
 }
@@ -65,6 +77,7 @@ impl HostRules {
         violations.check_within("hosts.idle_timeout", self.idle_timeout, Millis::secs(1), Millis::hours(24 * 30));
         violations.check_within("hosts.boot_timeout", self.boot_timeout, Millis::secs(1), day);
         violations.check_within("hosts.max_wait", self.max_wait, Millis(0), day);
+        violations.check_within("hosts.keep_results", self.keep_results, Millis(0), day);
     }
 }
 
@@ -75,7 +88,7 @@ pub enum HostState {
     Starting,
     /// The host's agent has registered its workers.
     Running,
-    /// The host takes no more jobs, and waits for those that are running.
+    /// The host takes no more jobs, and waits for those that are running and for their results to be read.
     Draining,
     /// The host can never run a job again, so its machine may be deleted.
     Deleting,
@@ -112,9 +125,36 @@ pub struct Host {
 }
 
 impl Host {
+    /// Returns `true` if the host is Running or Draining.
+    pub(crate) fn is_joined(&self) -> bool {
+        matches!(self.state, HostState::Running | HostState::Draining)
+    }
+
     /// Returns `true` if the host is Starting and the provider has not reported an error for it.
     pub fn is_expected(&self) -> bool {
         self.state == HostState::Starting && self.reason.is_empty()
+    }
+}
+
+/// What is stored about a host in addition to [`Host`], from [`limits::HOST_STATUS_LEVEL`]. The default has no row.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HostStatus {
+    /// Whether the host has joined, but none of its workers has passed its checks yet.
+    pub(crate) awaits_checks: bool,
+    /// Whether the host stays Draining for as long as results keep it.
+    pub(crate) drain_keeps_results: bool,
+    /// The epochs of the detached jobs whose results are unread, each with the time at which it was first reported.
+    pub(crate) unread_results: BTreeMap<Token, LogTime>,
+    /// The latest time at which a result stopped being unread.
+    pub(crate) last_read_at: Option<LogTime>,
+}
+
+impl HostStatus {
+    /// Returns the time until which results keep the host, which may have passed, or `None` if it never had any.
+    pub(crate) fn results_kept_until(&self, rules: &HostRules) -> Option<LogTime> {
+        let unread = self.unread_results.values().max().map(|at| *at + rules.keep_results);
+        let after_read = KEPT_AFTER_READ.min(rules.idle_timeout).min(rules.keep_results);
+        unread.max(self.last_read_at.map(|at| at + after_read))
     }
 }
 
@@ -181,7 +221,8 @@ pub enum HostAction {
         /// The labels that its workers will have.
         labels: Labels,
     },
-    /// Retires the host's workers once their jobs have finished. This cannot be undone.
+    /// Retires the host's workers once their jobs have finished. This cannot be undone. Unread results are deleted
+    /// with the host, even if it was already being drained.
     Drain {
         /// The host's name.
         host: Arc<str>,
@@ -209,6 +250,34 @@ pub enum HostAction {
     },
     /// Lets a restored cluster manage the machines of the cluster that it was restored from.
     Adopt,
+    /// Drains a host like [`Self::Drain`], but keeps it Draining until its results have been read or have expired.
+    DrainKeepingResults {
+        /// The host's name.
+        host: Arc<str>,
+        /// The fleet's etag as the caller read it, or `None` to drain the host in any case.
+        etag: Option<u64>,
+        /// Why the host is leaving.
+        reason: Arc<str>,
+    },
+    /// Records which results of detached jobs are unread, as the host's agent reports them.
+    ReportResults {
+        /// The host's name.
+        host: Arc<str>,
+        /// The epochs of the jobs.
+        unread: BTreeSet<Token>,
+    },
+    /// Records that the pool has a controller.
+    CheckIn,
+}
+
+impl HostAction {
+    /// Returns the feature level that the cluster needs before this action may enter the log.
+    pub(crate) const fn feature_level(&self) -> u32 {
+        match self {
+            Self::DrainKeepingResults { .. } | Self::ReportResults { .. } | Self::CheckIn => limits::HOST_STATUS_LEVEL,
+            _ => limits::HOSTS_LEVEL,
+        }
+    }
 }
 
 /// The kind of change that an event about managed hosts reports.

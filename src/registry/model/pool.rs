@@ -203,6 +203,9 @@ impl Default for PoolSpec {
 impl PoolSpec {
     /// Returns the feature level that the cluster needs before this spec may enter the log.
     pub fn feature_level(&self) -> u32 {
+        if self.hosts.keep_results != HostRules::default().keep_results {
+            return limits::HOST_STATUS_LEVEL;
+        }
         if self.hosts != HostRules::default() {
             return limits::HOSTS_LEVEL;
         }

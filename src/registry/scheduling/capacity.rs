@@ -17,8 +17,6 @@ use crate::time::{LogTime, Millis};
 
 /// The default of `hosts.max_wait`. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
-/// The number of queued requests that [`State::shortages`] reads at most.
-const SHORTAGE_SAMPLE_SIZE: usize = 10_000;
 /// The number of free workers to sample from each end of a label class's free list when looking for a host's last job.
 const IDLE_HOST_SAMPLE_SIZE: usize = 64;
 
@@ -73,20 +71,6 @@ impl State {
         teams
     }
 
-    /// Returns the result of [`Outlook::short`] for the front of each of a pool's queues. Unlike a queue that is read from
-    /// storage, it is consistent with the rest of this state.
-    pub fn shortages(&self, pool: &PoolId) -> Vec<(Arc<Selector>, u64)> {
-        let Some(index) = self.index.pools.get(pool).filter(|index| index.waiting > 0) else { return Vec::new() };
-        let is_short_queue = index.waiting <= SHORTAGE_SAMPLE_SIZE as u64;
-        let per_queue = SHORTAGE_SAMPLE_SIZE / if is_short_queue { 1 } else { index.wait_queues.len() };
-        let fronts = index.wait_queues.iter().flat_map(|((_, count), queue)| {
-            queue.waiters.iter().take(per_queue).filter_map(|(_, id)| Some((self.waiters.get(id)?.clone(), *count)))
-        });
-        let mut queue: Vec<Wanting> = fronts.collect();
-        queue.sort_by_key(|(waiter, _)| (waiter.rank, waiter.id));
-        self.outlook(pool).short(&queue)
-    }
-
     /// Returns the hosts whose in-service workers are all free and match no queued request, with the longest idle
     /// first.
     pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
@@ -129,7 +113,7 @@ impl Outlook {
 
     /// Estimates, for each selector, how many more workers would let all waiting jobs start within `hosts.max_wait`.
     /// The most specific selector comes first. Jobs that are preemptible, held back by a limit or waiting for a named
-    /// worker are not counted.
+    /// worker are not counted. Pass the queue through [`Self::within_limits`] first.
     pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
         let mut demand: BTreeMap<_, WorkerDemand> = BTreeMap::new();
         // For each selector, the workers that overdue jobs want, and the most that any one job wants.

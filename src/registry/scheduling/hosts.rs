@@ -1,10 +1,14 @@
 //! Summarizes managed hosts and their workers, for the controller that decides which to add and which to drain.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::id::PoolId;
-use crate::model::host::{Host, HostState};
-use crate::model::worker::{StateKind, TargetState, Worker, WorkerState};
+use crate::command::Command;
+use crate::id::{AgentId, PoolId, Token};
+use crate::limits;
+use crate::model::host::{Host, HostAction, HostState};
+use crate::model::job::EndedJob;
+use crate::model::worker::{Cause, StateKind, TargetState, Worker, WorkerState};
 use crate::needs::{Detail, Need, NeedKind};
 use crate::scheduling::selector::Selector;
 use crate::store::state::State;
@@ -13,18 +17,33 @@ use crate::time::{LogTime, Millis};
 /// How long after the boot timeout a failure to start a host is still reported. It exceeds the controller's longest backoff, so
 /// an older failure means that no host has been needed since.
 const START_FAILURE_REPORTED_FOR: Millis = Millis::mins(10);
+/// How often the calls of a controller are recorded, which takes a log entry.
+const CHECK_IN_INTERVAL: Millis = Millis::mins(1);
+/// How long after the last record a controller counts as missing. One may pause for a minute, and then wait two more
+/// for its provider.
+const CONTROLLER_TIMEOUT: Millis = Millis::mins(5);
 
 /// The condition of a managed host's workers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HostUsage {
     /// The number of workers in each state, in the order of [`StateKind::ALL`].
     pub workers: [u32; 7],
-    /// The time since which the host has had no job. `None` if it is working or silent, or if a waiting job could use it.
+    /// The time since which the host has had no job. `None` if it is working or silent.
     pub idle_since: Option<LogTime>,
     /// Whether an operator has cordoned one of the workers or keeps it out of service.
     pub is_held: bool,
     /// Whether the host is Running, but none of its workers can return to service without an operator.
     pub is_worn_out: bool,
+    /// Whether the host is Running, and every worker that is not Retired is in Maintenance or is being retried.
+    pub is_failing: bool,
+    /// Whether the host is Running, but none of its workers has passed its checks yet.
+    pub awaits_checks: bool,
+    /// The number of workers that are Retired, or have entered Maintenance after running jobs.
+    pub spent_workers: u32,
+    /// The number of detached jobs whose results nobody has read.
+    pub unread_results: usize,
+    /// The time until which results keep the host, which may have passed.
+    pub results_kept_until: Option<LogTime>,
 }
 
 /// Returns `true` if an operator has put the worker into Maintenance, or has asked for that.
@@ -38,7 +57,7 @@ impl State {
     /// Returns the condition of a managed host's workers.
     pub fn host_usage(&self, host: &Host) -> HostUsage {
         let is_running = host.state == HostState::Running;
-        let mut usage = HostUsage { is_worn_out: is_running, ..HostUsage::default() };
+        let mut usage = HostUsage { is_worn_out: is_running, is_failing: is_running, ..HostUsage::default() };
         let mut is_idle = is_running && host.silent_since.is_none();
         let mut last_used_at = host.since;
         for worker in host.agent.iter().flat_map(|agent| self.workers_of(agent)) {
@@ -51,15 +70,75 @@ impl State {
             let has_no_retry = matches!(&worker.state, WorkerState::Maintenance(it) if it.retry_at.is_none());
             usage.is_worn_out &= has_no_retry;
             usage.is_held |= worker.cordon.is_some() || is_kept_by_operator(worker);
-            // A free worker that a waiting job matches is reserved for a job that needs several.
-            let is_wanted = || !self.index.pools[&worker.id.pool].classes[&worker.class].wait_keys.is_empty();
-            is_idle &= match kind {
-                StateKind::Busy | StateKind::Cleaning => false,
-                StateKind::Available => !is_wanted(),
-                StateKind::Ready | StateKind::Maintenance | StateKind::Lost | StateKind::Retired => true,
-            };
+
+            let is_failing =
+                kind == StateKind::Maintenance || worker.cleaning().is_some_and(|run| run.cause == Cause::Retry);
+            usage.is_failing &= is_failing;
+            usage.spent_workers += u32::from(is_failing && worker.uses > 0);
+            is_idle &= is_failing || !matches!(kind, StateKind::Busy | StateKind::Cleaning);
+        }
+        usage.spent_workers += usage.workers[StateKind::Retired as usize];
+
+        if let Some((id, _)) = host.agent.as_ref().and_then(|agent| self.host_of_agent(agent))
+            && let Some((status, pool)) = self.host_statuses.get(id).zip(self.pools.get(&id.0))
+        {
+            usage.awaits_checks = status.awaits_checks;
+            usage.unread_results = status.unread_results.len();
+            usage.results_kept_until =
+                status.results_kept_until(&pool.spec.hosts).filter(|_| is_running || status.drain_keeps_results);
         }
         HostUsage { idle_since: is_idle.then_some(last_used_at), ..usage }
+    }
+
+    /// Returns the command that records an agent's unread results, or `None` if they are known or do not matter.
+    pub fn unread_results_command(&self, agent: &AgentId, unread: &BTreeSet<Token>) -> Option<Command> {
+        let (id, _) = self.host_of_agent(agent).filter(|(_, host)| host.is_joined())?;
+        let known = self.host_statuses.get(id).into_iter().flat_map(|status| status.unread_results.keys());
+        if known.eq(unread) {
+            return None;
+        }
+        self.host_command(&id.0, HostAction::ReportResults { host: id.1.clone(), unread: unread.clone() })
+    }
+
+    /// Returns the command that records a call by a pool's controller, or `None` if one was recorded recently.
+    pub fn check_in_command(&self, pool: &PoolId) -> Option<Command> {
+        if self.controllers_seen.get(pool).is_some_and(|at| self.log_time() < *at + CHECK_IN_INTERVAL) {
+            return None;
+        }
+        self.host_command(pool, HostAction::CheckIn)
+    }
+
+    /// Wraps an action in a command, or returns `None` if the cluster would refuse it.
+    fn host_command(&self, pool: &PoolId, action: HostAction) -> Option<Command> {
+        let is_accepted = action.feature_level() <= self.feature_level() && !self.fleet(pool).awaits_adoption;
+        is_accepted.then(|| Command::ManageHosts {
+            pool: pool.clone(),
+            action: Box::new(action),
+            actor: Arc::default(),
+        })
+    }
+
+    /// Returns `true` if a pool needs a controller, and none has called recently.
+    pub fn is_controller_missing(&self, pool: &PoolId) -> bool {
+        let Some(row) = self.pool(pool) else { return false };
+        let seen_at = self.controllers_seen.get(pool).copied().unwrap_or(row.created.at);
+
+        (row.spec.hosts.max > 0 || self.host_count(pool) > 0)
+            && self.feature_level() >= limits::HOST_STATUS_LEVEL
+            && seen_at + CONTROLLER_TIMEOUT < self.log_time()
+            && !self.fleet(pool).awaits_adoption
+    }
+
+    /// Returns `true` if a job ran on a managed host that has been or is being deleted.
+    pub fn is_host_deleted(&self, job: &EndedJob) -> bool {
+        if let Some((_, host)) = self.host_of_agent(&job.agent) {
+            return host.state == HostState::Deleting;
+        }
+        let pool = &job.worker.pool;
+        self.fleets
+            .get(pool)
+            .zip(job.host.as_ref())
+            .is_some_and(|(fleet, host)| host.starts_with(&fleet.name_prefix(pool)))
     }
 
     /// Returns the number of hosts that are starting in `pool` and whose workers will match `selector`.
@@ -71,7 +150,8 @@ impl State {
 
     /// Returns the problems with a pool's managed hosts that need an operator's attention.
     pub fn host_problems(&self, pool: &PoolId) -> Vec<Need> {
-        let Some((fleet, row)) = self.fleets.get(pool).zip(self.pools.get(pool)) else { return Vec::new() };
+        let Some(row) = self.pools.get(pool) else { return Vec::new() };
+        let fleet = self.fleet(pool);
         let need = |kind, detail: Arc<str>, count: u64, since| Need {
             kind,
             pool: pool.clone(),
@@ -96,6 +176,12 @@ impl State {
             ("machines are not being deleted; is `remuda hosts serve` running?".into(), overdue.len() as u64, *since)
         });
         let failures = start.chain(provider).chain(overdue);
-        failures.map(|(detail, count, since)| need(NeedKind::HostsFailing, detail, count, Some(since))).collect()
+        let failures = failures.map(|(detail, count, since)| need(NeedKind::HostsFailing, detail, count, Some(since)));
+
+        let no_controller = self.is_controller_missing(pool).then(|| {
+            let detail = "the pool has no controller; start `remuda hosts serve`".into();
+            need(NeedKind::HostsFailing, detail, 1, self.controllers_seen.get(pool).copied())
+        });
+        failures.chain(no_controller).collect()
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod affinity;
 pub mod capacity;
+pub(crate) mod demand;
 pub(crate) mod hosts;
 pub mod queue;
 pub mod selector;

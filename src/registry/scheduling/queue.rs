@@ -97,7 +97,7 @@ pub struct Outlook {
     pub fitting: BTreeMap<WaitKey, Fitting>,
     pub(crate) sharing: Sharing,
     pub(crate) has: BTreeMap<TeamJobGroup, LeasesByClass>,
-    used: BTreeMap<LimitCounterKey, u64>,
+    pub(crate) used: BTreeMap<LimitCounterKey, u64>,
     /// The recent average lease duration of each team.
     usual: BTreeMap<Team, Millis>,
     /// The recent average lease duration over all teams, used for teams without data.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::id::{AccountId, AgentId, PoolId};
-use crate::model::host::{Fleet, Host, HostId, HostState};
+use crate::model::host::{Fleet, Host, HostId, HostState, HostStatus};
 use crate::model::worker::StateKind;
 use crate::store::state::State;
 use crate::time::LogTime;
@@ -89,6 +89,17 @@ impl State {
         self.index.hosts.add(id, host);
     }
 
+    /// Changes a host's status, and stores it only if it differs from the default.
+    pub(crate) fn change_host_status(&mut self, id: &HostId, change: impl FnOnce(&mut HostStatus)) {
+        let mut status = self.host_statuses.get(id).cloned().unwrap_or_default();
+        change(&mut status);
+        if status == HostStatus::default() {
+            self.host_statuses.remove(id);
+        } else {
+            self.host_statuses.put(id.clone(), status);
+        }
+    }
+
     pub(crate) fn remove_host(&mut self, id: &HostId) {
         let host = self.hosts.remove(id).expect("only hosts that exist are removed");
         self.index.hosts.remove(id, &host);
@@ -99,6 +110,15 @@ impl State {
         if let Some((pool, _)) = self.fleets.iter().find(|(pool, _)| self.pools.get(pool).is_none()) {
             return Err(format!("unknown pool {pool} has a fleet"));
         }
+        if let Some((pool, _)) = self.controllers_seen.iter().find(|(pool, _)| self.pools.get(pool).is_none()) {
+            return Err(format!("unknown pool {pool} has a controller"));
+        }
+        for (id, _) in self.host_statuses.iter() {
+            if !self.hosts.get(id).is_some_and(|host| host.is_joined()) {
+                return Err(format!("host {} has a status, but is neither Running nor Draining", id.1));
+            }
+        }
+
         for (id @ (pool, name), host) in self.hosts.iter() {
             let fleet = self.fleets.get(pool).ok_or_else(|| format!("host {name} has no fleet"))?;
             let mut workers = host.agent.iter().flat_map(|agent| self.workers_of(agent));

@@ -134,6 +134,10 @@ impl StateLoader {
             load_table_row(&mut state.job_results, parts.text().map(PoolId), row)
         } else if is(Tag::Host) {
             load_table_row(&mut state.hosts, parts.text().map(PoolId).zip(parts.text()), row)
+        } else if is(Tag::HostStatus) {
+            load_table_row(&mut state.host_statuses, parts.text().map(PoolId).zip(parts.text()), row)
+        } else if is(Tag::ControllerSeen) {
+            load_table_row(&mut state.controllers_seen, parts.text().map(PoolId), row)
         } else if is(Tag::Fleet) {
             load_table_row(&mut state.fleets, parts.text().map(PoolId), row)
         } else {

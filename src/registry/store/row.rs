@@ -112,6 +112,10 @@ pub enum Table {
     MovedResources = 37,
     /// The time at which the cluster was restored from a backup.
     RestoredAt = 38,
+    /// The first checks and unread results of managed hosts, by pool and name.
+    HostStatus = 39,
+    /// The time at which a controller of managed hosts was last recorded, by pool.
+    ControllerSeen = 40,
 }
 
 /// The stored record of a return, which is the cleaning of a worker for reuse. It is written when the return ends, and

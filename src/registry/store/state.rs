@@ -23,7 +23,7 @@ use crate::model::agent::Agent;
 use crate::model::failure_policy::{Breaker, Culprit, FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks, bounds};
 use crate::model::group::{ClusterState, Mark};
 use crate::model::handover::{FormerHolder, MovedResources};
-use crate::model::host::{Fleet, Host, HostId};
+use crate::model::host::{Fleet, Host, HostId, HostStatus};
 use crate::model::job::Visit;
 use crate::model::lineage::Lineage;
 use crate::model::pool::{Pool, PoolSpec};
@@ -52,7 +52,7 @@ macro_rules! each_table {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
             visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders next_annotations
-            hosts fleets moved_resources restored_at)
+            hosts fleets moved_resources restored_at host_statuses controllers_seen)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -108,6 +108,8 @@ pub struct State {
     pub(crate) job_results: Table<PoolId, JobResults>,
     pub(crate) hosts: Table<HostId, Host>,
     pub(crate) fleets: Table<PoolId, Fleet>,
+    pub(crate) host_statuses: Table<HostId, HostStatus>,
+    pub(crate) controllers_seen: Table<PoolId, LogTime>,
     /// The pools with fair sharing in which the current command may have made a queued request eligible. Empty between
     /// commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
@@ -184,6 +186,8 @@ impl Default for State {
             job_results: Table::new(Tag::JobResults),
             hosts: Table::new(Tag::Host),
             fleets: Table::new(Tag::Fleet),
+            host_statuses: Table::new(Tag::HostStatus),
+            controllers_seen: Table::new(Tag::ControllerSeen),
             pools_to_serve: BTreeSet::new(),
             cold: HistoryRows::default(),
             index: Index::default(),
@@ -570,6 +574,7 @@ impl State {
         self.pool_checks.remove(id);
         self.job_results.remove(id);
         self.fleets.remove(id);
+        self.controllers_seen.remove(id);
         self.index.shares.remove(id);
         self.forget_usage(id);
         self.selector_cache.remove(id);

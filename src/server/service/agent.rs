@@ -136,9 +136,14 @@ impl AgentService {
             // reflects it.
             tokio::spawn(self.replica.node.propose(repeated, Instant::now() + PROGRESS_COMMIT_TIMEOUT));
         }
-        let Heartbeat { agent, session, .. } = heartbeat;
+
+        // The results come first, because a managed host may be deleted as soon as its retirements are acknowledged.
+        let Heartbeat { agent, session, unread_results, .. } = heartbeat;
+        let results = self.replica.node.read(|state| state.unread_results_command(&agent, &unread_results));
+        let reports = results.map(Proposal::unmarked).into_iter().chain(retired).collect();
+
         let recorded = self.replica.liveness.heartbeat(&self.replica.node, agent, session, deadline);
-        let (reply, ()) = tokio::try_join!(recorded, self.acknowledge_retired_workers(retired, deadline))?;
+        let (reply, ()) = tokio::try_join!(recorded, self.commit_reports(reports, deadline))?;
         let mut header = self.replica.header(Revision(reply.revision), false);
         header.term = reply.term;
         header.log_time_ms = reply.log_time_ms;
@@ -151,14 +156,14 @@ impl AgentService {
         })
     }
 
-    /// Commits the agent's confirmations that it has seen the retirement of its workers. A departing agent sends them
+    /// Commits the agent's unread results and its confirmations of retired workers. A departing agent sends them
     /// in a single heartbeat, so the response must wait for the commit. Otherwise a leader failure could lose them
     /// permanently.
-    async fn acknowledge_retired_workers(&self, retired: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
-        if retired.is_empty() {
+    async fn commit_reports(&self, reports: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
+        if reports.is_empty() {
             return Ok(());
         }
-        for answer in self.replica.node.propose(retired, deadline).await {
+        for answer in self.replica.node.propose(reports, deadline).await {
             // A refusal by the registry also settles the matter, so only replication errors are returned.
             answer?;
         }

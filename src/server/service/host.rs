@@ -1,18 +1,21 @@
 //! Implements the gRPC `HostService`, which records the life of managed hosts. Controllers outside the cluster call the
 //! providers, so no replica holds their credentials.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use remuda_registry::account::Role;
+use remuda_registry::limits::HOST_STATUS_LEVEL;
 use remuda_registry::refusal::Refusal;
-use remuda_registry::{Outcome, Request as Proposal};
+use remuda_registry::{Outcome, PoolId, Request as Proposal};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::host::{HostRequest, list_hosts};
+use remuda_wire::convert::host::{HostRequest, host_shape_from_proto, list_hosts_for_shape};
 use remuda_wire::{name, reasons, v1};
 
 use super::call::call;
 use super::validate_read_options;
-use crate::access::About;
+use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::replica::Replica;
 
@@ -38,13 +41,50 @@ impl HostService {
         let mut violations = Violations::default();
         let pool = violations.take("pool", name::pool(&request.pool));
         validate_read_options(&mut violations, request.read.as_ref());
+        let shape = host_shape_from_proto(&mut violations, &request);
         let pool = violations.finish(pool)?;
+
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
         let node = &self.replica.node;
-        let (response, revision) =
-            node.read(|state| (list_hosts(state, &pool, node.log_time(state)), state.revision()));
-        let response = response.ok_or(Refusal::PoolNotFound { pool })?;
+        let (response, unreachable, revision) = node.read(|state| {
+            let now = node.log_time(state);
+            let unreachable = self.replica.unreachable_agents.needs(state, now, |of| *of == pool);
+            (list_hosts_for_shape(state, &pool, shape.as_ref(), now), unreachable, state.revision())
+        });
+        let mut response = response.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
+
+        let mut errors: BTreeMap<_, _> = unreachable.into_iter().map(|need| (need.subject, need.detail)).collect();
+        for host in &mut response.hosts {
+            host.connection_error = errors.remove(&host.name).unwrap_or_default();
+        }
+        self.record_controller(&pool, shape.is_some(), deadline);
         Ok(v1::ListHostsResponse { header: Some(self.replica.read_header(point, revision)?), ..response })
+    }
+
+    /// Records that the pool has a controller if the caller is one. Those of release 0.3.0 do not describe their hosts,
+    /// and are recognized only by their role.
+    fn record_controller(&self, pool: &PoolId, describes_hosts: bool, deadline: Instant) {
+        let node = &self.replica.node;
+        let command = node.read(|state| match access::caller().role(state)? {
+            Role::Hosts => state.check_in_command(pool),
+            Role::Admin if describes_hosts => state.check_in_command(pool),
+            _ => None,
+        });
+        if let Some(command) = command {
+            // If this fails, the controller's next call repeats it.
+            tokio::spawn(node.propose(vec![Proposal::unmarked(command)], deadline));
+        }
+    }
+
+    async fn drain(
+        &self,
+        mut request: v1::DrainHostRequest,
+        deadline: Instant,
+    ) -> Result<v1::DrainHostResponse, Failure> {
+        // Below this level, the cluster knows of no results, and replicas of the previous release ignore the field.
+        request.keep_results &= self.replica.node.read(|state| state.feature_level() >= HOST_STATUS_LEVEL);
+        let Changed { header, etag, .. } = self.change(&request, deadline).await?;
+        Ok(v1::DrainHostResponse { header, etag })
     }
 
     async fn add(&self, request: v1::AddHostRequest, deadline: Instant) -> Result<v1::AddHostResponse, Failure> {
@@ -79,9 +119,8 @@ impl v1::host_service_server::HostService for HostService {
     call!(HostService, add_host, v1::AddHostRequest, v1::AddHostResponse, |service, request, deadline| {
         service.add(request, deadline)
     });
-    call!(HostService, drain_host, v1::DrainHostRequest, v1::DrainHostResponse, |service, request, deadline| async {
-        let Changed { header, etag, .. } = service.change(&request, deadline).await?;
-        Ok(v1::DrainHostResponse { header, etag })
+    call!(HostService, drain_host, v1::DrainHostRequest, v1::DrainHostResponse, |service, request, deadline| {
+        service.drain(request, deadline)
     });
     call!(
         HostService,

@@ -262,6 +262,10 @@ async fn visit(
     if request.enter && job.state() != v1::job::State::Running {
         return Err(job_not_found_error(format!("job {} has ended", job.job_id)));
     }
+    if job.host_deleted {
+        let message = format!("the output and files of {} were deleted with its host {}", job.job_id, job.host);
+        return Err(Failure::new(reasons::OUTPUT_NOT_KEPT, message));
+    }
     let visitor = Box::new(Visitor { epoch, secret: hash, account, actor, enters: request.enter });
     let command = Command::VisitJob { worker, job: JobId::from(job.job_id.as_str()), visitor };
     replica.check_level(&command)?;

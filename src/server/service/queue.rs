@@ -137,7 +137,7 @@ pub(super) async fn add_capacity_stats(
         node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
     outlook.count_waiting(&queue, &mut teams);
     stats.teams = teams_out(teams, now);
-    stats.shortages = outlook.short(&queue).into_iter().map(shortage_out).collect();
+    stats.shortages = outlook.short(&outlook.within_limits(&queue)).into_iter().map(shortage_out).collect();
     stats.idle_hosts = idle_hosts_out(hosts, now);
     Ok(())
 }

@@ -1,9 +1,11 @@
 //! Converts the messages that agents exchange with replicas: sessions, heartbeats, cleaning reports and assignments.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use remuda_registry::agent::Agent;
 use remuda_registry::command::{JobPresence, OpenSession, RunProgress, WorkerPresence};
+use remuda_registry::limits::UNREAD_RESULTS_MAX;
 use remuda_registry::outcome::Registration;
 use remuda_registry::warm::cache_name;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
@@ -60,7 +62,7 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
     let missing_capabilities = capabilities_from_proto(&mut found, "missing_capabilities", &missing);
 
     let count = request.workers.len();
-    found.require(count > 0, "workers", "must not be empty");
+    found.require(count > 0 || request.serves_results, "workers", "must not be empty");
     found.require(count <= limits::SESSION_WORKERS_MAX, "workers", "must have at most 1000 entries");
     let mut workers: Vec<WorkerPresence> = Vec::new();
     for (at, worker) in request.workers.iter().take(limits::SESSION_WORKERS_MAX).enumerate() {
@@ -142,6 +144,8 @@ pub struct Heartbeat {
     pub retired: Vec<WorkerId>,
     /// The workers that the agent asks to have checked again.
     pub recheck: Vec<WorkerId>,
+    /// The epochs of the detached jobs whose results nobody has read.
+    pub unread_results: BTreeSet<Token>,
 }
 
 /// Validates a `Heartbeat` request.
@@ -176,7 +180,11 @@ pub fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violati
         let names = names.iter().take(most).enumerate();
         names.filter_map(|(at, worker)| found.take(format_args!("{field}[{at}]"), name::worker(worker))).collect()
     });
-    found.finish(agent.map(|agent| Heartbeat { agent, session, progress, retired, recheck }))
+
+    let is_bounded = request.unread_results.len() <= UNREAD_RESULTS_MAX;
+    found.require(is_bounded, "unread_results", format_args!("must have at most {UNREAD_RESULTS_MAX} entries"));
+    let unread_results = request.unread_results.iter().take(UNREAD_RESULTS_MAX).copied().map(Token).collect();
+    found.finish(agent.map(|agent| Heartbeat { agent, session, progress, retired, recheck, unread_results }))
 }
 
 /// Validates a `ReportCleaning` request and converts it to a registry command.

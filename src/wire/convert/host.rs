@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use remuda_registry::host::{Fleet, Host, HostAction, HostRules, HostState};
-use remuda_registry::{Command, LogTime, PoolId, SecretHash, State};
+use remuda_registry::host::{Host, HostAction, HostRules, HostState};
+use remuda_registry::limits::HOST_STATUS_LEVEL;
+use remuda_registry::{Command, HostDemand, HostShape, LogTime, PoolId, SecretHash, State};
 
 use super::account::{INVALID_HASH_MESSAGE, parse_token_hash};
 use super::pool::{counts_out, set_duration};
@@ -63,10 +64,13 @@ impl HostRequest for v1::DrainHostRequest {
     }
 
     fn action(&self, violations: &mut Violations) -> HostAction {
-        HostAction::Drain {
-            host: host_name(violations, &self.host),
-            etag: violations.etag("etag", &self.etag),
-            reason: violations.text("reason", &self.reason, limits::REASON_MAX),
+        let host = host_name(violations, &self.host);
+        let etag = violations.etag("etag", &self.etag);
+        let reason = violations.text("reason", &self.reason, limits::REASON_MAX);
+        if self.keep_results {
+            HostAction::DrainKeepingResults { host, etag, reason }
+        } else {
+            HostAction::Drain { host, etag, reason }
         }
     }
 }
@@ -116,6 +120,7 @@ pub(super) fn host_rules_from_proto(violations: &mut Violations, settings: &v1::
     set_duration(violations, "hosts.idle_timeout", settings.idle_timeout.as_ref(), &mut rules.idle_timeout);
     set_duration(violations, "hosts.boot_timeout", settings.boot_timeout.as_ref(), &mut rules.boot_timeout);
     set_duration(violations, "hosts.max_wait", settings.max_wait.as_ref(), &mut rules.max_wait);
+    set_duration(violations, "hosts.keep_results", settings.keep_results.as_ref(), &mut rules.keep_results);
     rules
 }
 
@@ -126,24 +131,46 @@ pub(super) fn host_rules_to_proto(rules: &HostRules) -> v1::HostSettings {
         idle_timeout: Some(duration(rules.idle_timeout)),
         boot_timeout: Some(duration(rules.boot_timeout)),
         max_wait: Some(duration(rules.max_wait)),
+        // The default is left out, so that the settings can be applied again below feature level 6.
+        keep_results: (rules.keep_results != HostRules::default().keep_results).then(|| duration(rules.keep_results)),
     }
+}
+
+/// Validates the description of new hosts in a `ListHosts` request. Returns `None` if the request has none.
+pub fn host_shape_from_proto(violations: &mut Violations, request: &v1::ListHostsRequest) -> Option<HostShape> {
+    let workers = request.workers_per_host;
+    let most = limits::SESSION_WORKERS_MAX;
+    violations.require(workers as usize <= most, "workers_per_host", format_args!("must be at most {most}"));
+    let labels = violations.labels("labels", &request.labels);
+    (workers > 0).then_some(HostShape { workers, labels })
 }
 
 /// Builds the response to `ListHosts`, without its header. Returns `None` if the pool does not exist.
 pub fn list_hosts(state: &State, pool: &PoolId, now: LogTime) -> Option<v1::ListHostsResponse> {
+    list_hosts_for_shape(state, pool, None, now)
+}
+
+/// Builds the same response as [`list_hosts`], for a caller that would add hosts of this shape.
+pub fn list_hosts_for_shape(
+    state: &State,
+    pool: &PoolId,
+    shape: Option<&HostShape>,
+    now: LogTime,
+) -> Option<v1::ListHostsResponse> {
+    let demand = state.host_demand(pool, shape);
     let settings = host_rules_to_proto(&state.pool(pool)?.spec.hosts);
     Some(v1::ListHostsResponse {
         header: None,
-        hosts: state.hosts_of(pool).map(|(name, host)| host_to_proto(state, name, host, now)).collect(),
-        fleet: Some(fleet_to_proto(&state.fleet(pool), pool, now)),
+        hosts: state.hosts_of(pool).map(|(name, host)| host_to_proto(state, name, host, &demand, now)).collect(),
+        fleet: Some(fleet_to_proto(state, pool, now)),
         settings: Some(settings),
         workers: Some(counts_out(state.pool_counts(pool)?.by_state.map(saturating_u32))),
-        shortages: state.shortages(pool).into_iter().map(shortage_out).collect(),
+        shortages: demand.shortages.into_iter().map(shortage_out).collect(),
         outage: state.pool_outage(pool).is_some(),
     })
 }
 
-fn host_to_proto(state: &State, name: &str, host: &Host, now: LogTime) -> v1::Host {
+fn host_to_proto(state: &State, name: &str, host: &Host, demand: &HostDemand, now: LogTime) -> v1::Host {
     let usage = state.host_usage(host);
     let age = |at: LogTime| duration(now.since(at));
     let host_state = match host.state {
@@ -160,14 +187,21 @@ fn host_to_proto(state: &State, name: &str, host: &Host, now: LogTime) -> v1::Ho
         workers: Some(counts_out(usage.workers)),
         agent: host.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
         reason: host.reason.to_string(),
-        idle_for: usage.idle_since.map(age),
+        idle_for: usage.idle_since.filter(|_| !demand.wants(state, host)).map(age),
         silent_for: host.silent_since.map(age),
         held: usage.is_held,
         worn_out: usage.is_worn_out,
+        awaits_checks: usage.awaits_checks,
+        failing: usage.is_failing,
+        spent_workers: usage.spent_workers,
+        unread_results: saturating_u32(usage.unread_results as u64),
+        results_kept_for: usage.results_kept_until.filter(|end| *end > now).map(|end| duration(end.since(now))),
+        connection_error: String::new(),
     }
 }
 
-fn fleet_to_proto(fleet: &Fleet, pool: &PoolId, now: LogTime) -> v1::Fleet {
+fn fleet_to_proto(state: &State, pool: &PoolId, now: LogTime) -> v1::Fleet {
+    let fleet = state.fleet(pool);
     let hex = format!("{:032x}", u128::from_be_bytes(fleet.id));
     let start = fleet.start_failure.as_ref();
     v1::Fleet {
@@ -178,6 +212,8 @@ fn fleet_to_proto(fleet: &Fleet, pool: &PoolId, now: LogTime) -> v1::Fleet {
         start_failures: fleet.failures,
         start_error: start.map(|failure| failure.error.to_string()).unwrap_or_default(),
         start_error_age: start.map(|failure| duration(now.since(failure.at))),
+        checks_starts: state.feature_level() >= HOST_STATUS_LEVEL,
+        controller_missing: state.is_controller_missing(pool),
         provider_error: fleet.provider_failure.as_ref().map(|failure| failure.error.to_string()).unwrap_or_default(),
     }
 }
@@ -198,6 +234,12 @@ pub(super) fn host_action_to_proto(action: &HostAction) -> v1::LogCommand {
             etag: etag.map(|etag| etag.to_string()).unwrap_or_default(),
             ..command("DRAIN", host, reason)
         },
+        HostAction::DrainKeepingResults { host, etag, reason } => v1::LogCommand {
+            etag: etag.map(|etag| etag.to_string()).unwrap_or_default(),
+            ..command("DRAIN_KEEPING_RESULTS", host, reason)
+        },
+        HostAction::ReportResults { host, .. } => command("REPORT_RESULTS", host, ""),
+        HostAction::CheckIn => command("CHECK_IN", "", ""),
         HostAction::Remove { host } => command("REMOVE", host, ""),
         HostAction::FailCreation { host, error } => command("FAIL_CREATION", host, error),
         HostAction::ReportProvider { error } => command("REPORT_PROVIDER", "", error.as_deref().unwrap_or_default()),

@@ -103,6 +103,7 @@ pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
         stop_reason: stop_reason.to_owned(),
         return_name: name::return_name(&ended.worker, return_id),
         execution_endpoint: agent_endpoint(state, &ended.agent),
+        host_deleted: state.is_host_deleted(ended),
         commands_disabled: state.agent(&ended.agent).is_some_and(Agent::is_lease_only),
     }
 }

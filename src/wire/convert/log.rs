@@ -249,6 +249,7 @@ fn open_session_to_proto(open: &OpenSession) -> v1::LogCommand {
         workers: open.workers.iter().map(worker).collect(),
         version: open.version.to_string(),
         lease_only: open.endpoint.is_empty(),
+        serves_results: open.workers.is_empty(),
     };
     v1::LogCommand { secret_sha256: open.key.0.to_vec(), open: Some(request), ..Default::default() }
 }

@@ -19,6 +19,9 @@ pub(super) fn keep_unknown_settings(given: &mut v1::PoolSpec, current: &PoolSpec
     let knows_level_4 = knows_level_5 || uses_level_4_settings(given);
     let knows_level_3 = knows_level_4 || uses_level_3_settings(given);
 
+    if let Some(hosts) = &mut given.hosts {
+        hosts.keep_results = hosts.keep_results.or(stored.hosts.and_then(|stored| stored.keep_results));
+    }
     if !knows_level_5 {
         given.hosts = stored.hosts;
     }

@@ -12,7 +12,10 @@ pub(super) fn methods() -> Vec<Method> {
     let invalid_etags = || ["x".into(), "-1".into(), long_string(30)];
     let invalid_texts = || [long_string(257), "a\nb".into()];
     vec![
-        in_pool("ListHosts", json!({"pool": POOL})).read(),
+        in_pool("ListHosts", json!({"pool": POOL}))
+            .read()
+            .bad("workers_per_host", [1_001.into()])
+            .bad("labels", invalid_labels()),
         method(
             "remuda.v1.HostService/AddHost",
             json!({"pool": POOL, "etag": "0", "secret_sha256": secret(32), "workers": 1}),
@@ -28,6 +31,7 @@ pub(super) fn methods() -> Vec<Method> {
             .bad("host", ["".into()])
             .bad("etag", invalid_etags())
             .bad("reason", invalid_texts())
+            .any("keep_results", "both values are valid")
             .actor(),
         about_host("RemoveHost", json!({"pool": POOL, "host": "nobody"})).bad("host", ["".into()]),
         about_host("ReportProvider", json!({"pool": POOL, "host": "nobody", "error": "quota"}))

@@ -250,7 +250,7 @@ impl Method {
 
     fn hosts(mut self, at: &str) -> Self {
         let path = |field: &str| format!("{at}.hosts.{field}");
-        for field in ["idle_timeout", "boot_timeout", "max_wait"] {
+        for field in ["idle_timeout", "boot_timeout", "max_wait", "keep_results"] {
             self = self.invalid_duration(&path(field));
         }
         self.bad(&path("max"), [10_001.into()])
@@ -258,6 +258,7 @@ impl Method {
             .bad(&path("idle_timeout"), ["0.9s".into(), "2592001s".into()])
             .bad(&path("boot_timeout"), ["0s".into(), "86401s".into()])
             .bad(&path("max_wait"), ["86401s".into()])
+            .bad(&path("keep_results"), ["86401s".into()])
     }
 
     fn retention(mut self, at: &str) -> Self {

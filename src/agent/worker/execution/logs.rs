@@ -19,7 +19,7 @@ use super::authorize::check_secret;
 use super::refusal::refusal_error;
 use super::{Executions, check, exit_to_proto, grant, run_blocking_io, visits};
 use crate::host::LeasePaths;
-use crate::supervisor::commands::{self, CommandRecord, JobRecord};
+use crate::supervisor::commands::{self, CommandRecord, DetachedJob, JobRecord, RESULTS_EXECUTION_ID};
 use crate::supervisor::usage::Usage;
 use crate::supervisor::{Changes, Chunk, ExecutionState, Stream, execution_state};
 use crate::{cleanup, transfer};
@@ -144,9 +144,18 @@ fn read_next_output(
     }
     response.ended = !is_running && response == ReadOutputResponse::default();
     if response.ended && is_last_command {
-        execution.roots().host().archive().mark_output_read(execution.epoch());
+        mark_read(execution);
     }
     Ok(response)
+}
+
+/// Records that the last command of a job has been read. A client that follows a detached job gets there before the job
+/// is archived, but that counts only if no other command or files will follow.
+fn mark_read(execution: &LeasePaths) {
+    let host = execution.roots().host();
+    let is_final = DetachedJob::read(&execution.execution(None))
+        .is_some_and(|job| execution.execution_id() == (!job.results.is_empty()).then_some(RESULTS_EXECUTION_ID));
+    host.archive().mark_output_read(execution.epoch(), is_final && host.archives_job_output());
 }
 
 fn command_to_proto(command: CommandRecord) -> JobCommand {

@@ -302,6 +302,7 @@ impl SimulatedAgent {
         };
         v1::HeartbeatRequest {
             recheck: Vec::new(),
+            unread_results: Vec::new(),
             agent_id: self.open_request.agent_id.clone(),
             session,
             progress: state.open.iter().map(started).collect(),

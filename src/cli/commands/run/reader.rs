@@ -49,7 +49,7 @@ impl JobReader {
                 )
             })?,
             Some(name) => match find_leased_job(&client, name, follows).await {
-                Ok(job) => keys::obtain_job_access_key(&client, &require_commands(job)?, false).await?,
+                Ok(job) => keys::obtain_job_access_key(&client, &require_output(job)?, false).await?,
                 // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
                 // its upgrade is finished.
                 Err(unknown @ Failure::NotFound(_)) => {
@@ -60,7 +60,7 @@ impl JobReader {
         };
         let reader = Self { client, key, logs: None, follows, is_lost: false, has_responded: false };
         if name.is_none() {
-            reader.job().await.map(require_commands).transpose()?;
+            reader.job().await.map(require_output).transpose()?;
         }
         Ok(reader)
     }
@@ -122,6 +122,10 @@ impl JobReader {
             };
             self.logs = None;
             let job = self.job().await;
+            if let Some(job) = job.as_ref().filter(|job| job.host_deleted) {
+                self.is_lost = job.state() == State::Lost;
+                return Err(host_deleted_error(job));
+            }
             let since = *since.get_or_insert_with(Instant::now);
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
             let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
@@ -182,8 +186,11 @@ async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job
     }
 }
 
-/// Refuses a job on a lease-only worker, which has no output to read.
-fn require_commands(job: Job) -> Result<Job, Failure> {
+/// Refuses a job on a lease-only worker, or on a managed host that is gone, because it has no output to read.
+fn require_output(job: Job) -> Result<Job, Failure> {
+    if job.host_deleted {
+        return Err(host_deleted_error(&job));
+    }
     if !job.commands_disabled {
         return Ok(job);
     }
@@ -191,4 +198,10 @@ fn require_commands(job: Job) -> Result<Job, Failure> {
         format!("{} has no output, because its worker {} runs no commands", job.job_id, short_name(&job.worker));
     let reason = reasons::COMMANDS_DISABLED;
     Err(Error::local(reason.name, reason.code, remuda_client::Outcome::Absent, message).into())
+}
+
+fn host_deleted_error(job: &Job) -> Failure {
+    let message = format!("the output and files of {} were deleted with its host {}", job.job_id, job.host);
+    let reason = reasons::OUTPUT_NOT_KEPT;
+    Error::local(reason.name, reason.code, remuda_client::Outcome::Absent, message).into()
 }

@@ -347,3 +347,60 @@ fn hosts_need_the_newest_feature_level() {
     assert!(group.run(super::accounts::create("controller", Role::Hosts)).is_err());
     assert_eq!(group.state.fleets.len(), 0);
 }
+
+#[test]
+fn a_drain_that_keeps_results_waits_for_the_agents_report_and_then_for_the_reader() {
+    let mut group = managed_pool(1);
+    let host = group.running_host();
+    let session = group.row("w1").session.unwrap();
+    group.lease("w1", &[]).unwrap();
+    let epoch = group.row("w1").token;
+    group.manage(HostAction::DrainKeepingResults { host: host.clone(), etag: None, reason: "old".into() }).unwrap();
+    group.finish_job("w1", JobOutcome::Success);
+    assert_eq!(group.host(&host).state, HostState::Draining);
+
+    group.manage(HostAction::ReportResults { host: host.clone(), unread: [epoch].into() }).unwrap();
+    group.ok(Command::AcknowledgeRetired { worker: worker("w1"), session });
+    group.reload();
+    group.wait(Millis::hours(2));
+    assert_eq!(group.host(&host).state, HostState::Draining);
+    assert_eq!(group.kind("w1"), StateKind::Retired, "a visit needs the worker's row");
+
+    group.manage(HostAction::ReportResults { host: host.clone(), unread: [].into() }).unwrap();
+    group.wait(Millis::secs(59));
+    assert_eq!(group.host(&host).state, HostState::Draining);
+    group.wait(Millis::secs(30));
+    assert_eq!((group.host(&host).state, &*group.host(&host).reason), (HostState::Deleting, "old"));
+}
+
+#[test]
+fn a_pool_without_a_controller_is_reported() {
+    let mut group = managed_pool(1);
+    for _ in 0..2 {
+        assert_eq!(group.need_kinds(), []);
+        group.wait(Millis::mins(6));
+        assert_eq!(group.need_kinds(), [NeedKind::HostsFailing]);
+
+        group.ok(group.state.check_in_command(&"ci".into()).unwrap());
+        assert_eq!(group.state.check_in_command(&"ci".into()), None);
+        group.reload();
+    }
+
+    group.update(PoolSpec::default());
+    group.wait(Millis::mins(6));
+    assert_eq!(group.need_kinds(), []);
+}
+
+#[test]
+fn results_and_controllers_are_not_recorded_before_the_upgrade_is_finished() {
+    let mut group = Group::new(PoolSpec::default());
+    group.ok(Command::RaiseFeatureLevel { level: crate::limits::HOSTS_LEVEL });
+    group.update(PoolSpec { hosts: HostRules { max: 1, ..HostRules::default() }, ..PoolSpec::default() });
+    group.running_host();
+    group.wait(Millis::mins(6));
+
+    assert_eq!(group.need_kinds(), []);
+    assert_eq!(group.state.check_in_command(&"ci".into()), None);
+    assert_eq!(group.state.unread_results_command(&"a".into(), &[group.row("w1").token].into()), None);
+    assert!(group.manage(HostAction::CheckIn).is_err());
+}

@@ -15,9 +15,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Placement, Policy, PoolSpec};
 use crate::model::failure_policy::FailureOptions;
-use crate::model::host::HostRules;
+use crate::model::host::{HostRules, default_keep_results};
 use crate::scheduling::selector::Selector;
 use crate::scheduling::sharing::{Limit, Sharing};
+use crate::time::Millis;
 
 /// The placement policy, together with all settings that were added after feature level 2.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -38,6 +39,7 @@ pub(super) enum Setting {
     NeverSuspendProbes,
     AdvisoryDeclarations,
     Hosts(HostRules),
+    KeepResults(Millis),
 }
 
 impl StoredPlacement {
@@ -50,7 +52,12 @@ impl StoredPlacement {
         settings.extend(limits.into_iter().map(Setting::Limit));
         settings.extend(options.never_suspend_probes.then_some(Setting::NeverSuspendProbes));
         settings.extend(options.advisory_declarations.then_some(Setting::AdvisoryDeclarations));
+
+        let keep_results = hosts.keep_results;
+        let hosts = HostRules { keep_results: default_keep_results(), ..hosts };
         settings.extend((hosts != HostRules::default()).then_some(Setting::Hosts(hosts)));
+        settings.extend((keep_results != default_keep_results()).then_some(Setting::KeepResults(keep_results)));
+
         match (policy, settings.is_empty()) {
             (Policy::LeastRecentlyUsed, true) => Self::LeastRecentlyUsed,
             (Policy::MostRecentlyUsed, true) => Self::MostRecentlyUsed,
@@ -79,6 +86,7 @@ impl StoredPlacement {
                 Setting::NeverSuspendProbes => options.never_suspend_probes = true,
                 Setting::AdvisoryDeclarations => options.advisory_declarations = true,
                 Setting::Hosts(rules) => hosts = *rules,
+                Setting::KeepResults(time) => hosts.keep_results = *time,
             }
         }
         if Self::pack(placement.clone(), options, hosts) != *self {

@@ -36,7 +36,7 @@ pub struct Maintenance {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Offer {
     /// The number of times that the pool's placement policy had changed when the worker became free. Lower numbers sort
-    /// first, so a policy change needs no re-sorting.
+    /// first, so a policy change needs no re-sorting. Workers on managed hosts have the maximum, and sort last.
     pub policy_changes: u32,
     /// The rank that the pool's placement policy assigned.
     pub rank: u64,

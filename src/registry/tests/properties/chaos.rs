@@ -144,8 +144,10 @@ impl Chaos {
             requests.extend(self.describe().map(Request::unmarked));
             requests.extend(self.stop_or_visit().map(Request::unmarked));
         }
-        if self.bench.state.feature_level() >= limits::SCHEDULERS_LEVEL && self.bench.revision % 24 == 10 {
+        if self.bench.state.feature_level() >= limits::SCHEDULERS_LEVEL && self.bench.revision % 6 == 4 {
             requests.extend(self.confirm_stopped().map(Request::unmarked));
+        }
+        if self.bench.state.feature_level() >= limits::SCHEDULERS_LEVEL && self.bench.revision % 24 == 10 {
             requests.extend(self.return_job().map(Request::unmarked));
         }
         self.entry(requests);

@@ -206,6 +206,7 @@ fn round_trip_preserves_every_setting() {
             idle_timeout: seconds(93),
             boot_timeout: seconds(94),
             max_wait: seconds(95),
+            keep_results: seconds(96),
         }),
     };
     let mut shown = pool::spec_out(&create(given.clone()).unwrap());

@@ -4,10 +4,14 @@
 #: timeout 240
 
 ## the quota is exhausted
-configure hosts.max=3 hosts.min_idle=3; hook before-create 'echo "quota exceeded" >&2; exit 1'
+configure hosts.max=3 hosts.min_idle=3; mkdir $CLOUD/networks
+hook before-create 'touch $CLOUD/networks/$name; printf "quota\nexceeded\n-----\n" >&2; exit 1'
+hook before-delete 'rm -f $CLOUD/networks/$GARM_INSTANCE_ID'
 start_controller a; when 'need HOSTS_FAILING'; need HOSTS_FAILING
 #> a host did not start: cannot create a machine: quota exceeded
 hook before-create; settled 3; count deleted
+#> 0
+count networks
 #> 0
 
 ## the response to a creation is lost
@@ -43,6 +47,8 @@ break_listing 'wait_for never' finish --provider-timeout 1s
 #> cannot list machines: the provider did not finish within 1s
 hook before-list 'echo null; echo >> $CLOUD/listings-a; exit'; start_controller a; swept a; job 'echo alive'
 #> alive
+when 'need HOSTS_FAILING'; need HOSTS_FAILING
+#> the provider does not list {}, although that host is connected
 echo $(count created) created, $(count deleted) deleted
 #> 1 created, 0 deleted
 configure hosts.max=0; when "[ \$(hosts '.hosts | length') = 0 ]"; hook before-list; settled 0

@@ -42,6 +42,14 @@ when "hosts '.hosts[0].state' | grep -v RUNNING"; swept a; hosts '.hosts[0].stat
 touch $CLOUD/go; wait; settled 0
 #> finished
 
+## the holder of a lease learns that its host is being drained
+configure hosts.max=1; start_controller a; remuda acquire --job idle --ttl 5m --wait 5m &> /dev/null
+notice() { remuda renew -o json | jq -r '.results[0].draining.reason'; }
+notice; remuda hosts drain $(hosts '.hosts[0].name') --reason 'new image' > /dev/null; notice
+#> null
+#> new image
+remuda return &> /dev/null; settled 0
+
 ## a host that crashes is replaced
 configure hosts.max=1 hosts.min_idle=1; start_controller a; settled 1
 hook before-delete 'wait_for go'; configure hosts.boot_timeout=1s; pkill -KILL -P $(cat $CLOUD/machines/*/pid) remuda

@@ -11,7 +11,7 @@ touch $CLOUD/go; settled 1; count created
 
 ## a machine that is created after its deadline cannot join, and is deleted
 configure hosts.max=1 hosts.min_idle=1 hosts.boot_timeout=1s
-hook before-create '[ $CONTROLLER != a ] || wait_for go'; hook before-delete 'wait_for delete'
+hook before-create '[ $CONTROLLER != a ] || wait_for go'; hook before-delete '[ ! -e $machine ] || wait_for delete'
 start_controller a; when '[ -e $CLOUD/go.waiting ]'; kill_controller a; configure hosts.boot_timeout=10m
 when 'need HOSTS_FAILING'; start_controller b; settled 1
 touch $CLOUD/go; when 'ls $CLOUD/machines/*/refused'; touch $CLOUD/delete; settled 1

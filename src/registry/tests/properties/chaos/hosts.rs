@@ -19,6 +19,7 @@ impl Chaos {
         let turn = self.bench.revision / 24;
         let hosts: Vec<_> = self.bench.state.hosts_of(&pool).map(|(name, host)| (name.clone(), host.state)).collect();
         let etag = self.bench.state.fleet(&pool).etag;
+        let has_status = self.bench.state.feature_level() >= remuda_registry::limits::HOST_STATUS_LEVEL;
         let action = match (hosts.get(usize::try_from(turn % 2).unwrap()).cloned(), turn % 7) {
             _ if self.bench.state.fleet(&pool).awaits_adoption => HostAction::Adopt,
             (None, _) => {
@@ -29,6 +30,13 @@ impl Chaos {
             }
             (Some((host, HostState::Starting)), 0) => HostAction::FailCreation { host, error: "quota".into() },
             (Some((host, _)), 0..=3) => return self.connect_host(&host),
+            (Some(_), 4) if has_status && turn % 5 == 1 => HostAction::CheckIn,
+            (Some((host, _)), 4 | 5) if has_status && turn % 5 > 1 => {
+                HostAction::ReportResults { host, unread: (0..turn % 3).map(remuda_registry::Token).collect() }
+            }
+            (Some((host, HostState::Running)), 6) if has_status => {
+                HostAction::DrainKeepingResults { host, etag: Some(etag), reason: "idle".into() }
+            }
             (Some(_), 4) => HostAction::ReportProvider { error: turn.is_multiple_of(3).then(|| "denied".into()) },
             (Some((host, _)), _) => HostAction::Drain { host, etag: Some(etag), reason: "idle".into() },
         };

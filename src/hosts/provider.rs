@@ -1,19 +1,20 @@
 //! Calls a provider program through version 0.1.0 of GARM's external provider protocol.
 //!
 //! The command and its arguments are environment variables, a new machine is described on standard input, and results are JSON on
-//! standard output. Errors are meant for `remuda needs`, so they are short and contain nothing that looks like a secret.
+//! standard output. Errors are logged in full, and returned as summaries.
 
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use remuda_client::Login;
-use remuda_wire::convert::limits::REASON_MAX;
 use rustix::process::{Pid, Signal, kill_process_group};
-use serde::Deserialize;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
+
+use crate::diagnosis::log_and_summarize;
+use crate::machine::{Machine, Status};
 
 /// The longest time for listing machines, during which the controller does nothing else.
 const MAX_LIST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -23,31 +24,18 @@ const OUTPUT_GRACE: Duration = Duration::from_secs(1);
 const MAX_OUTPUT_BYTES: u64 = 64 << 20;
 /// The exit status with which a provider says that a machine does not exist.
 const EXIT_NOT_FOUND: i32 = 30;
-/// The length from which a word of letters and digits in an error is taken for a secret.
-const MIN_SECRET_LENGTH: usize = 40;
+/// The exit status with which a provider says that a machine already exists.
+const EXIT_DUPLICATE: i32 = 31;
 
 /// A provider program and its settings.
 #[derive(Debug)]
-pub(super) struct Provider {
-    pub(super) program: PathBuf,
-    pub(super) config: PathBuf,
-    pub(super) timeout: Duration,
-}
-
-/// A machine as the provider reports it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub(super) struct Machine {
-    pub(super) provider_id: String,
-    pub(super) name: String,
-    pub(super) status: String,
-}
-
-impl Machine {
-    /// Returns the ID by which the machine is deleted. Some providers find nothing by name.
-    pub(super) fn id(&self) -> &str {
-        if self.provider_id.is_empty() { &self.name } else { &self.provider_id }
-    }
+pub struct Provider {
+    /// The program to run.
+    pub program: PathBuf,
+    /// The program's configuration file.
+    pub config: PathBuf,
+    /// The time after which a call counts as failed.
+    pub timeout: Duration,
 }
 
 /// The exit status and output of a call.
@@ -71,36 +59,36 @@ impl Drop for Running {
 
 impl Provider {
     /// Returns the fleet's machines.
-    pub(super) async fn list(&self, fleet_id: &str) -> Result<Vec<Machine>, String> {
+    pub(crate) async fn list(&self, fleet_id: &str) -> Result<Vec<Machine>, String> {
         let command = self.command("ListInstances", fleet_id);
         let output = run(command, Vec::new(), self.timeout.min(MAX_LIST_TIMEOUT)).await;
         let machines = output.and_then(Output::into_stdout).and_then(|stdout| parse_machines(&stdout));
-        machines.map_err(|problem| summarize("cannot list machines", &problem))
+        machines.map_err(|problem| log_and_summarize("cannot list machines", &problem))
     }
 
     /// Creates the machine that `parameters` describe. After an error, the machine may exist all the same.
-    pub(super) async fn create(&self, fleet_id: &str, parameters: &Value) -> Result<(), String> {
+    pub(crate) async fn create(&self, fleet_id: &str, parameters: &Value) -> Result<(), String> {
         let output = run(self.command("CreateInstance", fleet_id), parameters.to_string().into(), self.timeout).await;
-        let checked =
-            output.and_then(Output::into_stdout).and_then(|stdout| {
-                match serde_json::from_slice::<Machine>(&stdout).map_err(|error| invalid_output(&error))? {
-                    machine if machine.status == "error" => Err("the provider reports the status `error`".to_owned()),
-                    machine if machine.id().is_empty() => Err(invalid_output(&"it names no machine")),
-                    _ => Ok(()),
-                }
-            });
-        checked.map_err(|problem| summarize("cannot create a machine", &problem))
+        let checked = output.and_then(Output::into_stdout).and_then(|stdout| {
+            let machine: Machine = serde_json::from_slice(&stdout).map_err(|error| invalid_output(&error))?;
+            match machine.fault() {
+                Some(fault) => Err(fault),
+                None if machine.id().is_empty() => Err(invalid_output(&"it names no machine")),
+                None => Ok(()),
+            }
+        });
+        checked.map_err(|problem| log_and_summarize("cannot create a machine", &problem))
     }
 
     /// Deletes a machine. It is not an error if the machine is already gone.
-    pub(super) async fn delete(&self, fleet_id: &str, machine: &Machine) -> Result<(), String> {
+    pub(crate) async fn delete(&self, fleet_id: &str, machine: &Machine) -> Result<(), String> {
         let mut command = self.command("DeleteInstance", fleet_id);
         command.env("GARM_INSTANCE_ID", machine.id());
         let deleted = match run(command, Vec::new(), self.timeout).await {
             Ok(output) if output.status.code() == Some(EXIT_NOT_FOUND) => Ok(()),
             output => output.and_then(Output::into_stdout).map(drop),
         };
-        deleted.map_err(|problem| summarize(&format!("cannot delete {}", machine.name), &problem))
+        deleted.map_err(|problem| log_and_summarize(&format!("cannot delete {}", machine.name), &problem))
     }
 
     fn command(&self, verb: &str, fleet_id: &str) -> Command {
@@ -117,14 +105,19 @@ impl Provider {
 }
 
 impl Output {
-    /// Returns the output of a successful call, or the last line that a failed one wrote to standard error.
+    /// Returns the output of a successful call, or the standard error and the fault that a failed one reported.
     fn into_stdout(self) -> Result<Vec<u8>, String> {
         if self.status.success() {
             return Ok(self.stdout);
         }
-        let stderr = String::from_utf8_lossy(&self.stderr);
-        let last_line = stderr.lines().rfind(|line| !line.trim().is_empty());
-        Err(last_line.map_or_else(|| format!("the provider ended with {}", self.status), str::to_owned))
+
+        let fault = serde_json::from_slice::<Machine>(&self.stdout).ok().and_then(|machine| machine.fault());
+        let text = format!("{}\n{}", String::from_utf8_lossy(&self.stderr).trim(), fault.unwrap_or_default());
+        Err(match text.trim() {
+            "" if self.status.code() == Some(EXIT_DUPLICATE) => "a machine of this name already exists".to_owned(),
+            "" => format!("the provider ended with {}", self.status),
+            text => text.to_owned(),
+        })
     }
 }
 
@@ -177,32 +170,12 @@ fn parse_machines(stdout: &[u8]) -> Result<Vec<Machine>, String> {
     if machines.iter().any(|machine| machine.id().is_empty()) {
         return Err(invalid_output(&"a machine has neither a name nor an ID"));
     }
-    machines.retain(|machine| machine.status != "deleted");
+    machines.retain(|machine| machine.status != Status::Deleted);
     Ok(machines)
 }
 
 fn invalid_output(problem: &dyn std::fmt::Display) -> String {
     format!("the provider's output is invalid: {problem}")
-}
-
-/// Builds an error that fits into a report to the cluster. A long one loses its middle, because the cause usually comes last.
-fn summarize(action: &str, problem: &str) -> String {
-    let is_encoded = |character: char| character.is_ascii_alphanumeric() || "+/=".contains(character);
-    let pieces = problem.split_inclusive(|character| !is_encoded(character)).map(|piece| {
-        let rest = piece.trim_start_matches(is_encoded);
-        let word = &piece[..piece.len() - rest.len()];
-        // A long path has short components.
-        let is_secret = word.len() >= MIN_SECRET_LENGTH && word.matches('/').count() * 16 < word.len();
-        if is_secret { format!("[redacted]{rest}") } else { piece.to_owned() }
-    });
-    let text = format!("{action}: {}", pieces.collect::<String>().trim());
-    let characters: Vec<char> = text.chars().map(|it| if it.is_control() { ' ' } else { it }).collect();
-    if characters.len() <= REASON_MAX {
-        return characters.into_iter().collect();
-    }
-    let head = &characters[..REASON_MAX / 3];
-    let tail = &characters[characters.len() - (REASON_MAX - head.len() - 3)..];
-    head.iter().chain(&['.'; 3]).chain(tail).collect()
 }
 
 #[cfg(test)]
@@ -220,7 +193,9 @@ mod tests {
     async fn each_way_of_failing_has_a_clear_error() {
         let minute = Duration::from_secs(60);
         for (script, timeout, expected) in [
-            ("echo noise >&2; echo 'quota exceeded' >&2; echo >&2; exit 1", minute, "quota exceeded"),
+            ("echo noise >&2; echo 'quota exceeded' >&2; echo >&2; exit 1", minute, "noise\nquota exceeded"),
+            (r#"echo '{"status": "error", "provider_fault": "no disk"}'; exit 1"#, minute, "no disk"),
+            ("exit 31", minute, "a machine of this name already exists"),
             ("exit 3", minute, "the provider ended with exit status: 3"),
             ("sleep 60", Duration::from_millis(50), "the provider did not finish within 50ms"),
             ("exec cat /dev/zero", minute, "the provider printed 64 MiB or more"),
@@ -250,14 +225,26 @@ mod tests {
     }
 
     #[test]
-    fn reported_errors_are_short_and_hide_secrets() {
-        let path = "/usr/local/share/providers/settings/production/key";
-        let problem = format!("token remuda_ci_{} in {path}\x1b[0m", "5e".repeat(32));
-        assert_eq!(summarize("no", &problem), format!("no: token remuda_ci_[redacted] in {path} [0m"));
-        let long = summarize("no", &format!("{} the cause", "\u{e9} ".repeat(500)));
-        assert!(
-            long.chars().count() == REASON_MAX && long.starts_with("no: ") && long.ends_with("the cause"),
-            "{long}"
-        );
+    fn every_status_and_fault_is_understood() {
+        let parse =
+            |fields: &str| parse_machines(format!(r#"[{{"name": "a", {fields}}}]"#).as_bytes()).unwrap().remove(0);
+        for (expected, words) in [
+            (Status::Alive, &["running", "creating", "pending_create", "unknown", "", "new"][..]),
+            (Status::Deleting, &["deleting", "pending_delete", "pending_force_delete"]),
+            (Status::Stopped, &["stopped"]),
+        ] {
+            for word in words {
+                let machine = parse(&format!(r#""status": "{word}""#));
+                assert_eq!((machine.status, machine.fault()), (expected, None), "{word}");
+            }
+        }
+
+        for (fault, expected) in [
+            (r#""bm8gZGlzaw==""#, "no disk"),
+            (r#""no disk""#, "no disk"),
+            ("null", "the provider reports the status `error`"),
+        ] {
+            assert_eq!(parse(&format!(r#""status": "error", "provider_fault": {fault}"#)).fault().unwrap(), expected);
+        }
     }
 }

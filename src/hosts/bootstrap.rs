@@ -8,12 +8,7 @@ use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use remuda_daemon::{files, labels};
-use remuda_wire::convert::Violations;
 use serde_json::{Map, Value, json};
-
-use crate::args::{ArchArg, HostsServeArgs};
-use crate::error::Failure;
 
 /// The key of the scripts in the extra specs.
 const SCRIPTS_KEY: &str = "pre_install_scripts";
@@ -22,51 +17,24 @@ const JOIN_SCRIPT_NAME: &str = "zz-remuda-join";
 
 /// The properties that all new machines of a pool share.
 #[derive(Debug)]
-pub(super) struct MachineTemplate {
-    pub(super) workers: u32,
-    /// The labels of the workers. The `host` label is a placeholder, because each machine gets its own.
-    pub(super) labels: BTreeMap<String, String>,
-    image: String,
-    flavor: String,
-    arch: &'static str,
-    extra_specs: Map<String, Value>,
+pub struct MachineTemplate {
+    /// The number of workers on each machine.
+    pub workers: u32,
+    /// The labels of the workers, which must be valid. The `host` label is a placeholder for each machine's name.
+    pub labels: BTreeMap<String, String>,
+    /// The image, as the provider names it.
+    pub image: String,
+    /// The size or type, as the provider names it.
+    pub flavor: String,
+    /// The architecture, `amd64` or `arm64`.
+    pub arch: &'static str,
+    /// Further options for the provider, from [`parse_extra_specs`].
+    pub extra_specs: Map<String, Value>,
 }
 
 impl MachineTemplate {
-    /// Validates the options, and reads the file of extra specs.
-    pub(super) fn new(args: &HostsServeArgs) -> Result<Self, Failure> {
-        let (arch, arch_label) = match args.arch {
-            ArchArg::Amd64 => ("amd64", "x86_64"),
-            ArchArg::Arm64 => ("arm64", "aarch64"),
-        };
-        let mut labels = labels::parse_labels("--label", &args.label).map_err(Failure::usage)?;
-        if labels.insert("host".to_owned(), "a-new-host".to_owned()).is_some() {
-            return Err(Failure::usage("--label: the label host is always the host's name"));
-        }
-        for (key, value) in [("os", "linux"), ("arch", arch_label)] {
-            labels.entry(key.to_owned()).or_insert_with(|| value.to_owned());
-        }
-        let mut violations = Violations::default();
-        violations.labels("--label", &labels);
-        if let Some(violation) = violations.0.first() {
-            return Err(Failure::usage(format!("{}: {}", violation.field, violation.description)));
-        }
-        let read_specs = |path: &std::path::PathBuf| {
-            let specs = files::read(path).map_err(|error| error.to_string()).and_then(|text| parse_extra_specs(&text));
-            specs.map_err(|problem| Failure::File(format!("--extra-specs {}: {problem}", path.display())))
-        };
-        Ok(Self {
-            workers: args.workers,
-            labels: labels.into_iter().collect(),
-            image: args.image.clone(),
-            flavor: args.flavor.clone(),
-            arch,
-            extra_specs: args.extra_specs.as_ref().map(read_specs).transpose()?.unwrap_or_default(),
-        })
-    }
-
     /// Returns the input of the provider's `CreateInstance` command for the host `name`.
-    pub(super) fn bootstrap_parameters(&self, fleet_id: &str, name: &str, invite: &str) -> Value {
+    pub(crate) fn bootstrap_parameters(&self, fleet_id: &str, name: &str, invite: &str) -> Value {
         let mut specs = Value::Object(self.extra_specs.clone());
         specs[SCRIPTS_KEY][JOIN_SCRIPT_NAME] = BASE64.encode(self.join_script(name, invite)).into();
         specs["runner_install_template"] = BASE64.encode("#!/bin/sh\nexit 0\n").into();
@@ -100,7 +68,11 @@ impl MachineTemplate {
     }
 }
 
-fn parse_extra_specs(text: &str) -> Result<Map<String, Value>, String> {
+/// Parses a JSON object of further options for the provider.
+///
+/// # Errors
+/// Fails if the text is not an object to which the join script can be added.
+pub fn parse_extra_specs(text: &str) -> Result<Map<String, Value>, String> {
     let specs: Map<String, Value> = serde_json::from_str(text).map_err(|error| error.to_string())?;
     if specs.get(SCRIPTS_KEY).is_some_and(|scripts| !scripts.is_object()) {
         return Err(format!("{SCRIPTS_KEY} must be an object of names and scripts in Base64"));

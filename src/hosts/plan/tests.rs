@@ -1,6 +1,6 @@
-//! Tests the controller's decisions, without a cluster or a provider.
+//! Tests single decisions of the planner, without a cluster or a provider.
 
-use remuda_wire::v1::{Fleet, HostSettings, Shortage, WorkerCounts};
+use remuda_wire::v1::{Shortage, WorkerCounts};
 
 use super::*;
 
@@ -9,15 +9,15 @@ const WORKERS: u32 = 2;
 /// The pool's idle timeout and boot timeout, in seconds.
 const TIMEOUT: i64 = 600;
 
-fn seconds(seconds: i64) -> Option<prost_types::Duration> {
+pub(crate) fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-fn host(name: &str, state: State) -> Host {
+pub(crate) fn host(name: &str, state: State) -> Host {
     Host { name: name.into(), state: state.into(), planned_workers: WORKERS, ..Host::default() }
 }
 
-fn busy(name: &str) -> Host {
+pub(crate) fn busy(name: &str) -> Host {
     Host { workers: Some(WorkerCounts { busy: WORKERS, ..Default::default() }), ..host(name, State::Running) }
 }
 
@@ -29,7 +29,7 @@ fn idle(name: &str, time: i64) -> Host {
     }
 }
 
-fn silent(name: &str, time: i64) -> Host {
+pub(crate) fn silent(name: &str, time: i64) -> Host {
     Host {
         workers: Some(WorkerCounts { lost: WORKERS, ..Default::default() }),
         silent_for: seconds(time),
@@ -38,7 +38,7 @@ fn silent(name: &str, time: i64) -> Host {
 }
 
 /// Builds a pool with these hosts, which may have five and lacks `missing` workers.
-fn pool(hosts: impl Into<Vec<Host>>, missing: u32) -> ListHostsResponse {
+pub(crate) fn pool(hosts: impl Into<Vec<Host>>, missing: u32) -> ListHostsResponse {
     let hosts = hosts.into();
     let settings =
         HostSettings { max: 5, idle_timeout: seconds(TIMEOUT), boot_timeout: seconds(TIMEOUT), ..Default::default() };
@@ -59,18 +59,9 @@ fn with_min_idle(min_idle: u32, mut pool: ListHostsResponse) -> ListHostsRespons
 
 /// Returns the number of hosts to add and the names of those to drain.
 fn decide(pool: &ListHostsResponse) -> (u32, Vec<&str>) {
-    let plan = plan(pool, WORKERS, &[("os".to_owned(), "linux".to_owned())].into());
-    (plan.add, plan.drain.into_iter().map(|(name, _)| name).collect())
-}
-
-fn machines(ids_and_names: &[(&str, &str)]) -> Vec<Machine> {
-    let machine =
-        |(id, name): &(&str, &str)| Machine { provider_id: (*id).into(), name: (*name).into(), status: String::new() };
-    ids_and_names.iter().map(machine).collect()
-}
-
-fn deleted_ids<'a>(sweep: &Sweep<'a>) -> Vec<&'a str> {
-    sweep.delete.iter().map(|machine| machine.id()).collect()
+    let plan = plan(pool, WORKERS, &[("os".to_owned(), "linux".to_owned())].into(), &BTreeSet::new());
+    let name_of = |drain: Drain| pool.hosts.iter().find(|host| host.name == drain.host).unwrap().name.as_str();
+    (plan.add, plan.drain.into_iter().map(name_of).collect())
 }
 
 #[test]
@@ -116,16 +107,19 @@ fn a_crashed_host_is_replaced_after_the_boot_timeout() {
 }
 
 #[test]
-fn no_host_is_replaced_when_many_are_silent() {
-    let hosts = [silent("a", TIMEOUT), silent("b", TIMEOUT), silent("c", 1), busy("d"), busy("e")];
-    assert_eq!(decide(&pool(hosts, 9)), (0, vec![]));
+fn hosts_get_more_time_when_many_are_silent() {
+    let hosts = |time| [silent("a", time), silent("b", TIMEOUT), silent("c", 1), busy("d"), busy("e")];
+    assert_eq!(decide(&pool(hosts(3 * TIMEOUT - 1), 9)), (0, vec![]));
+    assert_eq!(decide(&pool(hosts(3 * TIMEOUT), 9)), (0, vec!["a"]));
 }
 
 #[test]
-fn no_host_is_added_or_replaced_during_an_outage() {
+fn an_outage_stops_new_hosts_only_if_the_cluster_would_not_count_their_failures() {
     let failed = Some(WorkerCounts { maintenance: WORKERS, ..Default::default() });
-    let hosts = [Host { worn_out: true, workers: failed, ..busy("a") }, idle("b", TIMEOUT)];
-    assert_eq!(decide(&ListHostsResponse { outage: true, ..pool(hosts, 9) }), (0, vec![]));
+    let mut pool = ListHostsResponse { outage: true, ..pool([Host { workers: failed, ..idle("a", TIMEOUT) }], 1) };
+    assert_eq!(decide(&pool), (0, vec!["a"]));
+    pool.fleet.as_mut().unwrap().checks_starts = true;
+    assert_eq!(decide(&pool), (1, vec!["a"]));
 }
 
 #[test]
@@ -158,49 +152,27 @@ fn after_a_failure_hosts_start_one_at_a_time_with_growing_delays() {
 }
 
 #[test]
-fn only_this_fleets_machines_without_a_live_host_are_deleted() {
-    let states = [State::Starting, State::Running, State::Draining, State::Deleting];
-    let pool = pool(states.map(|state| host(&format!("ci-{}", state as i32), state)), 0);
-    let listed = machines(&[("1", "ci-1"), ("2", "ci-2"), ("3", "ci-3"), ("4", "ci-4"), ("5", "ci-5"), ("6", "db-1")]);
-    let sweep = sweep(&listed, &pool);
-    assert_eq!((deleted_ids(&sweep), sweep.remove), (vec!["4", "5"], vec![]));
+fn results_give_way_only_to_waiting_jobs_that_would_get_their_place() {
+    let keeping = |name, time| Host { results_kept_for: seconds(time), ..host(name, State::Draining) };
+    let full = |missing| pool([busy("a"), busy("b"), busy("c"), keeping("new", 90), keeping("old", 9)], missing);
+    assert_eq!(decide(&full(1)), (0, vec!["old"]));
+    assert_eq!(decide(&full(9)), (0, vec!["old", "new"]));
+    assert_eq!(decide(&with_min_idle(4, full(0))), (0, vec![]));
+
+    let mut freed_soon = full(1);
+    freed_soon.hosts[0] = host("a", State::Deleting);
+    assert_eq!(decide(&freed_soon), (0, vec![]));
+
+    let mut lowered = full(1);
+    lowered.settings.as_mut().unwrap().max = 3;
+    assert_eq!(decide(&lowered), (0, vec![]));
 }
 
 #[test]
-fn two_machines_of_one_host_are_both_deleted_by_id_when_it_ends() {
-    let listed = machines(&[("1", "ci-a"), ("2", "ci-a")]);
-    assert_eq!(sweep(&listed, &pool([busy("ci-a")], 0)), Sweep::default());
-    assert_eq!(deleted_ids(&sweep(&listed, &pool([host("ci-a", State::Deleting)], 0))), ["1", "2"]);
-}
-
-#[test]
-fn an_id_that_a_live_machine_shares_is_not_deleted() {
-    let listed = machines(&[("1", "ci-a"), ("1", "ci-stray")]);
-    assert_eq!(sweep(&listed, &pool([busy("ci-a")], 0)), Sweep::default());
-}
-
-#[test]
-fn a_listing_that_omits_a_machine_deletes_nothing_and_a_later_one_finds_it() {
-    let before = pool([busy("ci-a"), host("ci-b", State::Starting), host("ci-c", State::Deleting)], 0);
-    assert_eq!(sweep(&[], &before), Sweep { remove: vec!["ci-c"], ..Sweep::default() });
-    let listed = machines(&[("1", "ci-a"), ("3", "ci-c")]);
-    assert_eq!(deleted_ids(&sweep(&listed, &pool([busy("ci-a")], 0))), ["3"]);
-}
-
-#[test]
-fn a_host_whose_creation_failed_is_abandoned_unless_its_machine_exists() {
-    let mut pool = pool([Host { reason: "timed out".into(), ..host("ci-a", State::Starting) }], 0);
-    for (age, listed, abandoned) in [(5, &[][..], 1), (4, &[], 0), (5, &[("1", "ci-a")], 0)] {
-        let fleet = pool.fleet.as_mut().unwrap();
-        (fleet.start_failures, fleet.start_error_age) = (1, seconds(age));
-        assert_eq!(sweep(&machines(listed), &pool).abandon.len(), abandoned);
-    }
-}
-
-#[test]
-fn a_restored_cluster_changes_nothing_before_adoption() {
-    let mut pool = pool([silent("ci-a", TIMEOUT), host("ci-b", State::Deleting)], 9);
-    pool.fleet.as_mut().unwrap().awaits_adoption = true;
-    assert_eq!(decide(&pool), (0, vec![]));
-    assert_eq!(sweep(&machines(&[("1", "ci-newer-than-the-backup")]), &pool), Sweep::default());
+fn a_depleted_host_is_replaced_only_if_waiting_jobs_need_its_place() {
+    let workers = Some(WorkerCounts { busy: 1, maintenance: 1, ..Default::default() });
+    let hosts = [Host { spent_workers: 1, workers, ..busy("a") }, busy("b"), busy("c"), busy("d"), busy("e")];
+    assert_eq!(decide(&pool(&hosts[..], 1)), (0, vec!["a"]));
+    assert_eq!(decide(&pool(&hosts[..], 0)), (0, vec![]));
+    assert_eq!(decide(&pool(&hosts[..4], 1)), (1, vec![]));
 }

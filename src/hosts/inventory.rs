@@ -1,0 +1,88 @@
+//! Compares successive listings with the hosts, to find lost machines and listings that cannot be right.
+//!
+//! Neither silence nor a listing is proof on its own: networks fail, and some providers print an empty list when their
+//! cloud returns an error. A machine is lost when both agree.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use remuda_wire::v1::host::State;
+use remuda_wire::v1::{Host, ListHostsResponse};
+
+use crate::diagnosis::summarize;
+use crate::machine::{Machine, Status};
+
+/// The number of successive listings that must agree, because a single one may lag behind the cloud.
+const LISTINGS_TO_CONFIRM: u32 = 2;
+
+/// For each host, the number of successive listings in which something was observed.
+type Streaks = BTreeMap<String, u32>;
+
+/// What the recent listings say about the hosts.
+#[derive(Debug, Default)]
+pub(crate) struct Inventory {
+    /// The silent hosts whose machines are absent or not running.
+    down: Streaks,
+    /// The connected hosts whose machines are absent.
+    omitted: Streaks,
+    /// A listed machine whose name no fleet would have given it.
+    unknown: Option<Machine>,
+}
+
+impl Inventory {
+    pub(crate) fn observe(&mut self, machines: &[Machine], pool: &ListHostsResponse) {
+        let listed: BTreeSet<&str> = machines.iter().map(|machine| machine.name.as_str()).collect();
+        let alive = machines.iter().filter(|machine| machine.status == Status::Alive);
+        let alive: BTreeSet<&str> = alive.map(|machine| machine.name.as_str()).collect();
+        let is_listed = |host: &Host| listed.contains(host.name.as_str());
+
+        self.omitted = extend_streaks(&self.omitted, pool, |host| host.silent_for.is_none() && !is_listed(host));
+        let is_complete = self.omitted.is_empty();
+        self.down = extend_streaks(&self.down, pool, |host| {
+            host.silent_for.is_some() && !alive.contains(host.name.as_str()) && (is_complete || is_listed(host))
+        });
+
+        let prefix = pool.fleet.as_ref().map_or("", |fleet| &fleet.name_prefix);
+        self.unknown = machines.iter().find(|machine| !is_host_name(&machine.name, prefix)).cloned();
+    }
+
+    /// Returns the names of the silent hosts whose machines have stopped or no longer exist.
+    pub(crate) fn lost_hosts(&self) -> BTreeSet<&str> {
+        confirmed(&self.down).collect()
+    }
+
+    /// Returns `true` if the latest listing left out a connected host.
+    pub(crate) fn has_omissions(&self) -> bool {
+        !self.omitted.is_empty()
+    }
+
+    /// Describes why machines might be left behind, if the listings give a reason.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let unknown = self.unknown.as_ref().map(|machine| {
+            let machine = format!("{} ({})", machine.name, machine.id());
+            summarize("the provider lists a machine with an unknown name, which will not be deleted", &machine)
+        });
+        let omitted = confirmed(&self.omitted).next();
+        unknown.or(omitted.map(|host| format!("the provider does not list {host}, although that host is connected")))
+    }
+}
+
+/// Returns the streaks after a listing in which `holds` is true of some of the hosts that have joined.
+fn extend_streaks(streaks: &Streaks, pool: &ListHostsResponse, holds: impl Fn(&Host) -> bool) -> Streaks {
+    let joined = pool.hosts.iter().filter(|host| matches!(host.state(), State::Running | State::Draining));
+    let extend = |host: &Host| (host.name.clone(), streaks.get(&host.name).unwrap_or(&0).saturating_add(1));
+    joined.filter(|host| holds(host)).map(extend).collect()
+}
+
+fn confirmed(streaks: &Streaks) -> impl Iterator<Item = &str> {
+    streaks.iter().filter(|(_, count)| **count >= LISTINGS_TO_CONFIRM).map(|(host, _)| host.as_str())
+}
+
+/// Returns `true` if a name is that of a host of this fleet or of another one, which a provider may list as well.
+fn is_host_name(name: &str, own_prefix: &str) -> bool {
+    let is_hex = |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_of_other_fleet = match name.rsplitn(3, '-').collect::<Vec<_>>()[..] {
+        [number, fleet, _] => is_hex(number, 16) && is_hex(fleet, 8) && !name.contains(own_prefix),
+        _ => false,
+    };
+    name.starts_with(own_prefix) || is_of_other_fleet
+}

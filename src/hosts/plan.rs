@@ -1,0 +1,243 @@
+//! Decides which hosts to add and drain. This is a pure function of what the cluster and the provider report, so that
+//! every controller reaches the same decisions.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use remuda_wire::selector;
+use remuda_wire::v1::host::State;
+use remuda_wire::v1::{Fleet, Host, HostSettings, ListHostsResponse};
+
+use crate::duration;
+use crate::retry::backoff;
+
+/// If more than one in this many running hosts are silent, and more than one, the network is suspected.
+const MASS_SILENCE_DIVISOR: usize = 4;
+/// The number of boot timeouts for which hosts may be silent while the network is suspected.
+const MASS_SILENCE_TIMEOUTS: u32 = 3;
+/// How long a host must be silent before listings can show it to be lost, so that a restart of its agent cannot.
+const MIN_SILENCE: Duration = Duration::from_secs(30);
+
+/// A decision to drain a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Drain {
+    /// The host's name.
+    pub host: String,
+    /// Why the host is leaving.
+    pub reason: String,
+    /// Whether the host waits for the results of its detached jobs to be read.
+    pub keep_results: bool,
+}
+
+/// The changes that bring a pool to the right size.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Plan {
+    /// The number of hosts to add.
+    pub(crate) add: u32,
+    pub(crate) drain: Vec<Drain>,
+}
+
+/// Plans the size of a pool whose new hosts have `workers_per_host` workers with these labels. `lost` names the hosts
+/// whose machines the provider reports as gone.
+pub(crate) fn plan(
+    pool: &ListHostsResponse,
+    workers_per_host: u32,
+    labels: &BTreeMap<String, String>,
+    lost: &BTreeSet<&str>,
+) -> Plan {
+    let Some(fleet) = pool.fleet.as_ref().filter(|fleet| !fleet.awaits_adoption) else { return Plan::default() };
+    let settings = pool.settings.unwrap_or_default();
+    let mut planner = Planner { pool, settings, drains: Vec::new(), drained: BTreeSet::new() };
+
+    planner.drain_faulty_hosts(lost);
+    let missing_for_jobs = missing_workers(pool, labels);
+    let missing_for_reserve = settings.min_idle.saturating_sub(planner.spare_workers());
+    planner.drain_unneeded_hosts();
+
+    let starting: u32 = pool.hosts.iter().filter(|host| is_starting(host)).map(|host| host.planned_workers).sum();
+    let allowed = planner.allowed_starts(fleet);
+    let hosts_for = |workers: u32| workers.saturating_sub(starting).div_ceil(workers_per_host).min(allowed);
+    planner.make_room(hosts_for(missing_for_jobs) as usize, workers_per_host);
+
+    let room = settings.max.saturating_sub(u32::try_from(pool.hosts.len()).unwrap_or(u32::MAX));
+    Plan { add: hosts_for(missing_for_jobs.saturating_add(missing_for_reserve)).min(room), drain: planner.drains }
+}
+
+/// A pool, with the drains that have been decided so far.
+struct Planner<'a> {
+    pool: &'a ListHostsResponse,
+    settings: HostSettings,
+    drains: Vec<Drain>,
+    drained: BTreeSet<&'a str>,
+}
+
+impl<'a> Planner<'a> {
+    /// Drains the hosts that cannot run jobs, and stops waiting for results that nobody can reach.
+    fn drain_faulty_hosts(&mut self, lost: &BTreeSet<&str>) {
+        let hosts = &self.pool.hosts;
+        let running = || hosts.iter().filter(|host| host.state() == State::Running);
+        let silent = running().filter(|host| host.silent_for.is_some()).count();
+        let is_mass_silence = silent > 1 && silent * MASS_SILENCE_DIVISOR > running().count();
+        let silence_timeout = self.boot_timeout() * if is_mass_silence { MASS_SILENCE_TIMEOUTS } else { 1 };
+
+        for host in hosts.iter().filter(|host| !host.held && (host.state() == State::Running || has_results(host))) {
+            let silent_for = duration(host.silent_for);
+            if lost.contains(host.name.as_str()) && silent_for >= Some(MIN_SILENCE.min(self.boot_timeout())) {
+                self.drain_discarding_results(host, "its machine has stopped or no longer exists");
+            } else if silent_for >= Some(silence_timeout) {
+                self.drain_discarding_results(host, "its agent is silent");
+            } else if host.worn_out {
+                self.drain(host, "none of its workers can return to service");
+            } else if host.failing && duration(host.idle_for) >= Some(self.boot_timeout()) {
+                self.drain(host, "its workers fail their checks");
+            }
+        }
+    }
+
+    /// Drains the hosts above the maximum, and the idle ones that neither the reserve nor a result needs.
+    fn drain_unneeded_hosts(&mut self) {
+        let mut staying: Vec<&Host> = self.pool.hosts.iter().filter(|host| !self.is_leaving(host)).collect();
+        let surplus = staying.len().saturating_sub(self.settings.max as usize);
+        let mut spare = self.spare_workers();
+
+        // The hosts that have been idle for longest go first, and busy ones last.
+        staying.sort_by_key(|host| (host.state() == State::Running, Reverse(duration(host.idle_for))));
+        for (position, host) in staying.into_iter().filter(|host| !host.held).enumerate() {
+            let own_spare = if host.failing { 0 } else { spare_workers(host) };
+            let is_reserve = own_spare > 0 && spare.saturating_sub(own_spare) < self.settings.min_idle;
+            let is_idle = duration(host.idle_for) >= duration(self.settings.idle_timeout) && !host.awaits_checks;
+
+            if position < surplus {
+                self.drain(host, "the pool has more hosts than hosts.max");
+            } else if is_idle && !is_reserve && !has_results(host) {
+                self.drain(host, "idle");
+            } else {
+                continue;
+            }
+            spare = spare.saturating_sub(own_spare);
+        }
+    }
+
+    /// Frees places below `hosts.max` for the `wanted` hosts of waiting jobs, by giving up hosts that do less for them.
+    fn make_room(&mut self, wanted: usize, workers_per_host: u32) {
+        let occupants = self.pool.hosts.iter().filter(|host| !self.is_about_to_go(host));
+        let (mut replaceable, fixed): (Vec<&Host>, Vec<&Host>) =
+            occupants.partition(|host| self.is_replaceable(host, workers_per_host));
+        let places = (self.settings.max as usize).saturating_sub(fixed.len());
+        if wanted == 0 || places == 0 {
+            return;
+        }
+
+        // A busy host frees its place only later. Otherwise results go last, starting with those that expire first.
+        replaceable.sort_by_key(|host| (host.workers.unwrap_or_default().busy, duration(host.results_kept_for)));
+        replaceable.truncate((replaceable.len() + wanted).saturating_sub(places));
+        for host in replaceable {
+            let reason = "waiting jobs need its place";
+            if host.state() == State::Draining {
+                self.drain_discarding_results(host, reason);
+            } else {
+                self.drain(host, reason);
+            }
+        }
+    }
+
+    /// Returns `true` if a host only waits for its machine to be deleted, and that deletion is not overdue.
+    fn is_about_to_go(&self, host: &Host) -> bool {
+        if host.state() == State::Deleting {
+            return duration(host.state_age) < Some(self.boot_timeout());
+        }
+        let is_kept = host.held || has_results(host) || host.workers.unwrap_or_default().busy > 0;
+        has_failed_to_start(host) || (self.is_leaving(host) && !is_kept)
+    }
+
+    /// Returns `true` if a new host would do more for the waiting jobs than this one.
+    fn is_replaceable(&self, host: &Host, workers_per_host: u32) -> bool {
+        if host.held || host.awaits_checks || self.drained.contains(host.name.as_str()) {
+            return false;
+        }
+
+        let workers = host.workers.unwrap_or_default();
+        let is_depleted =
+            host.planned_workers.saturating_sub(host.spent_workers.max(workers.retired)) < workers_per_host;
+        let is_unused = duration(host.idle_for) >= duration(self.settings.idle_timeout).min(Some(self.boot_timeout()));
+        match host.state() {
+            // With several jobs on the host, a drain would leave workers unused until the longest one has finished.
+            State::Running => is_unused || (is_depleted && workers.busy + workers.cleaning <= 1),
+            State::Draining => has_results(host) && workers.busy == 0,
+            _ => false,
+        }
+    }
+
+    /// Returns the number of hosts that may be started now. After a failure, they start one at a time.
+    fn allowed_starts(&self, fleet: &Fleet) -> u32 {
+        let hosts = &self.pool.hosts;
+        // The cluster counts the first kind of failure only at the drain, and below feature level 6 it counts neither.
+        let has_uncounted_failure = hosts.iter().any(|host| host.awaits_checks && self.is_leaving(host))
+            || (self.pool.outage && !fleet.checks_starts);
+
+        match fleet.start_failures {
+            _ if has_uncounted_failure => 0,
+            0 => u32::MAX,
+            failures => {
+                (!hosts.iter().any(is_starting) && duration(fleet.start_error_age) >= Some(backoff(failures))).into()
+            }
+        }
+    }
+
+    /// Returns the number of the pool's workers that are free or about to be, and will stay in service.
+    fn spare_workers(&self) -> u32 {
+        let workers = self.pool.workers.unwrap_or_default();
+        let unusable =
+            self.pool.hosts.iter().filter(|host| self.is_leaving(host) || host.failing || host.awaits_checks);
+        (workers.available + workers.cleaning).saturating_sub(unusable.map(spare_workers).sum())
+    }
+
+    fn boot_timeout(&self) -> Duration {
+        duration(self.settings.boot_timeout).unwrap_or_default()
+    }
+
+    fn is_leaving(&self, host: &Host) -> bool {
+        host.state() > State::Running || self.drained.contains(host.name.as_str())
+    }
+
+    fn drain(&mut self, host: &'a Host, reason: &str) {
+        self.drained.insert(&host.name);
+        self.drains.push(Drain { host: host.name.clone(), reason: reason.to_owned(), keep_results: true });
+    }
+
+    fn drain_discarding_results(&mut self, host: &'a Host, reason: &str) {
+        self.drained.insert(&host.name);
+        self.drains.push(Drain { host: host.name.clone(), reason: reason.to_owned(), keep_results: false });
+    }
+}
+
+/// Returns `true` if the provider has reported an error for a host that may still join.
+pub(crate) fn has_failed_to_start(host: &Host) -> bool {
+    host.state() == State::Starting && !host.reason.is_empty()
+}
+
+/// Returns `true` if a host's start has neither succeeded nor failed yet.
+fn is_starting(host: &Host) -> bool {
+    (host.state() == State::Starting && host.reason.is_empty()) || (host.awaits_checks && !host.held)
+}
+
+fn has_results(host: &Host) -> bool {
+    host.results_kept_for.is_some()
+}
+
+/// Returns the number of workers that waiting jobs lack, and that workers with these labels could provide.
+fn missing_workers(pool: &ListHostsResponse, labels: &BTreeMap<String, String>) -> u32 {
+    let labels = labels.iter().map(|(key, value)| (Arc::from(key.as_str()), Arc::from(value.as_str()))).collect();
+    let matching = pool.shortages.iter().filter(|it| selector::parse(&it.selector).is_ok_and(|it| it.matches(&labels)));
+    matching.map(|shortage| shortage.workers).fold(0, u32::saturating_add)
+}
+
+/// Returns the number of a host's workers that are free or about to be.
+fn spare_workers(host: &Host) -> u32 {
+    host.workers.map_or(0, |workers| workers.available + workers.cleaning)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,101 @@
+//! Records whether the starts of managed hosts succeed. Controllers slow down with each failure in a row.
+//!
+//! From [`limits::HOST_STATUS_LEVEL`], a start succeeds when one of the host's workers first passes its checks. At
+//! lower levels, it succeeds when a worker registers.
+
+use std::sync::Arc;
+
+use crate::apply::entry::Entry;
+use crate::id::WorkerId;
+use crate::limits;
+use crate::model::host::{FleetFailure, HostChange, HostId};
+use crate::model::worker::WorkerState;
+use crate::refusal::Refusal;
+
+impl Entry<'_> {
+    /// Records that a host has registered its first worker.
+    pub(super) fn record_join(&mut self, id: &HostId) {
+        if self.has_feature_level(limits::HOST_STATUS_LEVEL) {
+            self.state.change_host_status(id, |status| status.awaits_checks = true);
+        } else {
+            self.record_start_success(id);
+        }
+    }
+
+    /// Completes the start of a managed host if this is the first of its workers to pass its checks.
+    pub(in crate::apply) fn complete_host_start(&mut self, worker: &WorkerId) {
+        // This runs for every return, and most clusters have no managed hosts.
+        if self.state.host_statuses.len() == 0 {
+            return;
+        }
+
+        let host = self.state.workers.get(worker).and_then(|worker| self.state.host_of_agent(&worker.agent));
+        if let Some(id) = host.map(|(id, _)| id.clone())
+            && self.stop_awaiting_checks(&id)
+        {
+            self.record_start_success(&id);
+        }
+    }
+
+    /// Counts a failed start if a host that is about to be drained has never passed its checks, unless it has merely
+    /// not finished them.
+    pub(super) fn fail_unchecked_start(&mut self, id: &HostId, actor: &Arc<str>) {
+        if !self.stop_awaiting_checks(id) {
+            return;
+        }
+
+        let host = self.state.hosts.get(id).expect("the caller has found the host");
+        let workers = host.agent.iter().flat_map(|agent| self.state.workers_of(agent));
+        let cause = workers
+            .filter_map(|worker| match &worker.state {
+                WorkerState::Maintenance(maintenance) => {
+                    maintenance.audit.is_none().then(|| maintenance.reason.to_string())
+                }
+                WorkerState::Lost { .. } => Some("its agent fell silent".to_owned()),
+                _ => self.state.failed_checks.get(&worker.id).map(|check| check.cause.to_string()),
+            })
+            .min();
+        if let Some(cause) = cause {
+            self.record_start_failure(id, &format!("none of its workers passed its checks: {cause}").into(), actor);
+        }
+    }
+
+    /// Ends a host's wait for its first checks. Returns `false` if it was not waiting.
+    fn stop_awaiting_checks(&mut self, id: &HostId) -> bool {
+        let was_waiting = self.state.host_statuses.get(id).is_some_and(|status| status.awaits_checks);
+        if was_waiting {
+            self.state.change_host_status(id, |status| status.awaits_checks = false);
+        }
+        was_waiting
+    }
+
+    pub(super) fn fail_creation(&mut self, id: &HostId, error: &Arc<str>, actor: &Arc<str>) -> Result<(), Refusal> {
+        if self.host(id)?.is_expected() {
+            self.record_start_failure(id, error, actor);
+        }
+        Ok(())
+    }
+
+    pub(super) fn record_start_failure(&mut self, id: &HostId, error: &Arc<str>, actor: &Arc<str>) {
+        self.state.change_host(id, |host| host.reason = error.clone());
+
+        let added_at = self.state.hosts.get(id).expect("the caller has found the host").added_at;
+        let failure = FleetFailure { at: self.now(), error: error.clone() };
+        self.state.change_fleet(&id.0, |fleet| {
+            let is_new_attempt = fleet.start_failure.as_ref().is_none_or(|last| added_at > last.at);
+            fleet.failures = fleet.failures.saturating_add(u32::from(is_new_attempt));
+            fleet.start_failure = Some(failure);
+        });
+        self.emit_host_event(id, HostChange::Failed, actor, error);
+    }
+
+    fn record_start_success(&mut self, id: &HostId) {
+        let added_at = self.state.hosts.get(id).expect("the caller has found the host").added_at;
+        self.state.change_fleet(&id.0, |fleet| {
+            // A host from before the failure says nothing about a quota that has run out since.
+            if fleet.start_failure.take_if(|last| added_at > last.at).is_some() {
+                fleet.failures = 0;
+            }
+        });
+    }
+}
