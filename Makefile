@@ -85,6 +85,7 @@ test-long:
 	.ci/deps integration
 	.ci/releases
 	.ci/test seeds
+	REMUDA_SEEDS=500 cargo test --test scaling
 	.ci/test chaos --minimum-calls
 	packaging/load "$(TARGET)/debug" 1 >/dev/null
 	$(MAKE) --keep-going test-clusters test-runners test-cleanup test-console
@@ -241,6 +242,10 @@ bench-jobs: deps
 	cargo build --release --bin remuda --bin remuda-supervisor
 	cluster/bench/jobs "$(TARGET)/release"
 
+## Simulate what managed hosts cost in a working week
+bench-hosts:
+	cargo test --test scaling -- --ignored --nocapture
+
 ## Compare project sync with rsync; as root
 bench-projects: deps
 	cargo build --release --bin remuda --bin remuda-supervisor
@@ -296,5 +301,5 @@ speed: bench-delete
 .PHONY: demo test test-integration test-long test-chaos check check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-deployments \
   test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
-  bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
+  bench-hosts bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
   package-test container-test deployments mutants guided hours bugs survivors figures growth jobs projects speed

@@ -1,0 +1,144 @@
+//! Scenarios with one problem each. Most of them also show the violation that the policy of release 0.3.0 commits.
+
+use remuda_registry::Millis;
+
+use crate::checks::Violation;
+use crate::scenario::{Damage, Fault, HOUR, Job, MINUTE, Scenario, UNMATCHED};
+use crate::world::{Policy, World};
+
+fn run(scenario: &Scenario, policy: Policy) -> Result<(), Violation> {
+    World::new(scenario, policy).run_checked()
+}
+
+#[track_caller]
+fn assert_only_released_policy_fails(scenario: &Scenario, violation: Violation) {
+    assert_eq!(run(scenario, Policy::Released), Err(violation));
+    assert_eq!(run(scenario, Policy::Current), Ok(()));
+}
+
+/// Returns how long the scenario's last job waits under the current policy.
+fn last_wait(scenario: &Scenario) -> u64 {
+    let mut world = World::new(scenario, Policy::Current);
+    assert_eq!(world.run_checked(), Ok(()));
+    let last = scenario.jobs.len() - 1;
+    world.jobs.started_at[&last] - scenario.jobs[last].arrives_at
+}
+
+fn damage_all(damage: Damage, at: u64) -> (Fault, std::ops::Range<u64>) {
+    (Fault::Damage(damage, 1_000), at..at)
+}
+
+#[test]
+fn a_pool_in_light_use_shrinks_after_a_burst() {
+    for workers_per_host in [1, 4] {
+        let trickle = (10..80).map(|number| Job::new(number * 25, 1));
+        let mut scenario = Scenario::new(5, vec![Job::new(0, MINUTE); 12].into_iter().chain(trickle));
+        scenario.workers_per_host = workers_per_host;
+        assert_only_released_policy_fails(&scenario, Violation::TooManyMachines);
+        assert_eq!(run(&scenario, Policy::ReleasedAfterUpgrade), Ok(()));
+    }
+}
+
+#[test]
+fn an_unread_result_keeps_an_idle_spent_or_unhealthy_host() {
+    let idle = Scenario::new(2, [Job { read_after: Some(HOUR), ..Job::new(0, 2 * MINUTE) }]);
+    assert_only_released_policy_fails(&idle, Violation::ResultDeleted);
+
+    let mut spent = idle.clone();
+    spent.spec.reuse.max_uses = Some(1);
+    assert_only_released_policy_fails(&spent, Violation::ResultDeleted);
+
+    let unhealthy = Scenario { faults: vec![damage_all(Damage::DiskFull, 3 * MINUTE)], ..idle };
+    assert_only_released_policy_fails(&unhealthy, Violation::ResultDeleted);
+}
+
+#[test]
+fn an_unread_result_expires_and_keeps_no_job_waiting() {
+    let detached = |at| Job { read_after: Some(24 * HOUR), ..Job::new(at, MINUTE) };
+    let mut scenario = Scenario::new(1, [detached(0), detached(10 * MINUTE)]);
+    scenario.spec.reuse.max_uses = Some(1);
+    scenario.spec.hosts.keep_results = Millis::hours(1);
+    assert!(last_wait(&scenario) < scenario.boot_time + MINUTE);
+}
+
+#[test]
+fn one_unhealthy_host_does_not_stop_the_pool() {
+    for max_hosts in [1, 10] {
+        let mut scenario = Scenario::new(max_hosts, [0, 0, 5 * MINUTE].map(|at| Job::new(at, 2 * MINUTE)));
+        scenario.workers_per_host = 2;
+        scenario.faults.push(damage_all(Damage::DiskFull, 3 * MINUTE));
+        assert_only_released_policy_fails(&scenario, Violation::JobNotServed);
+        assert_eq!(run(&scenario, Policy::CurrentBeforeUpgrade), Ok(()));
+    }
+}
+
+#[test]
+fn an_unhealthy_image_is_reported_and_tried_ever_less_often() {
+    let mut scenario = Scenario { workers_per_host: 2, ..Scenario::new(10, [Job::new(0, MINUTE)]) };
+    scenario.faults.push((Fault::ImageIsUnhealthy, 0..HOUR));
+    assert_only_released_policy_fails(&scenario, Violation::JobNotServed);
+
+    scenario.workers_per_host = 1;
+    scenario.spec.maintenance.retries = 0;
+    assert_only_released_policy_fails(&scenario, Violation::FailureNotReported);
+}
+
+#[test]
+fn lost_machines_are_replaced() {
+    for (damage, within) in [(Damage::Reclaimed, 3 * MINUTE), (Damage::Stopped, 3 * MINUTE), (Damage::Hung, HOUR)] {
+        let mut scenario = Scenario::new(2, [Job::new(6 * MINUTE, MINUTE)]);
+        scenario.spec.hosts.min_idle = 2;
+        scenario.faults.push(damage_all(damage, 5 * MINUTE));
+        assert_eq!(run(&scenario, Policy::Released), Err(Violation::JobNotServed));
+        assert!(last_wait(&scenario) < within, "{damage:?}");
+    }
+}
+
+#[test]
+fn no_machine_is_bought_for_jobs_that_cannot_run() {
+    let limited = Job { is_limited: true, ..Job::new(0, MINUTE) };
+    let selecting = |selector| Job { selector, ..limited.clone() };
+    for jobs in [
+        vec![limited.clone(); 8],
+        ["", "os", "os=linux", "!gpu"].map(selecting).to_vec(),
+        [UNMATCHED, "", "", "", ""].map(selecting).to_vec(),
+        vec![Job { workers: 9, ..Job::new(0, MINUTE) }],
+    ] {
+        let mut scenario = Scenario::new(8, jobs);
+        scenario.set_limit(1);
+        assert_only_released_policy_fails(&scenario, Violation::TooManyMachines);
+    }
+}
+
+#[test]
+fn a_failed_creation_leaves_nothing_behind() {
+    let mut scenario = Scenario::new(3, [Job::new(0, MINUTE)]);
+    scenario.faults.push((Fault::Quota(0), 0..HOUR));
+    assert_only_released_policy_fails(&scenario, Violation::Leak);
+    assert_eq!(run(&scenario, Policy::CurrentBeforeUpgrade), Ok(()));
+}
+
+#[test]
+fn a_partly_spent_host_makes_room_for_a_job_that_needs_a_whole_one() {
+    let jobs = [Job { workers: 3, ..Job::new(0, MINUTE) }, Job { workers: 4, ..Job::new(5 * MINUTE, MINUTE) }];
+    let mut scenario = Scenario { workers_per_host: 4, ..Scenario::new(1, jobs) };
+    scenario.spec.reuse.max_uses = Some(1);
+    assert_only_released_policy_fails(&scenario, Violation::JobNotServed);
+}
+
+#[test]
+fn an_idle_reserve_host_is_replaced_at_its_maximum_age() {
+    let mut scenario = Scenario::new(1, []);
+    scenario.spec.hosts.min_idle = 1;
+    scenario.spec.reuse.max_age = Some(Millis::mins(20));
+
+    for (policy, expected) in [(Policy::Released, 1), (Policy::Current, 2)] {
+        let mut world = World::new(&scenario, policy);
+        let mut bought = 0;
+        while world.cluster.now < 30 * MINUTE {
+            world.step();
+            bought += world.cloud.requested.len();
+        }
+        assert_eq!(bought, expected, "{policy:?}");
+    }
+}
