@@ -302,7 +302,9 @@ impl LeaderMonitor {
 
     fn is_stalled(&self, leader: &LeaderObservations, now: Instant) -> bool {
         let since = leader.last_heard_at - leader.commit_stall;
-        leader.last_heard_at >= self.deadline(Fault::Stalled, since, self.timeout, now)
+        // A leader that gets no responses sends few messages, so a stall continues unless a heartbeat ends it.
+        let until = leader.last_heard_at.max(now - self.timeout / 5);
+        !leader.commit_stall.is_zero() && until >= self.deadline(Fault::Stalled, since, self.timeout, now)
     }
 
     fn keeps_pausing(&self, leader: &LeaderObservations, now: Instant) -> bool {

@@ -134,6 +134,14 @@ fn a_leader_that_cannot_commit_is_faulty_although_its_heartbeats_arrive() {
 }
 
 #[test]
+fn a_reported_stall_continues_while_no_message_follows() {
+    let mut follower = Follower::new();
+    follower.heartbeats(10, 100);
+    follower.monitor.message_received(TERM, ms(400), follower.now);
+    assert_eq!([follower.wait(199), follower.wait(1)], [None, Some(Fault::Stalled)]);
+}
+
+#[test]
 fn a_new_leader_is_not_blamed_for_the_time_before_its_first_message() {
     assert_eq!(Follower::new().stall_until_faulty(2_000), 500);
 }
