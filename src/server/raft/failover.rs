@@ -3,8 +3,8 @@
 //! 1. Each follower watches its leader's messages, and probes it if its streams close or a call to it is overdue. `monitor`
 //!    decides whether the leader is faulty. If so, the follower reports the leader as *lost* in its status.
 //! 2. The follower polls the other voters until a majority has lost the leader.
-//! 3. The voter with the longest log among them starts an election. A leader that still replicates is first asked to hand over
-//!    instead, because a candidate loses if another follower receives one more entry meanwhile.
+//! 3. The voter with the longest log among them starts an election. It would lose if another follower received one more entry
+//!    meanwhile, so the followers briefly hold back the leader's entries. A leader that still works is first asked to hand over.
 //!
 //! Step 2 takes the place of Raft's pre-vote, and the election is started like a leadership transfer, so voters grant it although the
 //! old leader's lease has not expired. A follower that is mistaken changes nothing in Raft. In particular it keeps its leader lease,
@@ -107,7 +107,18 @@ async fn replace_faulty_leader(node: &Node, term: u64) {
 
         let lost_at = Instant::now();
         let mut handover_requested_at = None;
+        let mut holding_since = None;
         while let Some(fault) = link.read(LeaderMonitor::fault) {
+            if link.read(LeaderMonitor::needs_election) {
+                // The hold outlasts the report, but is limited, because it may itself keep the leader from committing.
+                let limit = *holding_since.get_or_insert_with(Instant::now) + link.timeout();
+                link.hold_entries(term, limit.min(Instant::now() + MAX_RETRY_INTERVAL * 2));
+            }
+
+            // A stalled leader sends entries until they are held back, so the others need time to report their final logs.
+            let are_reports_final =
+                fault != Fault::Stalled || holding_since.is_some_and(|since| since.elapsed() >= MAX_RETRY_INTERVAL);
+
             let Some((vote, last_log)) = read_vote_and_log(node, term).await else { return };
             let lost_leader = peer::LostLeader {
                 term,
@@ -123,7 +134,7 @@ async fn replace_faulty_leader(node: &Node, term: u64) {
                     handover_requested_at.get_or_insert_with(Instant::now).elapsed()
                         < link.timeout() * HANDOVER_TIMEOUTS
                 };
-                if successor == node.replica_id().0 && !is_handover_pending {
+                if successor == node.replica_id().0 && are_reports_final && !is_handover_pending {
                     start_election(node, vote, fault).await;
                 }
             }

@@ -23,6 +23,8 @@ pub(in crate::raft) struct LinkState {
     monitor: LeaderMonitor,
     /// The latest report of a faulty leader. It counts only while the fault lasts.
     report: Option<Report>,
+    /// The term of a faulty leader, and the time until which its entries are held back.
+    held_entries: Option<(u64, Instant)>,
 }
 
 /// A follower's report of a faulty leader, which the other replicas read from its status.
@@ -52,7 +54,7 @@ impl LeaderLink {
     /// Creates the link of a replica that starts in `stored_term`, with the given failover timeout.
     pub(in crate::raft) fn new(timeout: Duration, stored_term: u64) -> LeaderLink {
         let monitor = LeaderMonitor::new(timeout, stored_term, Instant::now());
-        LeaderLink { timeout, state: watch::Sender::new(LinkState { monitor, report: None }) }
+        LeaderLink { timeout, state: watch::Sender::new(LinkState { monitor, report: None, held_entries: None }) }
     }
 
     /// Returns the failover timeout.
@@ -133,6 +135,22 @@ impl LeaderLink {
             state.report = report;
             false
         });
+    }
+
+    /// Keeps the leader of `term` from extending this replica's log before `until`. To Raft, this is a slow network.
+    pub(super) fn hold_entries(&self, term: u64, until: Instant) {
+        self.state.send_if_modified(|state| {
+            state.held_entries = Some((term, until));
+            false
+        });
+    }
+
+    /// Waits until entries from the leader of `term` are no longer held back.
+    pub(in crate::raft) async fn wait_until_entries_pass(&self, term: u64) {
+        let hold = || self.state.borrow().held_entries.filter(|(held, until)| *held == term && Instant::now() < *until);
+        while let Some((_, until)) = hold() {
+            tokio::time::sleep_until(until.into()).await;
+        }
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&LeaderMonitor, Instant) -> T) -> T {

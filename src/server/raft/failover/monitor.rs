@@ -251,6 +251,13 @@ impl LeaderMonitor {
         }
     }
 
+    /// Returns `true` if the leader is faulty and cannot be expected to hand over.
+    pub(super) fn needs_election(&self, now: Instant) -> bool {
+        // A leader that has fallen silent may count as unreachable first.
+        let is_quiet = self.leader.as_ref().is_some_and(|leader| now >= leader.last_heard_at + self.timeout / 2);
+        self.fault(now).is_some_and(|fault| !fault.leader_replicates() || (fault == Fault::Unreachable && is_quiet))
+    }
+
     /// Returns the next time at which the leader will count as faulty unless something is heard from it.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let leader = self.leader.as_ref()?;

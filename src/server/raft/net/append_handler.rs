@@ -172,9 +172,15 @@ impl AppendRequests {
         let request = strip_later_term_commit(frame::take_append(message.body).map_err(decode_error)?);
         let stream = self.open.get_or_insert_with(|| self.leader_link.open_stream(request.vote.leader_id.term));
         stream.message_received(Duration::from_millis(message.commit_stall_ms));
+
+        let received_at = Instant::now();
+        if !request.entries.is_empty() {
+            self.leader_link.wait_until_entries_pass(request.vote.leader_id.term).await;
+        }
+
         self.received.lock().push_back(AppendTiming {
             at: Instant::now(),
-            quorum_age: Duration::from_millis(message.quorum_age_ms),
+            quorum_age: Duration::from_millis(message.quorum_age_ms) + received_at.elapsed(),
             term: request.vote.leader_id.term,
             log_time: LogTime(message.log_time_ms),
         });

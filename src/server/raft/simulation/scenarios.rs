@@ -19,6 +19,7 @@ type Scenario = (&'static str, fn(&mut Cluster));
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     ("faulty_leader", failover::faulty_leader),
+    ("leader_recovers_too_late", failover::leader_recovers_too_late),
     ("second_fault", failover::second_fault),
     ("two_faulty_leaders", failover::two_faulty_leaders),
     ("faulty_minority", failover::faulty_minority),

@@ -42,6 +42,22 @@ pub(super) fn faulty_leader(cluster: &mut Cluster) {
     observation.expect_at_most(cluster, 1, MAX_GAP);
 }
 
+/// A paused leader resumes and sends more entries just as a follower starts an election, which must still succeed.
+pub(super) fn leader_recovers_too_late(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    followers.iter().for_each(|host| with_interface(*host, |interface| interface.latency = ms(10)));
+    let observation = Observation::begin(cluster);
+
+    cluster.inject(leader, Fault::Pause);
+    cluster.write(leader, padding(0));
+    cluster.run_until("an election starts", MAX_GAP, |cluster| cluster.term() > observation.term);
+    cluster.repair(leader, Fault::Pause);
+
+    cluster.run_for(ms(300));
+    cluster.converge(WAIT_TIMEOUT);
+    observation.expect_at_most(cluster, 1, MAX_GAP);
+}
+
 /// The leader fails soon after a minority of the followers has recovered.
 pub(super) fn second_fault(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
