@@ -28,7 +28,9 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .any("quorum_age_ms", trusted)
             .any("log_time_ms", trusted)
             .any("published", trusted)
-            .any("commit_stall_ms", trusted),
+            .any("commit_stall_ms", trusted)
+            .any("link_is_busy", trusted)
+            .any("is_fragment", "the joined body is limited in size, and then checked like any other"),
         with_body("Vote"),
         with_body("PreVote"),
         snapshot(world),
