@@ -38,6 +38,8 @@ pub(super) fn faulty_leader(cluster: &mut Cluster) {
     cluster.run_for(random_ms(0..3_500));
     cluster.repair(leader, fault);
 
+    // The followers may still replace a leader that has only just recovered.
+    cluster.run_for(ms(500));
     cluster.converge(WAIT_TIMEOUT);
     observation.expect_at_most(cluster, 1, MAX_GAP);
 }
