@@ -17,7 +17,7 @@ const LISTINGS_TO_CONFIRM: u32 = 2;
 /// For each host, the number of successive listings in which something was observed.
 type Streaks = BTreeMap<String, u32>;
 
-/// What the recent listings say about the hosts.
+/// The state of the hosts according to the provider's recent listings.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory {
     /// The silent hosts whose machines are absent or not running.

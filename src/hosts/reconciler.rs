@@ -45,7 +45,7 @@ pub enum Action {
     Add,
 }
 
-/// What a controller remembers between rounds. Losing it only causes calls to be repeated.
+/// The state that a controller keeps between rounds. Losing it only causes calls to be repeated.
 #[derive(Debug, Default)]
 pub struct Reconciler {
     workers_per_host: u32,

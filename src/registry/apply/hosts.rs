@@ -31,7 +31,7 @@ use super::pools::check_etag;
 /// The actor of the retirements that a draining host causes after the request to drain it.
 const DRAIN_ACTOR: &str = "hosts";
 
-/// What a drain does with the results of detached jobs that nobody has read.
+/// A drain's policy for the unread results of detached jobs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UnreadResults {
     Keep,

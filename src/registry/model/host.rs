@@ -136,7 +136,7 @@ impl Host {
     }
 }
 
-/// What is stored about a host in addition to [`Host`], from [`limits::HOST_STATUS_LEVEL`]. The default has no row.
+/// The status that is stored next to a [`Host`], from [`limits::HOST_STATUS_LEVEL`]. The default has no row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostStatus {
     /// Whether the host has joined, but none of its workers has passed its checks yet.

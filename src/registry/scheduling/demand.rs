@@ -23,7 +23,7 @@ pub struct HostShape {
     pub labels: Labels,
 }
 
-/// What a pool's waiting jobs need from its hosts.
+/// The demand that a pool's waiting jobs place on its hosts.
 #[derive(Debug, Default)]
 pub struct HostDemand {
     /// The number of missing workers for each selector.

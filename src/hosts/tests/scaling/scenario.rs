@@ -55,7 +55,7 @@ pub(crate) enum Fault {
     UnstableControllers,
 }
 
-/// What can happen to a machine for good.
+/// A permanent fault of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Damage {
     Reclaimed,

@@ -31,7 +31,7 @@ const LEASE_TTL_MS: u64 = 5_000;
 /// The number of writes per read. It is coprime to the numbers of replicas, so that each gets its turn.
 const READ_EVERY: usize = 7;
 
-/// What a replica has applied at one revision.
+/// A record of the entry that a replica applied at one revision.
 #[derive(Debug, PartialEq, Eq)]
 struct EntryRecord {
     term: u64,
@@ -39,7 +39,7 @@ struct EntryRecord {
     commands: Option<Bytes>,
 }
 
-/// What the replicas have applied and the clients have seen.
+/// The history of applied entries and of responses to clients.
 #[derive(Default)]
 pub(super) struct History {
     entries: Mutex<BTreeMap<Revision, EntryRecord>>,
