@@ -1,5 +1,6 @@
-# A cluster of three replicas, with TLS and accounts. Build an image from packaging/Containerfile, push it, and set `image` below.
-# The pods need the secret `remuda-certs`. docs/operations/containers.md shows how to create it, and how to scale and restore.
+# A cluster of three replicas, with TLS and accounts. See docs/operations/containers.md.
+# kustomization.yml sets the image and the number of replicas, and creates the secret `remuda-certs`. If you apply this
+# file by itself, you must do these things by hand.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -83,6 +84,9 @@ spec:
         - name: replica
           image: remuda
           imagePullPolicy: IfNotPresent
+          # This repeats the image's default, so that applying the manifest undoes offline.yml.
+          command: [remuda]
+          args: [server, --config, /etc/remuda/server.toml]
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

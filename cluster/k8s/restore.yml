@@ -1,5 +1,5 @@
-# A pod that mounts the first replica's volume, so that you can run `remuda backup restore` while all replicas are stopped. See
-# docs/operations/containers.md.
+# A pod that mounts the first replica's volume, so that you can run `remuda backup restore` while all replicas are stopped. Set
+# `image` before you apply it. The procedure in docs/operations/containers.md uses offline.yml instead, which needs no editing.
 apiVersion: v1
 kind: Pod
 metadata:

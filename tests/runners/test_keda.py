@@ -1,52 +1,45 @@
-"""The example for KEDA: its pods' command starts real agents, and Prometheus' own engine answers its query."""
+"""Evaluates the KEDA example's query with Prometheus. `tests/kubernetes` runs the pods that the example scales."""
 
 import re
-import textwrap
-from pathlib import Path
 
 import pytest
 
 from remuda_testbed import until
+from remuda_testbed.manual import REPOSITORY
 
-EXAMPLE = (Path(__file__).parents[2] / "cluster/keda/workers.yml").read_text()
+EXAMPLE = (REPOSITORY / "cluster/keda/workers.yml").read_text()
 QUERY = re.search("query: (.*)", EXAMPLE)[1]
+POOL = re.search('pool = "(.*)"', (REPOSITORY / "cluster/k8s/agent.toml").read_text())[1]
 
 
-def is_answered(farm, replicas, *values):
+def query_returns(farm, replicas, *values):
     return farm.promql_returns(replicas, {QUERY: values})
 
 
-def pod(farm, name):
-    own = {"POD_NAME": name, "REMUDA_AGENT__ENDPOINTS": farm.environment["REMUDA_ENDPOINTS"]}
-    own |= {
-        "REMUDA_AGENT__LISTEN": f"127.0.0.1:{next(farm.ports)}",
-        "REMUDA_AGENT__STATE_DIR": str(farm.directory / name),
-    }
-    script = textwrap.dedent(re.search(r"- \|\n(.*? END\n)", EXAMPLE, re.DOTALL)[1])
-    return farm.spawn(name, "sh", "-c", script, env=farm.environment | own)
+@pytest.mark.sample
+def test_the_example_scales_the_shipped_workers():
+    target = re.search("scaleTargetRef: {name: (.*)}", EXAMPLE)[1]
+    assert f"kind: Deployment\nmetadata:\n  name: {target}\n" in (REPOSITORY / "cluster/k8s/workers.yml").read_text()
+    assert set(re.findall('pool="(.*?)"', QUERY)) == {POOL}
 
 
 @pytest.mark.slow
-def test_the_number_of_pods_follows_the_queue_and_a_pod_that_goes_finishes_its_job(new_farm):
+def test_the_query_counts_waiting_and_running_jobs(new_farm):
     farm = new_farm(replicas=3, workers=0)
     replicas = farm.children("replica")
-    farm.run("pool", "create", "ci")
-    until(lambda: is_answered(farm, replicas, 0))
-    jobs = [
-        farm.job(f"job-{number}", "sh", "-c", "until [ -e go ]; do sleep 0.1; done", pool="ci") for number in range(3)
-    ]
-    until(lambda: is_answered(farm, replicas, 3))
-    pods = [pod(farm, f"remuda-workers-5d9c7b6f4d-x7k2{number}") for number in range(3)]
-    until(lambda: [state for _, state in farm.live()] == ["running"] * 3 and is_answered(farm, replicas, 3))
-    assert is_answered(farm, replicas[:1], 3)
-    assert is_answered(farm, []), "no figures are no zero"
-    pods[0].terminate()
-    until(lambda: any("cordon" in worker for worker in farm.query("worker", "list")["workers"]))
-    for number, job in enumerate(jobs):
-        farm.fails("exec", f"job-{number}", "--", "touch", "go")
+    farm.run("pool", "create", POOL)
+    until(lambda: query_returns(farm, replicas, 0))
+
+    script = 'until [ -e "$HOME/go" ]; do sleep 0.1; done'
+    jobs = {name: farm.job(name, "sh", "-c", script, pool=POOL) for name in ["first", "second", "third"]}
+    until(lambda: query_returns(farm, replicas, 3))
+
+    farm.agent("a", "b", "c", pool=POOL)
+    until(lambda: [state for _, state in farm.live()] == ["running"] * 3 and query_returns(farm, replicas, 3))
+    assert query_returns(farm, replicas[:1], 3)
+    assert query_returns(farm, []), "missing metrics must not count as zero"
+
+    for name, job in jobs.items():
+        farm.let_job_finish(name)
         assert job.wait(60) == 0
-    assert pods[0].wait(60) == 0
-    until(lambda: is_answered(farm, replicas, 0))
-    for other in pods[1:]:
-        other.terminate()
-        assert other.wait(60) == 0
+    until(lambda: query_returns(farm, replicas, 0))
