@@ -37,6 +37,7 @@ check:
 	src/clients/python/check
 	src/clients/node-example/check
 	src/server/console/check
+	.ci/python-tests
 	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly. With the
 	@# variables that `cargo clippy` sets, Cargo reuses its results instead of checking every crate again.
 	RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
@@ -148,10 +149,16 @@ test-package: package
 	packaging/test "$(TARGET)/package" $(SUITE)
 	src/clients/python/versions
 
-## Build the image, and start the Compose file and the pods with Podman; as root
+## Build the image, and run the Compose file and managed hosts with Podman; as root
 test-containers: package
 	.ci/deps container-test
 	packaging/test-containers "$(TARGET)/package" $(SUITE)
+
+## Follow the manual on a real Kubernetes, with faults; as root (EXECUTABLES=DIR, ONLY=PATTERN)
+test-kubernetes: package
+	.ci/deps kubernetes
+	.ci/releases 0.3.0
+	tests/kubernetes/test "$(TARGET)/package" -k '$(ONLY)'
 
 ## Validate the Prometheus, Kubernetes, Compose, systemd and workflow files
 test-deployments:
@@ -299,7 +306,7 @@ projects: bench-projects
 speed: bench-delete
 
 .PHONY: demo test test-integration test-long test-chaos check check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
-  test-cleanup test-console test-runners test-roots test-release test-package test-containers test-deployments \
+  test-cleanup test-console test-runners test-roots test-release test-package test-containers test-kubernetes test-deployments \
   test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
   bench-hosts bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
   package-test container-test deployments mutants guided hours bugs survivors figures growth jobs projects speed

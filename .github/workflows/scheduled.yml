@@ -1,4 +1,4 @@
-# Runs the long tests and audits the dependencies, once a week and on request.
+# Runs the long tests and the deployment tests, and audits the dependencies, once a week and on request.
 name: scheduled
 on:
   schedule:
@@ -12,6 +12,16 @@ jobs:
     with:
       command: make test-long
       timeout-minutes: 300
+  kubernetes:
+    uses: ./.github/workflows/run-as-root.yml
+    with:
+      command: make test-kubernetes
+      timeout-minutes: 180
+  package:
+    uses: ./.github/workflows/run-as-root.yml
+    with:
+      command: make test-package
+      timeout-minutes: 180
   audit:
     runs-on: ubuntu-22.04
     timeout-minutes: 30
