@@ -37,6 +37,7 @@ check:
 	src/clients/python/check
 	src/clients/node-example/check
 	src/server/console/check
+	cluster/monitoring/check
 	.ci/python-tests
 	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly. With the
 	@# variables that `cargo clippy` sets, Cargo reuses its results instead of checking every crate again.
@@ -143,10 +144,11 @@ test-release:
 	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
 	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/runners/test -m release --capture no
 
-## Install, upgrade and remove the package on an empty Debian; as root (SUITE=trixie)
+## Install, upgrade and remove the package on machines that boot systemd; as root (SUITE=trixie)
 test-package: package
 	.ci/deps package-test
-	packaging/test "$(TARGET)/package" $(SUITE)
+	.ci/releases 0.2.0 0.3.0
+	SUITE=$(SUITE) tests/package/test "$(TARGET)/package"
 	src/clients/python/versions
 
 ## Build the image, and run the Compose file and managed hosts with Podman; as root
