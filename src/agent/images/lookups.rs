@@ -51,6 +51,7 @@ impl LookupKey {
 struct CachedTagLookup {
     name: ImageName,
     asked_at: Instant,
+    /// The digest that the registry reported. It differs from the image's own if the registry rewrites manifests.
     digest: String,
     /// The image with that digest, or `None` if it has not been read yet or the registry has since refused the login.
     image: Option<ResolvedImage>,
@@ -94,7 +95,7 @@ impl TagLookupCache {
                 return self.last_image(key).map(|image| (image, Some(error.clone()))).ok_or(error);
             }
         };
-        let image = last.and_then(|last| last.image).filter(|image| image.digest == digest);
+        let image = last.filter(|last| last.digest == digest).and_then(|last| last.image);
         self.insert(
             key,
             CachedTagLookup { name: name.clone(), asked_at, digest: digest.clone(), image: image.clone(), challenge },
@@ -102,12 +103,12 @@ impl TagLookupCache {
         if let Some(image) = image {
             return Ok((image, None));
         }
-        let image = match downloader.ask(&Request::Resolve { digest }).await? {
+        let image = match downloader.ask(&Request::Resolve { digest: digest.clone() }).await? {
             DownloaderReply::Resolved(image) => image,
             reply => return Err(unexpected_reply_error(&reply)),
         };
         self.update(key, |last| {
-            if last.digest == image.digest {
+            if last.digest == digest {
                 last.image = Some(image.clone());
             }
         });
@@ -119,9 +120,10 @@ impl TagLookupCache {
         self.usable(key)?.image
     }
 
-    /// Returns the digest that was last reported for a name, to any login.
+    /// Returns the digest that a name last referred to, for any login. It is only verified if the image has been read.
     pub(super) fn last_digest(&self, name: &ImageName) -> Option<String> {
-        newest(&self.0.lock(), name).map(|lookup| lookup.digest.clone())
+        newest(&self.0.lock(), name)
+            .map(|lookup| lookup.image.as_ref().map_or(&lookup.digest, |image| &image.digest).clone())
     }
 
     fn usable(&self, key: LookupKey) -> Option<CachedTagLookup> {

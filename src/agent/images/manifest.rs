@@ -78,6 +78,13 @@ struct ProcessConfig {
     env: Option<Vec<String>>,
 }
 
+impl Descriptor {
+    /// Returns `false` for an entry of an unknown type, which the reader of an index must ignore.
+    fn is_manifest(&self) -> bool {
+        self.media_type.is_empty() || MEDIA_TYPES.split(", ").any(|known| known == self.media_type)
+    }
+}
+
 impl Platform {
     fn of_host() -> Self {
         let architecture = match std::env::consts::ARCH {
@@ -101,11 +108,21 @@ impl Manifest {
         parse(json, "manifest")
     }
 
-    /// Returns the digest of the manifest for this host, or `None` if this is not an index.
-    pub(super) fn digest_for_host(&self) -> Result<Option<String>, PullError> {
-        let Some(index) = &self.manifests else { return Ok(None) };
-        let digest = &choose_manifest(index)?.blob.digest;
-        check_digest(digest).map(|()| Some(digest.clone()))
+    /// Returns the digests of the entries that may suit this host, best first, or `None` if this is not an index.
+    pub(super) fn digests_for_host(&self) -> Option<Vec<String>> {
+        let host = Platform::of_host().name();
+        let mut entries: Vec<_> = self.manifests.as_ref()?.iter().filter(|entry| entry.is_manifest()).collect();
+        entries.retain(|entry| entry.platform.as_ref().is_none_or(|platform| platform.name() == host));
+        // The lowest variant needs the fewest CPU features. An entry without a platform is for any, and comes last.
+        entries.sort_by_key(|&entry| (entry.platform.is_none(), entry.platform.as_ref().map(|it| &it.variant)));
+        Some(entries.into_iter().map(|entry| entry.blob.digest.clone()).collect())
+    }
+
+    /// Returns the error for an index that has no entry for this host.
+    pub(super) fn missing_platform_error(&self) -> PullError {
+        let entries = self.manifests.iter().flatten().filter(|entry| entry.is_manifest());
+        let offered: Vec<_> = entries.filter_map(|entry| entry.platform.as_ref()).collect();
+        if offered.is_empty() { Invalid.because("its index lists no image") } else { wrong_platform_error(&offered) }
     }
 
     /// Returns the blobs of the image's configuration and of its layers.
@@ -134,17 +151,6 @@ fn wrong_platform_error(offered: &[&Platform]) -> PullError {
     // Build attestations are listed as the platform unknown/unknown.
     let names: Vec<_> = offered.iter().filter(|platform| platform.os != "unknown").map(|it| it.name()).collect();
     Invalid.because(format_args!("it is built for {}, not for {}", names.join(", "), Platform::of_host().name()))
-}
-
-/// Returns the entry of an index for this host. Of several variants it takes the lowest, which needs the fewest CPU
-/// features.
-fn choose_manifest(index: &[Descriptor]) -> Result<&Descriptor, PullError> {
-    let offered = || index.iter().filter_map(|entry| Some((entry, entry.platform.as_ref()?)));
-    let matching = offered().filter(|(_, platform)| platform.name() == Platform::of_host().name());
-    let chosen = matching.min_by_key(|(_, platform)| platform.variant.as_ref()).map(|(entry, _)| entry);
-    // An entry without a platform is for any platform.
-    let chosen = chosen.or_else(|| index.iter().find(|entry| entry.platform.is_none()));
-    chosen.ok_or_else(|| wrong_platform_error(&offered().map(|(_, platform)| platform).collect::<Vec<_>>()))
 }
 
 fn check_layers(layers: Vec<Descriptor>) -> Result<Vec<Blob>, PullError> {

@@ -6,21 +6,24 @@
 //! * A login goes only to the registry, or to the token service that the registry itself has named. A token goes only to
 //!   the registry. Neither follows a redirect to another scheme, host or port.
 //! * A login leaves the host only over TLS.
+//! * Another registry to which a request is redirected gets only the anonymous token that it has asked for.
+//! * Only a request for a digest, whose response can be verified, follows a redirect from TLS to plain HTTP.
 
 mod challenge;
 mod failure;
 mod retry;
 mod tls;
+mod token;
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use remuda_wire::image::DOCKER_HUB;
+use remuda_wire::image::{DOCKER_HUB, is_sha256_digest};
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION};
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url};
 use rustls::pki_types::CertificateDer;
-use serde::Deserialize;
 
 use super::PullError;
 use super::PullErrorKind::Failed;
@@ -31,8 +34,6 @@ pub(super) use retry::{Backoff, RetryPolicy};
 
 /// The host that serves the images of [`DOCKER_HUB`].
 const DOCKER_HUB_HOST: &str = "index.docker.io";
-/// The user name with which Docker's credential helpers mark a password as an identity token.
-const IDENTITY_TOKEN_USER: &str = "<token>";
 
 mod limits {
     use std::time::Duration;
@@ -60,14 +61,10 @@ pub(super) struct Registry {
     /// The challenge that the client last answered, or that an earlier pull has passed on.
     pub(super) challenge: Option<Challenge>,
     authorization: Option<HeaderValue>,
+    /// The anonymous tokens of the other registries to which requests were redirected, by origin.
+    redirect_tokens: HashMap<String, HeaderValue>,
     /// Whether the client has asked `/v2/` for a challenge.
     has_probed: bool,
-}
-
-#[derive(Deserialize)]
-struct TokenResponse {
-    token: Option<String>,
-    access_token: Option<String>,
 }
 
 impl Registry {
@@ -98,6 +95,7 @@ impl Registry {
             login,
             challenge: None,
             authorization: None,
+            redirect_tokens: HashMap::new(),
             has_probed: false,
         })
     }
@@ -121,6 +119,8 @@ impl Registry {
                 Err(_) => {}
             }
         }
+
+        let mut answered_origins = Vec::new();
         loop {
             let authorize = |request: RequestBuilder| match &self.authorization {
                 Some(value) => request.header(AUTHORIZATION, value),
@@ -130,6 +130,17 @@ impl Registry {
                 self.follow_redirects((&method, &url), headers, authorize, RequestTarget::Registry, timeout).await?;
             if response.status().is_success() {
                 return Ok(response);
+            }
+
+            let origin = response.url().origin().ascii_serialization();
+            if peer != RequestTarget::Registry
+                && !answered_origins.contains(&origin)
+                && answered_origins.len() < limits::MAX_CHALLENGES
+                && let Some(token) = self.fetch_anonymous_token(&response, &peer, timeout).await?
+            {
+                self.redirect_tokens.insert(origin.clone(), token);
+                answered_origins.push(origin);
+                continue;
             }
             match self.challenge_for(&response, &peer, timeout).await? {
                 Some(challenge) if !answered.contains(&challenge) && answered.len() < limits::MAX_CHALLENGES => {
@@ -186,61 +197,21 @@ impl Registry {
         let value = match challenge {
             Challenge::Basic => {
                 let (username, password) = self.login.clone().unwrap_or_default();
-                format!("Basic {}", BASE64_STANDARD.encode(format!("{username}:{password}")))
+                token::authorization("Basic", &BASE64_STANDARD.encode(format!("{username}:{password}")))?
             }
             Challenge::Bearer { realm, service, further_scopes } => {
-                let scope = self.scope();
-                let scopes = std::iter::once(&scope).chain(further_scopes).map(|scope| ("scope", scope.as_str()));
-                let parameters = service.iter().map(|service| ("service", service.as_str())).chain(scopes).collect();
-                format!("Bearer {}", self.fetch_token(realm, parameters, timeout).await?)
+                self.fetch_token(realm, service.as_deref(), further_scopes, timeout).await?
             }
         };
-        let mut value = HeaderValue::try_from(value).map_err(|_| invalid_token_error())?;
-        value.set_sensitive(true);
         self.authorization = Some(value);
         self.challenge = Some(challenge.clone());
         Ok(())
     }
 
-    async fn fetch_token<'a>(
-        &'a self,
-        realm: &str,
-        mut parameters: Vec<(&'a str, &'a str)>,
-        timeout: Duration,
-    ) -> Result<String, Failure> {
-        let mut url = self.token_url(realm)?;
-        let method = match &self.login {
-            Some((username, token)) if username == IDENTITY_TOKEN_USER => {
-                parameters.extend([("grant_type", "refresh_token"), ("client_id", "remuda"), ("refresh_token", token)]);
-                Method::POST
-            }
-            login => {
-                parameters.extend(login.iter().map(|(username, _)| ("account", username.as_str())));
-                url.query_pairs_mut().extend_pairs(&parameters);
-                Method::GET
-            }
-        };
-        let authorize = |request: RequestBuilder| match &self.login {
-            _ if method == Method::POST => request.form(&parameters),
-            Some((username, password)) => request.basic_auth(username, Some(password)),
-            None => request,
-        };
-        let (response, peer) = self
-            .follow_redirects((&method, &url), &HeaderMap::new(), authorize, RequestTarget::TokenService, timeout)
-            .await?;
-        if !response.status().is_success() {
-            return Err(Failure { status: None, ..Failure::from_response(response, &peer, timeout).await });
-        }
-        let body = read_body(response, timeout).await?;
-        let TokenResponse { token, access_token } = serde_json::from_slice(&body).map_err(|_| invalid_token_error())?;
-        Ok(token.into_iter().chain(access_token).find(|token| !token.is_empty()).ok_or_else(invalid_token_error)?)
-    }
-
     /// Returns the URL at which to ask the token service that a challenge names.
     fn token_url(&self, realm: &str) -> Result<Url, PullError> {
         let mut url = resolve_url(&self.api, realm)?;
-        let is_local = self.is_local() && matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
-        if self.login.is_some() && !is_local {
+        if self.login.is_some() && !self.stays_on_this_host(&url) {
             // A registry behind a proxy that terminates TLS often names its token service with http://.
             url.set_scheme("https").expect("an HTTP URL can become an HTTPS URL");
         }
@@ -249,6 +220,17 @@ impl Registry {
 
     fn is_local(&self) -> bool {
         self.api.scheme() == "http"
+    }
+
+    /// Returns `true` if both the registry and this URL are on the loopback interface.
+    fn stays_on_this_host(&self, url: &Url) -> bool {
+        self.is_local() && matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"))
+    }
+
+    /// Returns `false` if redirecting a request to `url` would let the network alter the response unnoticed.
+    fn is_safe_redirect(&self, first_url: &Url, url: &Url) -> bool {
+        let is_verifiable = first_url.path().rsplit('/').next().is_some_and(is_sha256_digest);
+        is_verifiable || url.scheme() == "https" || url.origin() == first_url.origin() || self.stays_on_this_host(url)
     }
 
     /// Sends a request to `peer` and follows its redirects. Returns the last response and its sender. `authorize` adds
@@ -263,11 +245,20 @@ impl Registry {
     ) -> Result<(Response, RequestTarget), Failure> {
         let mut url = first_url.clone();
         for _ in 0..=limits::MAX_REDIRECTS {
+            if !self.is_safe_redirect(first_url, &url) {
+                let advice = "check the URL that it or its proxy advertises";
+                return Err(Failed.because(format_args!("{peer} redirects to plain HTTP; {advice}")).into());
+            }
+
             let client = if self.is_local() && url.scheme() == "http" { &self.direct_client } else { &self.client };
             let request = client.request(method.clone(), url.clone()).headers(headers.clone());
             let (request, peer) = match url.origin() == first_url.origin() {
                 true => (authorize(request), peer.clone()),
-                false => (request, RequestTarget::RedirectTarget(url.host_str().unwrap_or_default().to_owned())),
+                false => {
+                    let token = self.redirect_tokens.get(&url.origin().ascii_serialization());
+                    let request = request.headers(token.map(|it| (AUTHORIZATION, it.clone())).into_iter().collect());
+                    (request, RequestTarget::RedirectTarget(url.host_str().unwrap_or_default().to_owned()))
+                }
             };
             let response = tokio::time::timeout(timeout, request.send()).await;
             let response = response.map_err(|_| Failure::silent(&peer, timeout))?;
@@ -285,10 +276,6 @@ impl Registry {
 fn resolve_url(base: &Url, text: &str) -> Result<Url, PullError> {
     let url = base.join(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     url.ok_or_else(|| Failed.because("the registry refers to an address that is not an HTTP URL"))
-}
-
-fn invalid_token_error() -> PullError {
-    Failed.because("the response of the registry's token service contains no valid token")
 }
 
 /// Reads the whole body of a response that is not a blob.
@@ -309,6 +296,24 @@ pub(super) async fn read_body(mut response: Response, timeout: Duration) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tags_and_tokens_are_not_redirected_to_plain_http_across_the_network() {
+        for (host, from, to, expected) in [
+            ("a.test", "https://a.test/v2/ci/manifests/1", "https://b.test/", true),
+            ("a.test", "https://a.test/v2/ci/manifests/1", "http://a.test/", false),
+            ("a.test", "https://a.test/token", "http://a.test/token", false),
+            ("localhost:1", "http://localhost:1/v2/ci/manifests/1", "http://127.0.0.1:2/", true),
+            ("localhost:1", "http://localhost:1/v2/ci/manifests/1", "http://b.test/", false),
+        ] {
+            let registry = Registry::new(host, "ci", None, Vec::new()).unwrap();
+            assert_eq!(
+                registry.is_safe_redirect(&from.parse().unwrap(), &to.parse().unwrap()),
+                expected,
+                "{from} {to}"
+            );
+        }
+    }
 
     #[test]
     fn login_leaves_the_host_only_over_tls() {

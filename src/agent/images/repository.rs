@@ -21,6 +21,9 @@ use super::registry::{Backoff, Failure, Registry, RetryPolicy, read_body};
 /// requests for a blob by its size.
 const MIN_PROGRESS_BYTES: u64 = 64 << 10;
 
+/// The number of indexes below an image's own that are searched. Build tools nest one or two.
+const MAX_NESTED_INDEXES: usize = 16;
+
 /// The repository of one image.
 pub(super) struct Repository {
     pub(super) registry: Registry,
@@ -65,16 +68,34 @@ impl Repository {
         Ok(self.fetched.insert(fetched).digest.clone())
     }
 
-    /// Reads the manifests and the configuration of the image with this digest.
-    pub(super) async fn resolve(&mut self, digest: String) -> Result<ResolvedImage, PullError> {
-        let mut manifest = Manifest::parse(&self.fetch_top_manifest(&digest).await?.json)?;
-        if let Some(chosen) = manifest.digest_for_host()? {
-            manifest = Manifest::parse(&self.fetch_manifest(&chosen, Backoff::new(self.policy)).await?.json)?;
-        }
+    /// Reads the manifests and the configuration of the image for which the registry has reported this digest. The result
+    /// has the digest of the manifest that was really served.
+    pub(super) async fn resolve(&mut self, reported_digest: String) -> Result<ResolvedImage, PullError> {
+        let FetchedManifest { json, digest, .. } = self.fetch_top_manifest(&reported_digest).await?;
+        let manifest = self.find_manifest_for_host(Manifest::parse(&json)?).await?;
+
         let (config, layers) = manifest.into_blobs()?;
         let mut json = Vec::new();
         self.download(&config, |chunk, _| json.write_all(chunk)).await?;
         Ok(ResolvedImage { digest, layers, env: manifest::environment(&json)? })
+    }
+
+    /// Searches an index and those nested in it, depth first. Returns `manifest` itself if it is not an index.
+    async fn find_manifest_for_host(&mut self, mut manifest: Manifest) -> Result<Manifest, PullError> {
+        let mut pending = Vec::new();
+        let mut indexes = 0;
+        while let Some(candidates) = manifest.digests_for_host() {
+            if indexes > MAX_NESTED_INDEXES {
+                return Err(Invalid.because(format_args!("it has more than {MAX_NESTED_INDEXES} nested indexes")));
+            }
+            indexes += 1;
+
+            pending.extend(candidates.into_iter().rev());
+            let digest = pending.pop().ok_or_else(|| manifest.missing_platform_error())?;
+            check_digest(&digest)?;
+            manifest = Manifest::parse(&self.fetch_manifest(&digest, Backoff::new(self.policy)).await?.json)?;
+        }
+        Ok(manifest)
     }
 
     /// Returns the manifest or index for which [`Self::current_digest`] has returned `digest`.

@@ -30,9 +30,7 @@ impl Challenge {
             let found = challenge.params.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
             found.map(|(_, value)| value.to_unescaped())
         };
-        // The scope is often just a placeholder, so it only counts once the registry has found a token insufficient.
-        let is_insufficient = parameter("error").is_some_and(|error| error == "insufficient_scope");
-        let scopes = parameter("scope").filter(|_| is_insufficient).unwrap_or_default();
+        let scopes = parameter("scope").unwrap_or_default();
         let further_scopes = scopes.split_whitespace().filter(|it| *it != own_scope).map(str::to_owned).collect();
         Some(Self::Bearer { realm: parameter("realm")?, service: parameter("service"), further_scopes })
     }
@@ -53,7 +51,7 @@ mod tests {
         };
         let insufficient = r#"Bearer realm="https://a.test/t",scope="own other:pull,push",error="insufficient_scope""#;
         for (values, expected) in [
-            (&[r#"Bearer realm="https://a.test/t",service="a b",scope="aws""#][..], bearer(Some("a b"), &[])),
+            (&[r#"Bearer realm="https://a.test/t",service="a b",scope="aws""#][..], bearer(Some("a b"), &["aws"])),
             (&[r#"bearer Service=a.test, Realm="https://a.test/t""#], bearer(Some("a.test"), &[])),
             (&[r#"Basic realm="x""#, r#"Bearer realm="https://a.test/t""#], bearer(None, &[])),
             (&[r#"Basic realm="x", Bearer realm="https://a.test/t""#], bearer(None, &[])),

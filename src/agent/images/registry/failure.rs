@@ -12,7 +12,7 @@ use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use reqwest::{Response, StatusCode};
 
 use crate::images::PullError;
-use crate::images::PullErrorKind::{AccessDenied, Failed, NotFound, Unavailable};
+use crate::images::PullErrorKind::{self, AccessDenied, Failed, NotFound, Unavailable};
 
 /// The maximum length of an error code. The longest one in the OCI distribution specification has 21 characters.
 const MAX_CODE_BYTES: usize = 40;
@@ -95,6 +95,21 @@ impl Failure {
 
     /// Describes a response that is not a success.
     pub(super) async fn from_response(response: Response, peer: &RequestTarget, timeout: Duration) -> Self {
+        Self::describe(response, peer, (NotFound, "the registry has no such image"), timeout).await
+    }
+
+    /// Describes an unsuccessful response to a request for a token, which says nothing about whether the image exists.
+    pub(super) async fn from_token_response(response: Response, peer: &RequestTarget, timeout: Duration) -> Self {
+        let not_found = (Failed, "the registry names a token service that does not exist");
+        Self { status: None, ..Self::describe(response, peer, not_found, timeout).await }
+    }
+
+    async fn describe(
+        response: Response,
+        peer: &RequestTarget,
+        not_found: (PullErrorKind, &str),
+        timeout: Duration,
+    ) -> Self {
         let status = response.status();
         let retry_after = retry_after(response.headers());
         let code = super::read_body(response, timeout).await.ok().and_then(|body| error_code(&body));
@@ -106,7 +121,7 @@ impl Failure {
             401 | 403 => (AccessDenied, "the registry denied access"),
             // This is how OAuth 2 rejects an identity token.
             400 if *peer == RequestTarget::TokenService => (AccessDenied, "the registry denied access"),
-            404 => (NotFound, "the registry has no such image"),
+            404 => not_found,
             429 => (Unavailable, "the registry's rate limit is exceeded"),
             _ if is_temporary(status) => (Unavailable, "the registry is failing"),
             _ => (Failed, "the registry rejected the request"),

@@ -65,6 +65,7 @@ impl Fault {
             _ if self.is_temporary() => Err(Unavailable),
             (Self::Status(404), Kind::Index) => Ok(cache.current()),
             (Self::Status(404), Kind::Config | Kind::Blob | Kind::Redirect) => Err(Invalid),
+            (Self::Status(404), Kind::Token) => Err(Failed),
             (Self::Status(404), _) => Err(NotFound),
             (Self::Status(403), _) if kind != Kind::Redirect => Err(AccessDenied),
             _ => Err(Failed),

@@ -7,10 +7,11 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::images::repository::format_digest;
@@ -118,7 +119,7 @@ struct State {
 /// The servers, which stop when this is dropped.
 pub(super) struct MockRegistry {
     state: Arc<Mutex<State>>,
-    _servers: JoinSet<()>,
+    servers: JoinSet<()>,
 }
 
 impl MockRegistry {
@@ -136,7 +137,28 @@ impl MockRegistry {
                 }
             });
         }
-        Self { state, _servers: servers }
+        Self { state, servers }
+    }
+
+    /// Serves the registry over TLS too, and returns that host and its self-signed certificate.
+    pub(super) async fn serve_tls(&mut self) -> (String, CertificateDer<'static>) {
+        let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let certificate = signed.cert.der().clone();
+        let key = PrivatePkcs8KeyDer::from(signed.signing_key.serialize_der());
+        let config = rustls::ServerConfig::builder_with_provider(remuda_transport::provider())
+            .with_safe_default_protocol_versions()
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(vec![certificate.clone()], key.into()));
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let host = listener.local_addr().unwrap().to_string();
+        let state = Arc::clone(&self.state);
+        self.servers.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let _ = serve(acceptor.accept(stream).await.unwrap(), Arc::clone(&state)).await;
+            }
+        });
+        (host, certificate)
     }
 
     pub(super) fn host(&self) -> String {
@@ -171,6 +193,16 @@ impl MockRegistry {
         let index = add(Kind::Index, "index.v1+json", encode(json!({"schemaVersion": 2, "manifests": [manifest]})));
         state.tagged_digest = index["digest"].as_str().unwrap().to_owned();
         state.tagged_digest.clone()
+    }
+
+    /// Moves the tag to an index with these entries, and returns its digest.
+    pub(super) fn push_index(&self, entries: &[Value]) -> String {
+        let content = json!({"schemaVersion": 2, "manifests": entries}).to_string().into_bytes();
+        let digest = format_digest(Sha256::new_with_prefix(&content));
+        let mut state = self.state.lock();
+        state.contents.insert(digest.clone(), (Kind::Index, format!("{OCI}.index.v1+json"), content));
+        state.tagged_digest.clone_from(&digest);
+        digest
     }
 
     /// Replaces the interceptor, and forgets the requests so far.
@@ -244,7 +276,7 @@ impl State {
 }
 
 /// Serves one request, and closes the connection.
-async fn serve(stream: TcpStream, state: Arc<Mutex<State>>) -> io::Result<()> {
+async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, state: Arc<Mutex<State>>) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     if stream.fill_buf().await?.first().is_none_or(|byte| *byte == TLS_HANDSHAKE) {
         return Ok(());
@@ -283,6 +315,7 @@ async fn serve(stream: TcpStream, state: Arc<Mutex<State>>) -> io::Result<()> {
     let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let head = format!("HTTP/1.1 {status} Status\r\nconnection: close\r\n{headers}\r\n");
     stream.write_all(&[head.as_bytes(), if is_head { &[] } else { &body[..sent] }].concat()).await?;
+    stream.flush().await?;
     if matches!(delivery, Delivery::StalledAfter(_)) {
         std::future::pending::<()>().await;
     }

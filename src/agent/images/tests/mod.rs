@@ -1,6 +1,7 @@
 //! Tests the lookups and the downloader against a mock registry, with skopeo as the reference for what can be pulled.
 //! `tests/cli/scripts/images` covers the processes, the store and real registries.
 
+mod conformance;
 mod faults;
 mod mock;
 mod quirks;
@@ -9,6 +10,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use remuda_wire::image::ImageName;
+use rustls::pki_types::CertificateDer;
 
 use super::PullError;
 use super::download::{self, DownloaderReply, Request};
@@ -49,6 +51,10 @@ enum Pulled {
 /// A host that pulls from its own mock registry, which starts with version 1 of the image.
 struct TestHost {
     registry: MockRegistry,
+    /// The registry's host and certificate, if pulls use TLS.
+    tls: Option<(String, CertificateDer<'static>)>,
+    /// The digest that the last pull would show to its job.
+    pulled_digest: String,
     lookups: TagLookupCache,
     stored_layers: HashSet<String>,
     login: Option<(String, String)>,
@@ -62,6 +68,8 @@ impl TestHost {
         registry.push(1);
         Self {
             registry,
+            tls: None,
+            pulled_digest: String::new(),
             lookups: TagLookupCache::default(),
             stored_layers: HashSet::new(),
             login: Some(("ann".to_owned(), "secret".to_owned())),
@@ -77,13 +85,15 @@ impl TestHost {
     }
 
     fn name(&self) -> ImageName {
-        format!("{}/{REPOSITORY}:1", self.registry.host()).parse().unwrap()
+        let host = self.tls.as_ref().map_or_else(|| self.registry.host(), |(host, _)| host.clone());
+        format!("{host}/{REPOSITORY}:1").parse().unwrap()
     }
 
     /// Pulls the image. If it needs a new layer, it confirms the stored ones, as a pull from another repository would.
     async fn pull(&mut self) -> Result<Pulled, PullError> {
         let name = self.name();
-        let registry = Registry::new(name.registry(), REPOSITORY, self.login.clone(), Vec::new())?;
+        let trusted = self.tls.iter().map(|(_, certificate)| certificate.clone()).collect();
+        let registry = Registry::new(name.registry(), REPOSITORY, self.login.clone(), trusted)?;
         let repository = Repository::new(registry, "1".to_owned(), self.policy);
         let mut downloader = Downloader { repository, fallback_policy: self.fallback_policy };
         let key = LookupKey::new(name.registry(), &name, self.login.as_ref());
@@ -96,6 +106,7 @@ impl TestHost {
                 self.stored_layers.insert(blob.digest.clone());
             }
         }
+        self.pulled_digest = image.digest;
         let version = image.env["VERSION"].parse().unwrap();
         Ok(if outage.is_some() { Pulled::Remembered(version) } else { Pulled::Current(version) })
     }

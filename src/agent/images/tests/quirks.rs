@@ -14,7 +14,7 @@ fn when(
 }
 
 /// Pulls an image, the same one again, and then its successor.
-async fn pull_three_times(host: &mut TestHost, case: &str) {
+pub(super) async fn pull_three_times(host: &mut TestHost, case: &str) {
     assert_eq!(host.pull().await, Ok(Pulled::Current(1)), "{case}");
     assert_eq!(host.pull().await, Ok(Pulled::Current(1)), "{case}, cached");
     host.registry.push(2);
@@ -168,10 +168,9 @@ async fn credentials_do_not_follow_a_redirect_or_its_challenge() {
             host.registry.requests().into_iter().partition(|it| it.target.contains("/elsewhere"));
         assert!(!elsewhere.is_empty(), "{kind:?}");
         for request in elsewhere {
-            assert_eq!(
-                (request.target.as_str(), request.authorization(), request.body.as_str()),
-                ("/elsewhere", "", "")
-            );
+            let anonymous_targets = ["/elsewhere", "/elsewhere/token?scope=repository%3Ateam%2Fci%3Apull"];
+            assert!(anonymous_targets.contains(&request.target.as_str()), "{request:?}");
+            assert_eq!((request.authorization(), request.body.as_str()), ("", ""));
         }
         assert!(own.iter().all(|request| request.kind == Kind::Token || request.authorization() != BASIC_LOGIN));
     }
