@@ -316,12 +316,14 @@ impl Agent {
                 if let Err(error) = crate::supervisor::mark_running_commands_interrupted(&lease) {
                     tracing::warn!(worker, %error, "cannot record that the shutdown interrupts a job");
                 }
+                let last = handle.status().borrow().last.clone();
+                let job = last.filter(|last| last.epoch == lease.epoch()).map(|last| last.job_id);
                 ending.spawn(async move {
                     let cancel = CancellationToken::new();
                     let deadline = std::time::Instant::now() + grace + limits::DETACHED_JOB_SHUTDOWN_TIMEOUT;
                     crate::cleanup::results::end_job_and_collect_results(&lease, grace, deadline, &cancel).await;
                     let observed = stop_lease(&lease, grace, &cancel).await;
-                    tracing::info!(worker, epoch = lease.epoch(), ?observed, "job ended");
+                    tracing::info!(worker, epoch = lease.epoch(), job, ?observed, "job ended");
                 });
             }
         }

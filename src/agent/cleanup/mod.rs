@@ -34,7 +34,10 @@ use tokio_util::sync::CancellationToken;
 use crate::directories::links;
 use crate::host::job_access::HostWriteAccess;
 use crate::host::{WorkerPaths, job_access};
-use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, truncate};
+use crate::processes::{
+    MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, spawn_blocking_in_span,
+    truncate,
+};
 use crate::residue::{SnapshotScope, baseline, reported};
 use crate::rootfs::TemplateManager;
 use crate::{directories, failpoint, health};
@@ -112,7 +115,7 @@ pub(crate) async fn run_plan_with_templates(
     let runtime = Handle::current();
     // Most steps take less than a millisecond, about as long as a handoff to another thread and back. So the whole run
     // uses one blocking thread.
-    let running = tokio::task::spawn_blocking(move || {
+    let running = spawn_blocking_in_span(move || {
         runtime.block_on(run_plan_blocking(&plan, templates.as_deref(), &target, &cancel))
     });
     running.await.unwrap_or_else(|error| match error.try_into_panic() {
@@ -208,8 +211,7 @@ async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant
     let check_timeout = duration_or(plan.check_timeout.as_ref().filter(|_| !plan.probes.is_empty()), Duration::ZERO);
     let control = StepControl::new(deadline.saturating_duration_since(Instant::now() + check_timeout) / 2, cancel);
     let min_free = background_deletion::MinFreeDisk::from_plan(plan);
-    let made =
-        tokio::task::spawn_blocking(move || background_deletion::free_disk_space(&host, min_free, &control)).await;
+    let made = spawn_blocking_in_span(move || background_deletion::free_disk_space(&host, min_free, &control)).await;
     if let Ok(Err(error)) = made {
         tracing::warn!(worker = target.roots.worker(), %error, "cannot delete the files of earlier jobs");
     }

@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use crate::host::LeasePaths;
-use crate::processes::{self, StepControl, StepError, StepTally};
+use crate::processes::{self, StepControl, StepError, StepTally, spawn_blocking_in_span};
 use crate::supervisor::commands::{DetachedJob, RESULTS_EXECUTION_ID};
 use crate::supervisor::{self, ExecutionState, HelperWork, JobSpec};
 use crate::transfer::{self, Task};
@@ -43,7 +43,7 @@ pub(crate) fn job_awaiting_results(lease: &LeasePaths) -> Option<DetachedJob> {
 pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> StepTally {
     let lease = lease.clone();
     let control = StepControl::new(grace + KILL_TIMEOUT, cancel);
-    let ending = tokio::task::spawn_blocking(move || {
+    let ending = spawn_blocking_in_span(move || {
         // This directory is created before the command's first process.
         let records = lease.execution(Some(RESULTS_EXECUTION_ID)).records();
         let mut tally = StepTally::default();

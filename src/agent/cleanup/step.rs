@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
 use crate::host::job_access::HostWriteAccess;
 use crate::os::mounts::Stacks;
-use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target};
+use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target, spawn_blocking_in_span};
 use crate::residue::{SnapshotScope, baseline, installed};
 use crate::rootfs::TemplateManager;
 use crate::supervisor::commands;
@@ -51,6 +51,7 @@ pub(super) struct FinishedStep {
 }
 
 /// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
+#[tracing::instrument(name = "step", level = "error", skip_all, fields(step = step.name))]
 pub(super) async fn run_step(
     step: &Step,
     concurrent: bool,
@@ -116,6 +117,10 @@ pub(super) async fn run_step(
         left = total.left,
         "step ended"
     );
+    if outcome != Outcome::Done && !cancel.is_cancelled() {
+        tracing::warn!(?outcome, tries, ?took, left = total.left, "cleaning step failed");
+    }
+
     let result = StepResult {
         name: step.name.clone(),
         outcome: outcome.into(),
@@ -222,7 +227,7 @@ impl BlockingStep {
         if !concurrent {
             return work();
         }
-        let worked = tokio::task::spawn_blocking(work);
+        let worked = spawn_blocking_in_span(work);
         worked.await.unwrap_or_else(|panic| (Err(std::io::Error::other(panic).into()), StepTally::default()))
     }
 

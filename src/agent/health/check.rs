@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::measure::measure;
 use super::probe::run_probe;
 use crate::host::oom;
-use crate::processes::{Target, duration_or, duration_to_proto, truncate, with_output};
+use crate::processes::{Target, duration_or, duration_to_proto, spawn_blocking_in_span, truncate, with_output};
 
 mod limits {
     use std::time::Duration;
@@ -104,7 +104,7 @@ impl<'a> Check<'a> {
         distance.first(limits::FIRST_HEARTBEAT_TIMEOUT.min(self.time_left())).await;
         let directory = roots.folder();
         // This only reads, so it is safe to abandon the thread if it hangs in an unresponsive file system.
-        let measuring = tokio::task::spawn_blocking(move || {
+        let measuring = spawn_blocking_in_span(move || {
             let measures = measure(&directory)?;
             // If the kills cannot be counted, omit them and keep the other measurements.
             let failed = |error: &std::io::Error| {

@@ -78,6 +78,7 @@ impl From<String> for ProbeFailure {
 
 /// Runs one probe, including its retries. Unless `honor_period` is set, attempts are at most the default period apart.
 /// If cancelled, returns promptly with a failed result that describes the last attempt.
+#[tracing::instrument(name = "probe", level = "error", skip_all, fields(probe = probe.name))]
 pub(super) async fn run_probe(
     probe: &Probe,
     honor_period: bool,

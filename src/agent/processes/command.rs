@@ -126,7 +126,7 @@ pub(crate) async fn run_pool_command(
 /// variable, and then removes the cgroup.
 async fn kill_leftovers(target: &Target) -> StepTally {
     let scope = ProcessSearchScope { roots: target.roots.clone(), tokens: target.run..=target.run };
-    let swept = tokio::task::spawn_blocking(move || {
+    let swept = super::spawn_blocking_in_span(move || {
         // Use a separate token, because whoever cancels the run is waiting for exactly this cleanup.
         let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());
         let mut tally = StepTally::default();

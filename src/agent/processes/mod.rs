@@ -3,6 +3,7 @@
 //! A pool's hooks and probes also run here, because their leftovers are found and killed in the same way. The types for
 //! deadlines and evidence are shared by all cleaning steps.
 
+mod blocking;
 pub(crate) mod command;
 mod control;
 mod evidence;
@@ -13,6 +14,7 @@ mod stop;
 mod strays;
 mod target;
 
+pub(crate) use blocking::spawn_blocking_in_span;
 pub(crate) use control::{Backoff, StepControl, StepError, log_and_continue};
 pub(crate) use evidence::{MAX_EVIDENCE_BYTES, StepEvidence, StepTally, truncate, with_output};
 pub(crate) use outsiders::report_outside_processes;

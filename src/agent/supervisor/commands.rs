@@ -65,7 +65,7 @@ impl DetachedJob {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JobRecord {
     worker: String,
-    job: String,
+    pub(crate) job: String,
     /// The SHA-256 hash of the lease's secret, which authorizes its holder to read the output.
     pub(crate) secret_sha256: Vec<u8>,
     /// The job's commands, in the order in which they started.

@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use crate::cleanup::background_deletion;
 use crate::cleanup::caches::CacheTrimmer;
 use crate::host::{Host, oom};
-use crate::processes::Target;
+use crate::processes::{Target, spawn_blocking_in_span};
 use crate::residue::baseline;
 use crate::rootfs::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
@@ -134,7 +134,7 @@ impl Cleaner for HostCleaner {
             }
             templates.begin_cleaning(&roots, plan.root.as_ref());
             let worker_roots = roots.clone();
-            let prepared = tokio::task::spawn_blocking(move || {
+            let prepared = spawn_blocking_in_span(move || {
                 if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(&worker_roots) {
                     tracing::warn!(
                         worker = worker_roots.worker(),

@@ -29,8 +29,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
+use tracing::Instrument as _;
 
 use crate::host::{Host, LeasePaths};
+use crate::processes::spawn_blocking_in_span;
 use crate::supervisor;
 use crate::supervisor::{ExecutionState, Exit, StartOutcome, Stream, TerminalSize};
 use crate::worker::state::Facts;
@@ -135,6 +137,16 @@ impl Executions {
         Ok(roots.lease(epoch).execution(id))
     }
 
+    /// Authorizes the caller, and makes one attempt to write its input.
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "WriteInput", worker, job))]
+    async fn offer_input(&self, request: &Arc<WriteInputRequest>) -> Result<InputWriteResult, Status> {
+        let execution_ref = check::validate_input(request)?;
+        let lease = self.authorize_active_lease(execution_ref).await?.2.execution;
+        let offered = Arc::clone(request);
+        let written = run_blocking_io(move || input::try_write_input(&lease, &offered)).await?;
+        written.ok_or_else(|| not_found_error(execution_ref.proof))
+    }
+
     /// Recovers after an agent restart: ends the commands of callers with temporary access (visitors), which nobody
     /// monitors any more, and resumes renewing the leases of detached jobs.
     pub(crate) async fn resume(&self) {
@@ -152,6 +164,7 @@ impl Executions {
 
 #[tonic::async_trait]
 impl ExecutionService for Executions {
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "Execute", worker, job))]
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
         let request = request.into_inner();
         let named = request.execution.as_ref();
@@ -170,6 +183,7 @@ impl ExecutionService for Executions {
 
     type AttachExecutionStream = ReceiverStream<Result<AttachExecutionResponse, Status>>;
 
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "AttachExecution", worker, job))]
     async fn attach_execution(
         &self,
         request: Request<AttachExecutionRequest>,
@@ -183,7 +197,7 @@ impl ExecutionService for Executions {
         let (parts, stream) = mpsc::channel(limits::OUTPUT_BUFFER_MESSAGES);
         let stop = self.stop.clone();
         let proof = execution_ref.proof.clone();
-        tokio::spawn(async move {
+        let send = async move {
             let visit_ended = visit.as_ref().map_or_else(CancellationToken::new, |visit| visit.ended.clone());
             let sent = tokio::select! {
                 biased;
@@ -199,7 +213,8 @@ impl ExecutionService for Executions {
             };
             // Sending fails only if the reader has disconnected.
             let _ = parts.send(last).await;
-        });
+        };
+        tokio::spawn(send.in_current_span());
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
@@ -209,12 +224,7 @@ impl ExecutionService for Executions {
         let mut poll_interval = input::MIN_POLL_INTERVAL;
         loop {
             // Authorize on every iteration, because the lease may end while the call waits for the job to read.
-            let execution_ref = check::validate_input(&request)?;
-            let proof = execution_ref.proof;
-            let lease = self.authorize_active_lease(execution_ref).await?.2.execution;
-            let offered = Arc::clone(&request);
-            let offered = run_blocking_io(move || input::try_write_input(&lease, &offered)).await?;
-            let InputWriteResult { response, should_wait } = offered.ok_or_else(|| not_found_error(proof))?;
+            let InputWriteResult { response, should_wait } = self.offer_input(&request).await?;
             if !should_wait || Instant::now() >= deadline {
                 return Ok(Response::new(response));
             }
@@ -228,6 +238,7 @@ impl ExecutionService for Executions {
         }
     }
 
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "SignalExecution", worker, job))]
     async fn signal_execution(
         &self,
         request: Request<SignalExecutionRequest>,
@@ -251,6 +262,7 @@ impl ExecutionService for Executions {
         Ok(Response::new(SignalExecutionResponse {}))
     }
 
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "GetExecution", worker, job))]
     async fn get_execution(
         &self,
         request: Request<GetExecutionRequest>,
@@ -279,6 +291,7 @@ impl ExecutionService for Executions {
         }))
     }
 
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "ResizeTerminal", worker, job))]
     async fn resize_terminal(
         &self,
         request: Request<ResizeTerminalRequest>,
@@ -291,6 +304,7 @@ impl ExecutionService for Executions {
         Ok(Response::new(ResizeTerminalResponse {}))
     }
 
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "PrepareRoot", worker, job))]
     async fn prepare_root(
         &self,
         request: Request<PrepareRootRequest>,
@@ -298,6 +312,7 @@ impl ExecutionService for Executions {
         self.serve_prepare_root(request.into_inner()).await.map(Response::new)
     }
 
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "RemoveOutput", worker, job))]
     async fn remove_output(
         &self,
         request: Request<RemoveOutputRequest>,
@@ -322,6 +337,14 @@ impl ExecutionService for Executions {
     }
 }
 
+/// Adds the worker and the job to the current request's span. Does nothing for a command that the agent starts itself.
+fn record_job_in_span(worker: &str, job: &str) {
+    let span = tracing::Span::current();
+    if span.metadata().is_some_and(|metadata| metadata.name() == "request") {
+        span.record("worker", worker).record("job", job);
+    }
+}
+
 /// Converts a terminal size that has already been validated.
 fn terminal_size_from_proto(size: remuda_wire::agent::v1::TerminalSize) -> TerminalSize {
     let fit = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
@@ -337,7 +360,7 @@ async fn execution_state(lease: &LeasePaths) -> Result<ExecutionState, Status> {
 async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking_in_span(work).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(internal_error(&error)),
         Err(error) => Err(internal_error(&io::Error::other(error))),

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use remuda_wire::v1;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument as _, Span};
 
 use super::{AgentContext, CleaningSlot, WorkerMessage, WorkerStatus, report};
 use crate::failpoint;
@@ -50,6 +51,8 @@ pub(super) struct WorkerTask {
     /// The permit for a cleaning run that was just granted, held until the run starts.
     slot: Option<CleaningSlot>,
     run: Option<(u64, CancellationToken)>,
+    /// The span of the latest cleaning run, which also covers its report.
+    run_span: Span,
     report: Option<(u64, CancellationToken)>,
     verdict_sender: Option<oneshot::Sender<JobVerdict>>,
     context: Arc<AgentContext>,
@@ -81,6 +84,7 @@ impl WorkerTask {
             slot_wait: None,
             slot: None,
             run: None,
+            run_span: Span::none(),
             report: None,
             verdict_sender: None,
             context,
@@ -172,6 +176,7 @@ impl WorkerTask {
             }
             Action::Start(assigned) => self.start_cleaning_run(assigned),
             Action::Cancel { run } => {
+                let _entered = self.run_span.enter();
                 tracing::info!(worker = self.name, run, "cancelling a cleaning run that is no longer assigned");
                 if let Some((_, cancel)) = self.run.as_ref().filter(|(current, _)| *current == run) {
                     cancel.cancel();
@@ -194,8 +199,8 @@ impl WorkerTask {
                 self.lease = Some(lease);
             }
             Action::CloseLease { epoch } => {
-                tracing::info!(worker = self.name, epoch, "lease closed");
-                self.lease = None;
+                let job = self.lease.take().map(|lease| lease.job_id);
+                tracing::info!(worker = self.name, epoch, job, "lease closed");
             }
             Action::Job { verdict, .. } => {
                 if let Some(sender) = self.verdict_sender.take() {
@@ -271,7 +276,11 @@ impl WorkerTask {
         let cleaner = Arc::clone(&self.context.cleaner);
         let metrics = Arc::clone(&self.context.metrics);
         let gate = Arc::clone(&self.gate);
-        self.context.tasks.spawn(async move {
+
+        // The span has the highest level, so that a log of only warnings and errors still names the job.
+        let job = Some(assigned.job_id.as_str()).filter(|job| !job.is_empty());
+        self.run_span = tracing::error_span!("cleaning", worker = name, job, run);
+        let clean = async move {
             tracing::info!(
                 worker = name,
                 run,
@@ -282,7 +291,7 @@ impl WorkerTask {
             metrics.run_began();
             drop(gate.lock().await);
             let started_at = Instant::now();
-            let cleaning = tokio::spawn(cleaner.clean(&name, &assigned, cancel));
+            let cleaning = tokio::spawn(cleaner.clean(&name, &assigned, cancel).in_current_span());
             let receipt = cleaning.await.unwrap_or_else(|error| {
                 tracing::error!(worker = name, run, %error, "cleaning run stopped because of a bug in the agent");
                 None
@@ -294,7 +303,8 @@ impl WorkerTask {
             if let Some(inputs) = inputs.upgrade() {
                 let _ = inputs.send(WorkerMessage::Input(Input::RunEnded { run, receipt: receipt.map(Arc::new) }));
             }
-        });
+        };
+        self.context.tasks.spawn(clean.instrument(self.run_span.clone()));
     }
 
     fn send_report(&mut self, session: u64, run_token: u64, receipt: &Arc<v1::CleaningReceipt>) {
@@ -309,9 +319,10 @@ impl WorkerTask {
         };
         let context = Arc::clone(&self.context);
         let inputs = self.inputs.clone();
+        let span = self.run_span.clone();
         self.context.tasks.spawn(async move {
             let input = tokio::select! {
-                input = report::send_report(&context, message) => input,
+                input = report::send_report(&context, message).instrument(span) => input,
                 () = cancel.cancelled() => return,
             };
             if let Some(inputs) = inputs.upgrade() {

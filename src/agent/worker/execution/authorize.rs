@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use super::check::ExecutionRef;
 use super::refusal::{job_interrupted_error, not_found_error, refusal_error};
 use super::visits::Visit;
-use super::{Executions, execution_state, grant};
+use super::{Executions, execution_state, grant, record_job_in_span};
 use crate::host::LeasePaths;
 use crate::supervisor::ExecutionState;
 use crate::worker::WorkerHandle;
@@ -38,6 +38,7 @@ impl Executions {
         ExecutionRef { proof, id }: ExecutionRef<'_>,
         assigned: &AssignedLease,
     ) -> Result<AuthorizedExecution, Status> {
+        record_job_in_span(&proof.worker, &assigned.job_id);
         let visit = self.verify_visitor_access(proof).await?;
         let visitor_id = match &visit {
             Some(visit) => Some(visit.execution_id(id)?),

@@ -63,6 +63,7 @@ impl Executions {
         });
     }
 
+    #[tracing::instrument(name = "detached", level = "error", skip_all, fields(worker = lease.roots().worker(), job = job))]
     async fn hold_lease(&self, lease: &LeasePaths, DetachedJob { job, secret, results }: DetachedJob) {
         let worker = lease.roots().worker().to_owned();
         let epoch = lease.epoch();

@@ -17,7 +17,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::authorize::check_secret;
 use super::refusal::refusal_error;
-use super::{Executions, check, exit_to_proto, grant, run_blocking_io, visits};
+use super::{Executions, check, exit_to_proto, grant, record_job_in_span, run_blocking_io, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::{self, CommandRecord, DetachedJob, JobRecord, RESULTS_EXECUTION_ID};
 use crate::supervisor::usage::Usage;
@@ -53,6 +53,10 @@ impl Executions {
             Ok((awaits_results, commands::job_record(&job_lease)?))
         })
         .await?;
+        if let Some(record) = &job {
+            record_job_in_span(&handle.name, &record.job);
+        }
+
         let is_collecting =
             job.iter().flat_map(|job| &job.commands).any(|command| command.is_results && command.running);
         match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
@@ -70,6 +74,7 @@ impl Executions {
 
 #[tonic::async_trait]
 impl OutputService for Executions {
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "ListCommands", worker, job))]
     async fn list_commands(
         &self,
         request: Request<ListCommandsRequest>,
@@ -82,6 +87,7 @@ impl OutputService for Executions {
         Ok(Response::new(ListCommandsResponse { commands, over, usage, image }))
     }
 
+    #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "ReadOutput", worker, job))]
     async fn read_output(&self, request: Request<ReadOutputRequest>) -> Result<Response<ReadOutputResponse>, Status> {
         let request = request.into_inner();
         let proof = check::validate_execution_ref(request.lease.as_ref(), None)?.proof;

@@ -18,6 +18,7 @@ use remuda_wire::reasons::{self, Reason};
 use remuda_wire::v1::RootSettings;
 use tokio::sync::watch;
 use tonic::Status;
+use tracing::Instrument as _;
 
 use super::authorize::check_secret;
 use super::refusal::{agent_stopping_error, internal_error, refusal_error};
@@ -102,6 +103,7 @@ impl Executions {
         }
         let handle = self.handle(proof)?;
         let assigned = grant::wait_for_lease(&self.workers, handle, proof).await?;
+        super::record_job_in_span(&proof.worker, &assigned.job_id);
         check_secret(proof, &assigned.secret_sha256)?;
         let lease = self.lease(&proof.worker, proof.epoch, None)?;
         let request = RootRequest { image: image.as_ref().map(ImageName::to_string), no_network: message.no_network };
@@ -142,6 +144,7 @@ impl Executions {
         let preparation = RootPreparation { epoch: proof.epoch, request: request.clone(), progress, result };
         let service = self.clone();
         let proof = proof.clone();
+        let span = tracing::Span::current();
         self.workers.context().tasks.spawn(async move {
             let prepared = async {
                 let handle = service.handle(&proof)?;
@@ -159,7 +162,7 @@ impl Executions {
                     prepared = service.prepare(handle, &assigned, &request, source, &progress_sender) => prepared,
                 }
             };
-            result_sender.send_replace(Some(prepared.await));
+            result_sender.send_replace(Some(prepared.instrument(span).await));
         });
         preparation
     }

@@ -7,6 +7,7 @@ use prost::Message as _;
 use remuda_wire::agent::v1::ExecuteRequest;
 use remuda_wire::agent::v1::file_copy::Direction;
 use tonic::{Code, Status};
+use tracing::Instrument as _;
 
 use super::authorize::AuthorizedExecution;
 use super::check::ExecutionRef;
@@ -54,7 +55,8 @@ impl Executions {
     /// Starts a command in a separate task, so that a caller that disconnects cannot leave the job half started.
     pub(super) fn start_in_task(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
         let service = self.clone();
-        let starting = self.workers.context().tasks.spawn(async move { service.start(request).await });
+        let starting =
+            self.workers.context().tasks.spawn(async move { service.start(request).await }.in_current_span());
         Box::pin(async move { starting.await.map_err(|error| internal_error(&io::Error::other(error)))? })
     }
 
