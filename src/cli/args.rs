@@ -20,6 +20,7 @@ mod parse;
 mod root;
 mod runners;
 mod setup;
+mod traces;
 pub(crate) mod value_parsers;
 
 use std::path::PathBuf;
@@ -51,6 +52,7 @@ pub(crate) use parse::parse;
 pub(crate) use root::RootArgs;
 pub(crate) use runners::{CiSystemCommand, CommonRunnerArgs, OnStopArg, RunnersCommand, SignalArg};
 pub(crate) use setup::{ClusterInitArgs, LoginArgs, LogoutArgs};
+pub(crate) use traces::TracesCommand;
 
 /// The client endpoints on which `remuda dev` listens by default.
 pub(crate) const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420";
@@ -260,6 +262,9 @@ pub(crate) enum Command {
     Hosts(HostsCommand),
     /// Print the state changes of workers and pools, one event per line
     Events(EventsArgs),
+    /// Export OpenTelemetry traces that show where jobs spend their time
+    #[command(subcommand)]
+    Traces(TracesCommand),
     /// Show the cleaning and health checks that workers went through after they were returned
     #[command(subcommand)]
     Returns(ReturnsCommand),
@@ -394,6 +399,7 @@ mod tests {
             "remuda events --since 1 --follow -o jsonl",
             "remuda events --last 20 --pool p",
             "remuda hosts serve --pool ci --provider p --workers 4 --label gpu=a100",
+            "remuda traces export --pool ci --since 10m --once",
             "remuda hosts list",
             "remuda hosts drain h --pool ci",
             "remuda hosts adopt --pool ci",

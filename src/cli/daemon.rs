@@ -40,7 +40,10 @@ pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let daemon = has_runners
         || matches!(
             command,
-            Command::Server(_) | Command::Agent(_) | Command::Hosts(crate::args::HostsCommand::Serve(_))
+            Command::Server(_)
+                | Command::Agent(_)
+                | Command::Traces(_)
+                | Command::Hosts(crate::args::HostsCommand::Serve(_))
         );
     let filter =
         log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;

@@ -109,6 +109,7 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         Command::Pool(command) => run_until_signal(commands::pool::run_pool_command(&context, command)).await,
         Command::Worker(command) => run_until_signal(commands::worker::run_worker_command(&context, command)).await,
         Command::Events(args) => run_until_signal(commands::events::run_events_command(&context, args)).await,
+        Command::Traces(command) => commands::traces::run_traces_command(&context, command).await,
         Command::Returns(command) => run_until_signal(commands::returns::run_returns_command(&context, command)).await,
         Command::Cluster(command) => run_until_signal(commands::cluster::run_cluster_command(&context, command)).await,
         Command::Account(command) => run_until_signal(commands::account::run_account_command(&context, command)).await,

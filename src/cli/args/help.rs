@@ -19,7 +19,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 8] = [
     ("Manage jobs", &["jobs", "logs", "stop", "fetch"]),
     ("Hold a worker across commands", &["acquire", "renew", "return"]),
     ("Connect to a cluster", &["login", "logout"]),
-    ("Manage pools and workers", &["pool", "worker", "hosts", "returns", "events", "needs", "console"]),
+    ("Manage pools and workers", &["pool", "worker", "hosts", "returns", "events", "traces", "needs", "console"]),
     ("Administer the cluster", &["cluster", "account", "cert", "backup", "recover", "bench"]),
     ("Start Remuda", &["dev", "join", "server", "agent"]),
     ("Get help", &["explain", "completions", "help"]),

@@ -92,7 +92,7 @@ async fn fetch_latest_events(
     Ok(found)
 }
 
-fn oldest_retained_revision(error: &Error) -> Option<u64> {
+pub(super) fn oldest_retained_revision(error: &Error) -> Option<u64> {
     OLDEST_REVISION_KEYS.iter().find_map(|key| error.fact(key)?.parse().ok())
 }
 

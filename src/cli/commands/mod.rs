@@ -18,6 +18,7 @@ pub(crate) mod returns;
 pub(crate) mod root;
 pub(crate) mod run;
 pub(crate) mod runners;
+pub(crate) mod traces;
 pub(crate) mod worker;
 
 // These commands need the code of the server or the agent.

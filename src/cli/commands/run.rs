@@ -34,6 +34,7 @@ use remuda_wire::v1::JobOutcome;
 use crate::args::{Context, LeaseRequestArgs, RunArgs};
 use crate::commands::leases;
 use crate::commands::root::prepare_root;
+use crate::commands::traces::context::{JobTrace, TraceParent};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
@@ -107,13 +108,14 @@ pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
 }
 
 async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusReport) -> Result<u8, Failure> {
-    let env = parse_env_args(&args.env)?;
+    let mut env = parse_env_args(&args.env)?;
     let mut files = JobFiles::new(args.directory.as_deref(), &args.git, &args.fetch.paths)?;
     files.no_cache = args.no_cache;
     let root = args.wanted.root.options()?;
     let mut signals = TerminationSignals::new()?;
     let client = context.client()?.held_by(&user_at_host());
     let mut wanted = args.wanted;
+    let trace_parent = TraceParent::inherit(&mut wanted.job_label)?;
     report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
     let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
     let lease = tokio::select! {
@@ -124,6 +126,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         }
     };
     report.worker = Some(lease.worker().to_string());
+    let cluster = client.endpoints().cluster_id();
+    JobTrace::new(&cluster, &lease.worker().to_string(), lease.epoch(), trace_parent).pass_to_job(&mut env);
     let job = JobCommand {
         command: args.command,
         env,

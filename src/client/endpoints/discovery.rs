@@ -10,7 +10,7 @@ use crate::route::normalize_url;
 
 impl Endpoints {
     /// Returns the id of the client's cluster, or an empty string until a replica has responded.
-    pub(crate) fn cluster_id(&self) -> String {
+    pub fn cluster_id(&self) -> String {
         self.set.lock().identity.cluster_id().to_owned()
     }
 
