@@ -227,6 +227,8 @@ pub const ACCOUNT_POOLS_MAX: usize = 64;
 pub const AGENT_ACCOUNT_KEPT: Millis = Millis::hours(30 * 24);
 /// The maximum number of waiters in a pool. Each uses memory on every replica, and a longer queue indicates an outage.
 pub const WAITERS_PER_POOL_MAX: u64 = 100_000;
+/// The feature level from which a full queue has a reserve for the teams that did not fill it.
+pub(crate) const QUEUE_RESERVE_LEVEL: u32 = 6;
 /// The maximum number of queued requests and rows of deleted pools that one entry removes, which bounds its work and
 /// its events.
 pub const POOL_ENDINGS_PER_ENTRY_MAX: usize = 1_024;

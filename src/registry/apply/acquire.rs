@@ -95,18 +95,8 @@ impl Entry<'_> {
             let waiting = index.waiting;
             return Err(Refusal::NoAvailableWorker { pool, selector, waiting });
         }
-        if !index.wait_queues.contains_key(key) {
-            let queues = index.wait_queues.len();
-            let unnamed = index.wait_queues.iter().filter(|(((name, _), _), _)| name.is_none());
-            let matches: usize = unnamed.map(|(_, queue)| queue.classes.len()).sum();
-            if queues >= limits::WAITING_SELECTORS_PER_POOL_MAX || matches >= limits::WAITING_MATCHES_PER_POOL_MAX {
-                return Err(Refusal::QueueFull { pool, limit: queues as u64 });
-            }
-        }
-        if index.waiting >= limits::WAITERS_PER_POOL_MAX {
-            return Err(Refusal::QueueFull { pool, limit: limits::WAITERS_PER_POOL_MAX });
-        }
-        Ok(())
+
+        self.check_queue_limits(acquire, index, key)
     }
 
     fn enqueue_waiter(

@@ -19,6 +19,7 @@ use crate::model::request::Record;
 use crate::model::worker::{AuditInfo, Cause, EndedLease, Step, Worker, WorkerState};
 use crate::outcome::{GrantedRenewal, Outcome};
 use crate::refusal::{LeaseEnd, Refusal};
+use crate::store::state::State;
 
 use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, validate_actor_and_reason};
@@ -37,6 +38,18 @@ impl LeaseEndDetails {
     /// Returns the details of a lease that its own holder gives up.
     pub(super) fn by_holder() -> Self {
         Self { holder_stopped: true, ..Self::default() }
+    }
+}
+
+impl State {
+    /// Returns the refusal that a renewal would get because its lease does not exist, or `None` if the lease exists.
+    pub fn missing_lease_refusal(&self, renewal: &Renewal) -> Option<Refusal> {
+        let Some(worker) = self.worker(&renewal.worker) else {
+            return Some(Refusal::WorkerNotFound { worker: renewal.worker.clone() });
+        };
+
+        let exists = worker.lease().is_some_and(|lease| lease.epoch == renewal.epoch && lease.secret == renewal.secret);
+        (!exists).then(|| stale_lease_refusal(worker, renewal.epoch, &renewal.secret))
     }
 }
 

@@ -36,6 +36,7 @@ mod outages;
 mod pools;
 mod preemption;
 mod quarantine;
+pub(crate) mod queue_limits;
 mod registration;
 mod requests;
 mod roots;

@@ -16,6 +16,7 @@ mod needs;
 mod new_cluster;
 mod outages;
 mod quarantine;
+mod queue_limits;
 mod recovery;
 mod retries;
 mod retry_windows;

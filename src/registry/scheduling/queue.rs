@@ -1,9 +1,9 @@
 //! Describes a pool's queue to its waiters: each waiter's position, the workers that could serve it, who is ahead and
 //! the expected wait.
 //!
-//! A queue may hold many thousands of waiters, so they are read from durable storage. Only an [`Outlook`], with counts
-//! by class, team and limit, is taken from memory. All results are forecasts that assume no further arrivals. The
-//! actual grants are made in `apply/grants.rs`.
+//! A queue may hold many thousands of waiters, so callers copy them and an [`Outlook`], and compute the positions
+//! without holding the state's lock. All results are forecasts that assume no further arrivals. The actual grants are
+//! made in `apply/grants.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -132,6 +132,14 @@ struct CompetingTeam<'a> {
 }
 
 impl State {
+    /// Returns copies of a pool's waiters, in no particular order. The copies share their labels and texts.
+    pub fn copy_waiters<'a>(&'a self, pool: &PoolId) -> impl Iterator<Item = Wanting> + use<'a> {
+        let queues = self.index.pools.get(pool).into_iter().flat_map(|index| &index.wait_queues);
+        queues.flat_map(move |((_, count), queue)| {
+            queue.waiters.iter().filter_map(move |(_, id)| Some((self.waiters.get(id)?.clone(), *count)))
+        })
+    }
+
     /// Returns a snapshot of the counts needed to compute the positions of a pool's queued requests.
     pub fn outlook(&self, pool: &PoolId) -> Outlook {
         let Some((index, row)) = self.index.pools.get(pool).zip(self.pools.get(pool)) else {

@@ -10,6 +10,7 @@ mod worker;
 
 use std::collections::BTreeSet;
 
+use crate::apply::queue_limits::with_reserve;
 use crate::limits;
 use crate::model::account::Role;
 use crate::model::worker::StateKind;
@@ -159,8 +160,9 @@ impl State {
                 format!("pool {id} is deleted but still in use")
             })?;
             let bounded = index.classes.len() <= limits::class_limit(self.feature_level())
-                && index.wait_queues.len() <= limits::WAITING_SELECTORS_PER_POOL_MAX
-                && index.waiting <= limits::WAITERS_PER_POOL_MAX;
+                && index.wait_queues.len()
+                    <= with_reserve(limits::WAITING_SELECTORS_PER_POOL_MAX, self.feature_level())
+                && index.waiting <= with_reserve(limits::WAITERS_PER_POOL_MAX as usize, self.feature_level()) as u64;
             ensure(bounded, || format!("pool {id} has more classes or waiters than it may"))?;
             for (number, class) in &index.classes {
                 ensure(class.members > 0, || format!("pool {id}: class {number} has no worker"))?;

@@ -15,7 +15,7 @@ use crate::limits;
 use crate::model::failure_policy::{Culprit, JobKey, JobKeyId, Strikes, breaker_time_slot};
 use crate::model::worker::{Cause, MaintenanceReason, Offer, RetiredReason, StateKind, Worker, WorkerState};
 use crate::needs::OutOfServiceReason;
-use crate::scheduling::affinity::FreeWorkersByCache;
+use crate::scheduling::affinity::{FreeWorkersByCache, TEAM_LABEL};
 use crate::scheduling::queue::count_in_service;
 use crate::scheduling::selector::Labels;
 use crate::scheduling::sharing::index::FairShareIndex;
@@ -56,6 +56,8 @@ pub(crate) struct Index {
     /// The suspended probes of all pools.
     pub(crate) suspended: BTreeSet<(PoolId, Arc<str>)>,
     pub(crate) hosts: HostIndex,
+    /// The number of leased workers in all pools.
+    pub(crate) leases: u64,
 }
 
 /// The indexes of one pool.
@@ -70,6 +72,8 @@ pub(crate) struct PoolIndex {
     pub(crate) best_free: BTreeMap<(Offer, Arc<str>), u32>,
     pub(crate) wait_queues: BTreeMap<QueueKey, WaitQueue>,
     pub(crate) waiting: u64,
+    /// The number of waiters with each value of the `team` label.
+    pub(crate) waiting_by_team: BTreeMap<Option<Arc<str>>, usize>,
     /// The number of job keys that have dirty workers counted against them.
     pub(crate) job_keys: u64,
     /// The number of cleaning runs in progress that use each version of the pool's settings.
@@ -237,9 +241,11 @@ impl Index {
         let pool = self.pools.get_mut(&id.pool).expect("every worker has a pool");
         if let Some(keys) = before {
             pool.remove(id, keys);
+            self.leases -= u64::from(keys.kind == StateKind::Busy);
         }
         if let Some(keys) = after {
             pool.add(id, keys);
+            self.leases += u64::from(keys.kind == StateKind::Busy);
         }
         // Most pools have no idle checks.
         if pool.idle_timer.is_some() || !pool.idle.is_empty() {
@@ -288,6 +294,7 @@ impl Index {
                 }
                 served.entry(worker.agent.clone()).or_default().push(id.clone());
             }
+            self.leases += pool.counts[StateKind::Busy as usize];
             pool.idle = idle.into_iter().collect();
             for (class, free) in free {
                 pool.classes.get_mut(&class).expect("the entry was just found in this collection").free =
@@ -335,6 +342,8 @@ impl Index {
         self.timers.insert((waiter.expires_at, Timer::Waiter(waiter.id)));
         let pool = self.pools.get_mut(&waiter.pool).expect("every waiter has a pool");
         pool.waiting += 1;
+        *pool.waiting_by_team.entry(waiter.job_labels.get(TEAM_LABEL).cloned()).or_default() += 1;
+
         let PoolIndex { wait_queues, classes, .. } = pool;
         let key: QueueKey = (waiter.key.clone(), count);
         let queue = wait_queues.entry(key.clone()).or_insert_with(|| {
@@ -355,6 +364,12 @@ impl Index {
         self.timers.remove(&(waiter.expires_at, Timer::Waiter(waiter.id)));
         let pool = self.pools.get_mut(&waiter.pool).expect("every waiter has a pool");
         pool.waiting -= 1;
+        let team = waiter.job_labels.get(TEAM_LABEL).cloned();
+        match pool.waiting_by_team.get_mut(&team) {
+            Some(waiting) if *waiting > 1 => *waiting -= 1,
+            _ => drop(pool.waiting_by_team.remove(&team)),
+        }
+
         let key: QueueKey = (waiter.key.clone(), count);
         let queue = pool.wait_queues.get_mut(&key).expect("every waiter has a queue");
         queue.waiters.remove(&(waiter.rank, waiter.id));

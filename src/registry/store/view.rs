@@ -296,6 +296,11 @@ impl State {
         self.outcomes.len()
     }
 
+    /// Returns the number of leased workers in all pools.
+    pub fn lease_count(&self) -> u64 {
+        self.index.leases
+    }
+
     /// Returns the deduplication state of a client library instance.
     pub fn client(&self, id: &ClientId) -> Option<&ClientRow> {
         self.clients.get(id)
