@@ -28,8 +28,8 @@ pub(crate) use omitted::*;
 /// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
 /// cluster's events and would dominate the log.
 pub(crate) const DAEMON_LOG_FILTER: &str = "info,openraft=warn,remuda::routine=off";
-/// The default log filter for commands other than daemons.
-const COMMAND_LOG_FILTER: &str = "error";
+/// The default log filter for commands other than daemons. It shows why a command is waiting at one of the limits.
+const COMMAND_LOG_FILTER: &str = "error,remuda_client::limits=warn";
 
 /// Starts logging to stderr, at `info` level for daemons and `error` level for other commands.
 ///

@@ -304,7 +304,7 @@ fn hint_for_error(error: &Error) -> Option<&'static str> {
     // The standard remedy for a transient error is to retry, but the client has already done that.
     match exit_status_for_call(error) {
         EXIT_OUTCOME_UNKNOWN => Some("the command may have taken effect: check the result before you repeat it"),
-        EXIT_UNREACHABLE if own.is_none() => {
+        EXIT_UNREACHABLE if own.is_none() && !error.is(reasons::TOO_MANY_CALLS.name) => {
             Some("the command had no effect: check `remuda cluster status`, then repeat it")
         }
         _ => own.or_else(|| reasons::find(error.reason()).map(|reason| reason.remedy)),

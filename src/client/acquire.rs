@@ -28,7 +28,7 @@ use crate::error::{Error, Outcome, reason};
 use crate::lease::{Lease, LeaseKey, Secret, duration_to_proto};
 use crate::name::{JobId, WorkerId};
 use crate::requests::{self, RequestTicket};
-use crate::retry::CallOptions;
+use crate::retry::{CallOptions, LIMITS_LOG_TARGET};
 
 /// Timeouts and retry limits for acquires.
 mod limits {
@@ -127,6 +127,8 @@ impl Acquire {
 enum AfterFailedAcquire {
     /// Send a request with a new id after this delay.
     RetryAfter(Duration),
+    /// Send a request with a new id after a delay, and report this refusal if the queue stays full.
+    QueueFull(Error),
     /// Fail the acquire with this error.
     Failed(Error),
 }
@@ -139,8 +141,8 @@ impl Client {
     ///
     /// # Errors
     /// Returns `NO_AVAILABLE_WORKER` if no worker became free in time, usually with an explanation in the
-    /// [fact](Error::fact) `why`. Also fails if the cluster refuses the request, or with a reason such as `UNREACHABLE`
-    /// if no replica responds.
+    /// [fact](Error::fact) `why`, and `QUEUE_FULL` if the request could not enter the pool's queue in that time. Also
+    /// fails if the cluster refuses the request, or with a reason such as `UNREACHABLE` if no replica responds.
     pub async fn acquire(&self, acquire: &Acquire) -> Result<Lease, Error> {
         let (lease, _) = self.acquire_one(acquire).await?;
         self.renew_in_background();
@@ -181,6 +183,8 @@ impl Client {
         duration_to_proto("wait", acquire.wait)?;
         let wait_deadline = deadline_after(acquire.wait);
         let mut attempts = 0;
+        let mut has_warned = false;
+
         loop {
             attempts += 1;
             let remaining = wait_deadline.saturating_duration_since(Instant::now());
@@ -189,6 +193,21 @@ impl Client {
                 Err(AfterFailedAcquire::Failed(error))
                     if error.is_request_expired() && attempts < limits::MAX_EXPIRED_REQUEST_ATTEMPTS => {}
                 Err(AfterFailedAcquire::Failed(error)) => return Err(error),
+                Err(AfterFailedAcquire::QueueFull(error)) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(target: LIMITS_LOG_TARGET, "{}; trying again", error.message());
+                    }
+
+                    let pause = error.retry_after().unwrap_or(limits::QUEUE_FULL_RETRY_DELAY);
+                    tokio::time::sleep_until(deadline_after(pause).min(wait_deadline).into()).await;
+                    if Instant::now() >= wait_deadline {
+                        // A free worker needs no place in the queue.
+                        return match self.acquire_with_one_request_id(acquire, count, Duration::ZERO).await {
+                            Err(AfterFailedAcquire::Failed(last)) if !last.is(reason::NO_AVAILABLE_WORKER) => Err(last),
+                            result => result.map_err(|_| error),
+                        };
+                    }
+                }
                 Err(AfterFailedAcquire::RetryAfter(pause)) => {
                     let remaining = wait_deadline.saturating_duration_since(Instant::now());
                     if remaining.is_zero() {
@@ -301,9 +320,7 @@ impl Client {
                 "WAITER_EXPIRED" => AfterFailedAcquire::Failed(no_worker_error(acquire).with_fact_of(&error, WHY_FACT)),
                 // The cluster executed none of the attempts, so it is safe to start over.
                 "REQUEST_TOO_OLD" if !wait.is_zero() => AfterFailedAcquire::RetryAfter(Duration::ZERO),
-                "QUEUE_FULL" if !wait.is_zero() => {
-                    AfterFailedAcquire::RetryAfter(error.retry_after().unwrap_or(limits::QUEUE_FULL_RETRY_DELAY))
-                }
+                "QUEUE_FULL" if !wait.is_zero() => AfterFailedAcquire::QueueFull(error),
                 _ => AfterFailedAcquire::Failed(error),
             };
         }

@@ -114,7 +114,7 @@ impl Error {
     pub fn local(reason: &str, code: Code, outcome: Outcome, message: impl Into<String>) -> Self {
         Self(Box::new(ErrorInner {
             reason: reason.to_owned(),
-            message: message.into(),
+            message: remuda_wire::redact::redact_secrets(&message.into()).into_owned(),
             code,
             outcome,
             metadata: BTreeMap::new(),

@@ -48,6 +48,8 @@ mod limits {
     pub(super) const LONG_POLL_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 }
 
+/// The log target of the warnings that a call is being retried because of one of the cluster's limits.
+pub(crate) const LIMITS_LOG_TARGET: &str = "remuda_client::limits";
 /// The reason with which a replica that is low on disk space refuses writes that grow the state. Other replicas may
 /// still have space.
 const DISK_LOW: &str = "DISK_LOW";
@@ -379,7 +381,13 @@ impl<'a> RetryState<'a> {
         if remaining.is_zero() || is_refused || self.round.tls_failures == self.round.tried.len() {
             return Err(self.give_up());
         }
+
         let round = std::mem::take(&mut self.round);
+        // A call that waits for a worker may be retried for hours, so its final error would come too late.
+        if let Some(error) = round.busy.as_ref().filter(|error| self.is_first_round && error.fact("quota").is_some()) {
+            tracing::warn!(target: LIMITS_LOG_TARGET, "{}; trying again", error.message());
+        }
+
         self.is_first_round = false;
         let pause = self.backoff.next_delay(round.busy.as_ref());
         if round.unable.is_some() {

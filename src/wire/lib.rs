@@ -19,6 +19,8 @@ pub mod name;
 #[doc(hidden)]
 pub mod placeholders;
 pub mod reasons;
+#[doc(hidden)]
+pub mod redact;
 pub mod selector;
 pub mod share;
 pub mod state_reasons;

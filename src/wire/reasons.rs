@@ -145,6 +145,9 @@ reasons! {
     DISK_LOW ResourceExhausted Absent 5000
         "Free disk space on the replica is below its reserve, so it accepts no new acquires and registrations, and saves no backups."
         "Free disk space on the replicas. Returns, renewals and reports keep working meanwhile."
+    TOO_MANY_POOLS FailedPrecondition Absent 0
+        "The cluster has 10,000 pools, or an account that is restricted to some pools has 5,000."
+        "Delete pools that are not used any more, and tell workers apart with labels."
     TOO_MANY_BACKUPS Unavailable Absent 500
         "The replica is already sending the maximum number of concurrent backups."
         "Retry, or ask another replica. If it persists, stop any backup commands that have stalled."
@@ -218,7 +221,7 @@ reasons! {
         "Replicas do not relay connections to this agent, because it uses plain text, has a loopback or link-local address, or advertises an address that leads to another service."
         "In the agent's settings, set `ca`, and set `listen` or `advertise` to an address that the replicas can reach."
     TOO_MANY_RELAYS Unavailable Absent 200
-        "The replica already relays 32 connections for this job, or 512 in total."
+        "The replica already relays 32 connections for this job, or too many for the account or in total."
         "Retry, or ask another replica. If it persists, let clients reach the agents directly."
     ACCOUNTS_NOT_REQUIRED FailedPrecondition Absent 0
         "This cluster does not authenticate callers, so a job can be accessed only with its own lease."
@@ -275,7 +278,7 @@ reasons! {
         "The account's role or pools do not permit this call. The error names the required permission."
         "Use another account, or ask an admin for one. `remuda account whoami` shows the current account."
     TOO_MANY_CALLS Unavailable Absent 200
-        "The account has too many calls in flight on this replica, or too many unauthenticated callers are waiting."
+        "The account has reached the quota that the message names, or too many unauthenticated callers are waiting."
         "Retry. If it persists, make fewer calls at once, or give each program its own account."
     GRANT_NOT_SEEN Unavailable Absent 200
         "The agent has not been notified of the lease yet."
@@ -353,8 +356,8 @@ reasons! {
         "The probe is not suspended."
         "Check its name; `remuda pool get` lists the suspended probes."
     QUEUE_FULL(QueueFull) ResourceExhausted Absent 5000
-        "Acquires with too many distinct selectors are waiting in the pool."
-        "Retry later, or use fewer distinct selectors."
+        "Too many acquires, or acquires with too many distinct selectors, are waiting in the pool."
+        "Look for leaked requests with `remuda pool waiting`. Otherwise retry later, or use fewer distinct selectors."
     LEASE_ENDED(LeaseEnded) FailedPrecondition Absent 0
         "The lease has ended; the error says why and names the return that followed."
         "Stop the job: it no longer holds the worker. Acquire another one."

@@ -59,8 +59,10 @@ fn parse_ssh_style_exec(command: &mut clap::Command, argv: &[OsString]) -> Optio
 /// Help and version text go to stdout with status 0, and errors go to stderr with status 2. `run`, `exec` and `shell`
 /// use 125 instead of 2, because other statuses belong to the command that they run.
 fn report_clap_error(error: &clap::Error) -> ExitCode {
-    // clap echoes arguments verbatim, including terminal control sequences, so escape the message if there are any.
-    let plain = std::env::args_os().all(|word| escape::line(&word.to_string_lossy()) == word.to_string_lossy());
+    // clap echoes arguments verbatim, including terminal control sequences and secrets, which `print_note` removes.
+    let message = error.to_string();
+    let plain = remuda_wire::redact::redact_secrets(&message) == message
+        && std::env::args_os().all(|word| escape::line(&word.to_string_lossy()) == word.to_string_lossy());
     let printed = if plain {
         error.print()
     } else {

@@ -108,6 +108,7 @@ pub(crate) fn report_new_cluster(
         "lease-only workers, if you have any, are not cleaned until their pool's lease.max has passed (at most a day), because \
          jobs of the old cluster may still use them. Once those have stopped, run `remuda worker confirm-stopped --pool POOL`",
     );
+    print_note("accounts that were removed after this data was written work again: check `remuda account list`");
 
     let lost = Duration::from_secs(successor.made_ms.saturating_sub(successor.newest_ms) / 1_000);
     let newest = timestamp(successor.newest_ms);

@@ -7,6 +7,7 @@ use std::fmt::Display;
 use std::io::Write as _;
 
 use remuda_daemon::escape;
+use remuda_wire::redact::redact_secrets;
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use tokio::sync::oneshot;
@@ -49,10 +50,10 @@ pub(crate) async fn wait_for_stdout_close() {
 }
 
 /// Writes a message to stderr. Continuation lines are indented, so that untrusted text cannot pose as a message of
-/// ours.
+/// ours. Secrets are redacted.
 pub(crate) fn print_note(text: impl Display) {
     let text = text.to_string();
-    let lines = escape::lines(text.trim_end()).into_owned().replace('\n', "\n       ");
+    let lines = escape::lines(&redact_secrets(text.trim_end())).into_owned().replace('\n', "\n       ");
     crate::output::terminal::erase_status_line();
     remuda_daemon::log::say(&lines);
 }

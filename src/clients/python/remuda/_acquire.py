@@ -7,6 +7,7 @@ take a worker.
 
 import asyncio
 import hashlib
+import logging
 import os
 import time
 from contextlib import suppress
@@ -21,6 +22,8 @@ from remuda.errors import Error, NoAvailableWorker
 from remuda.v1 import lease_pb2
 from remuda.v1.worker_pb2 import Lease as GrantedLease
 
+log = logging.getLogger("remuda")
+
 # The timeouts for cancelling an acquire. The shorter ones apply during cleanup, such as after Ctrl-C. If the cancellation
 # does not arrive, the cluster drops the waiter after 10 seconds.
 CANCEL_OPTIONS = CallOptions(10.0, 2.5)
@@ -32,9 +35,10 @@ QUEUE_FULL_RETRY_DELAY = 0.5
 class _Requeue(Exception):
     """The request ended before its wait was over. The caller should queue again with a new id after `pause` seconds."""
 
-    def __init__(self, pause: float = 0.0) -> None:
+    def __init__(self, pause: float = 0.0, queue_full: Error | None = None) -> None:
         super().__init__(pause)
         self.pause = pause
+        self.queue_full = queue_full
 
 
 async def acquire(
@@ -43,17 +47,26 @@ async def acquire(
     """Lease all requested workers or none, and start renewing them. Return each lease with the cluster's record of it."""
     deadline = time.monotonic() + wait
     is_first_id = True
+    queue_full: Error | None = None
+
     while True:
         remaining = max(deadline - time.monotonic(), 0.0)
         with await cluster.ticket(waits=remaining > 0) as ticket:
             try:
                 return await _acquire_once(cluster, ticket, request, remaining)
             except _Requeue as requeue:
+                if requeue.queue_full and not queue_full:
+                    log.warning("%s; trying again", requeue.queue_full.message)
+                queue_full = requeue.queue_full
+
                 remaining = deadline - time.monotonic()
                 if remaining <= 0:
-                    raise _no_worker_error(request) from None
+                    raise queue_full or _no_worker_error(request) from None
                 await asyncio.sleep(min(requeue.pause, remaining))
             except Error as exc:
+                # The last attempt does not wait, so its error would hide that the request never entered the queue.
+                if queue_full and not remaining and exc.reason == "NO_AVAILABLE_WORKER":
+                    raise queue_full from None
                 if not (exc.was_too_old and is_first_id):
                     raise
                 is_first_id = False
@@ -131,7 +144,7 @@ async def _resolve_failure(
     if exc.reason == "WAITER_DROPPED" or (waits and exc.reason == "REQUEST_TOO_OLD"):
         return _Requeue()
     if waits and exc.reason == "QUEUE_FULL":
-        return _Requeue(exc.retry_after or QUEUE_FULL_RETRY_DELAY)
+        return _Requeue(exc.retry_after or QUEUE_FULL_RETRY_DELAY, exc)
     return _with_explanation(_no_worker_error(request) if exc.reason == "WAITER_EXPIRED" else exc, exc)
 
 

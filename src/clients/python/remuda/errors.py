@@ -4,6 +4,7 @@ Replicas and agents include a reason in every error. An error without one comes 
 module assigns it a reason.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Literal
 
@@ -22,6 +23,8 @@ DEADLINE_PASSED = "DEADLINE_PASSED"
 TLS_FAILED = "TLS_FAILED"
 # The message with which a TLS port responds to an unencrypted request.
 TLS_ONLY = "this port takes TLS only"
+# An access token, invite or bundle. Errors quote file names, and a user may have passed a secret instead of one.
+_SECRET = re.compile(r"(remuda_(?:invite|bundle)_v)[A-Za-z0-9+/.]{16,}|(remuda_\S{0,80}?_)[0-9a-fA-F]{16,}")
 
 
 class Error(Exception):
@@ -38,6 +41,7 @@ class Error(Exception):
         retry_after: float | None = None,
     ) -> None:
         """Create an error. `facts` holds the details that a replica or agent sent, and is empty for a local error."""
+        message = _SECRET.sub(r"\1\2[redacted]", message)
         super().__init__(reason, message, code, outcome)
         self.reason = reason
         self.message = message

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import threading
 import time
+import traceback
 from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
@@ -244,6 +245,30 @@ def test_a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed():
     assert 0 < second.wait.ToTimedelta().total_seconds() < 20
     assert replica.requests["RenewLeases"]
     assert not replica.requests["CancelAcquire"]
+
+
+def test_a_queue_that_stays_full_is_reported(caplog):
+    def acquire(request, _):
+        raise Refusal("RESOURCE_EXHAUSTED", "QUEUE_FULL" if request.HasField("wait") else "NO_AVAILABLE_WORKER")
+
+    with (
+        Replica(AcquireWorker=acquire) as replica,
+        remuda.connect(replica.endpoint) as client,
+        pytest.raises(remuda.NoAvailableWorker) as raised,
+    ):
+        client.lease("ci", wait=0.7)
+
+    assert raised.value.reason == "QUEUE_FULL"
+    assert caplog.text.count("trying again") == 1
+
+
+def test_an_invite_that_is_passed_as_a_token_file_is_not_printed():
+    secret = "0123456789abcdef" * 4
+
+    with Replica() as replica, pytest.raises(remuda.Error) as raised:
+        remuda.connect(replica.endpoint, token_file=f"remuda_invite_v1.{secret}")
+
+    assert secret not in "".join(traceback.format_exception(raised.value))
 
 
 @pytest.mark.parametrize(("met", "outcome"), [("WAITER", "absent"), ("HELD", "unknown")])
