@@ -21,7 +21,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_daemon::escape;
 use remuda_registry::Revision;
 use remuda_registry::limits::DIGEST_MARK_REVISIONS;
-use remuda_transport::{Acceptor, Connection};
+use remuda_transport::Acceptor;
 use remuda_wire::json::to_json;
 use remuda_wire::reasons;
 use serde::Deserialize;
@@ -35,6 +35,7 @@ use crate::health::CheckResult;
 use crate::health::readiness::is_ready;
 use crate::metrics::Metrics;
 use crate::replica::Replica;
+use crate::util::bounded_listener::{self, BoundedConnection, Port};
 use crate::watch::ledger::LogStream;
 use crate::watch::publisher::Publisher;
 
@@ -57,7 +58,7 @@ pub struct Admin {
 
 /// Serves the admin pages and the routes in `more` until the process exits or the replica closes.
 pub async fn serve(listener: TcpListener, acceptor: Acceptor, admin: Arc<Admin>, more: Router) {
-    let port = AdminListener(remuda_transport::incoming(listener, acceptor).boxed());
+    let port = AdminListener(bounded_listener::incoming(listener, acceptor, Port::Admin).boxed());
     let closing = admin.closing.clone();
     let router = Router::new()
         .route("/metrics", get(metrics))
@@ -99,14 +100,14 @@ async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next
 }
 
 /// Adapts the admin port's stream of connections to axum's `Listener`.
-struct AdminListener(BoxStream<'static, io::Result<Connection>>);
+struct AdminListener(BoxStream<'static, io::Result<BoundedConnection>>);
 
 impl Listener for AdminListener {
-    type Io = Connection;
+    type Io = BoundedConnection;
     // No handler needs the peer address.
     type Addr = ();
 
-    async fn accept(&mut self) -> (Connection, ()) {
+    async fn accept(&mut self) -> (BoundedConnection, ()) {
         loop {
             // Failed connections have already been logged, and the stream never ends.
             if let Some(Ok(connection)) = self.0.next().await {

@@ -54,13 +54,22 @@ impl ClientConnections {
     }
 
     /// Counts a new connection, or returns `None` if it must be closed. Only the accept loop may call this.
-    pub(crate) fn admit(&self) -> Option<OpenConnection> {
+    ///
+    /// If the port is full, calls `evict`, which returns `true` if it has told another connection to close.
+    pub(crate) async fn admit(&self, evict: impl FnOnce() -> bool) -> Option<OpenConnection> {
         // An operator can raise the open file limit of a running process.
         self.derive_limit();
-        if self.open.get() < self.limit.get() {
+
+        let is_full = self.open.get() >= self.limit.get();
+        if !is_full || evict() {
+            if is_full {
+                // Let the evicted connection release its descriptor before the next one is accepted.
+                tokio::task::yield_now().await;
+            }
             self.open.inc();
             return Some(OpenConnection(self.open.clone()));
         }
+
         self.refused.inc();
         let mut warned_at = self.warned_at.lock();
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {

@@ -9,6 +9,7 @@ mod truncate;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use remuda_registry::limits::WAITERS_PER_POOL_MAX;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Outcome, Revision};
 use remuda_wire::convert::{Violations, word};
@@ -59,6 +60,19 @@ impl Failure {
     pub fn with(mut self, key: &'static str, value: impl ToString) -> Self {
         self.metadata.push((key, value.to_string()));
         self
+    }
+
+    /// Returns the value that [`Self::with`] has added for `key`.
+    pub(crate) fn fact(&self, key: &str) -> Option<&str> {
+        self.metadata.iter().find(|(name, _)| *name == key).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns the name of the quota or limit that refused the call, or `None` if it failed for another reason.
+    pub(crate) fn limit_name(&self) -> Option<String> {
+        let is_limit = self.reason.name.starts_with("TOO_MANY_")
+            || [reasons::QUEUE_FULL, reasons::MESSAGE_TOO_LARGE, reasons::SLOW_CONSUMER, reasons::DISK_LOW]
+                .contains(&self.reason);
+        is_limit.then(|| self.fact("quota").unwrap_or(self.reason.name).to_ascii_lowercase())
     }
 
     /// Sets the type and name of the resource that the error concerns.
@@ -236,7 +250,12 @@ fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
         Refusal::ProbeNotSuspended { pool, probe } => {
             failure.about("remuda.v1.Pool", name::pool_name(&pool)).with("probe", probe)
         }
-        Refusal::QueueFull { pool, limit } | Refusal::TooManyClasses { pool, limit } => {
+        Refusal::QueueFull { pool, limit } => {
+            let unit = if limit == WAITERS_PER_POOL_MAX { "waiting acquires" } else { "distinct selectors" };
+            let message = format!("{} {unit}", failure.message);
+            Failure { message, ..failure }.about("remuda.v1.Pool", name::pool_name(&pool)).with("limit", limit)
+        }
+        Refusal::TooManyClasses { pool, limit } => {
             failure.about("remuda.v1.Pool", name::pool_name(&pool)).with("limit", limit)
         }
         Refusal::EtagMismatch { presented, current } => {

@@ -13,6 +13,8 @@
 //! * All events of a revision are in one batch.
 //! * `published` never waits for a subscriber.
 
+mod idle_watchers;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
@@ -23,6 +25,8 @@ use tokio::sync::{Notify, watch};
 
 use crate::raft::{AppliedEntry, Sink};
 use crate::util::ring::Ring;
+use idle_watchers::IdleWatchers;
+pub(crate) use idle_watchers::{Interest, NextEvent, is_in_scope};
 
 /// A worker, agent session or queued acquire whose events a task can subscribe to through an [`Inbox`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -66,6 +70,7 @@ pub struct Hub {
     /// The recent batches, and the last revision that was published to the ring.
     ring: Mutex<(Ring<Batch>, Revision)>,
     inboxes: Mutex<HashMap<Key, Vec<Weak<Inbox>>>>,
+    idle_watchers: IdleWatchers,
     head: watch::Sender<Revision>,
 }
 
@@ -82,7 +87,12 @@ impl Hub {
     /// Creates a hub that keeps at most `capacity` recent events.
     pub fn new(capacity: usize) -> Arc<Self> {
         let ring = Mutex::new((Ring::new(usize::MAX, capacity), Revision(0)));
-        Arc::new(Self { ring, inboxes: Mutex::default(), head: watch::Sender::new(Revision(0)) })
+        Arc::new(Self {
+            ring,
+            inboxes: Mutex::default(),
+            idle_watchers: IdleWatchers::default(),
+            head: watch::Sender::new(Revision(0)),
+        })
     }
 
     /// Returns the revision of the last log entry that was published to the hub.
@@ -93,6 +103,11 @@ impl Hub {
     /// Subscribes to changes of the last published revision.
     pub fn follow(&self) -> watch::Receiver<Revision> {
         self.head.subscribe()
+    }
+
+    /// Subscribes to the next event of some pools. Returns `None` if there are revisions after `last_read` already.
+    pub(crate) fn next_event(&self, interest: &Interest, last_read: Revision) -> Option<NextEvent> {
+        self.idle_watchers.subscribe(interest, last_read)
     }
 
     /// Returns the buffered events of up to `limit` revisions, starting at revision `next`.
@@ -171,9 +186,11 @@ impl Sink for Hub {
         let mut ring = self.ring.lock();
         ring.1 = revision;
         if !events.is_empty() {
-            ring.0.push(revision, events.len(), Batch { revision, term, events });
+            ring.0.push(revision, events.len(), Batch { revision, term, events: Arc::clone(&events) });
         }
         drop(ring);
+
+        self.idle_watchers.published(revision, &events);
         self.head.send_replace(revision);
     }
 
@@ -183,6 +200,7 @@ impl Sink for Hub {
         ring.1 = revision;
         drop(ring);
         self.wake_all();
+        self.idle_watchers.jumped(revision);
         self.head.send_replace(revision);
     }
 }

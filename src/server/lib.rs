@@ -32,9 +32,9 @@ pub mod open_acquires;
 pub mod pages;
 pub mod raft;
 mod raft_runtime;
-mod recent_queues;
 pub mod refused_agents;
 pub mod replica;
+mod request_log;
 pub mod serve;
 pub mod service;
 mod tasks;
@@ -297,7 +297,6 @@ impl StartupComponents {
             renewals: Renewals::new(node.clone(), self.metrics.clone(), self.closing.clone()),
             acquires: self.acquires.clone(),
             waiting_calls: Default::default(),
-            recent_queues: Default::default(),
             access: Access::new(settings.requires_accounts()),
             pages: Pages::new(node.cluster_id(), node.replica_id()),
             metrics: self.metrics.clone(),

@@ -37,6 +37,7 @@ use crate::raft::metrics::RaftMetrics;
 use crate::raft::propose::ProposeError;
 
 mod calls;
+mod limits;
 mod methods;
 mod pools;
 mod replication;
@@ -45,6 +46,7 @@ mod tests;
 
 use calls::CallMetrics;
 pub use calls::OpenWatch;
+use limits::LimitMetrics;
 use pools::PoolMetrics;
 use replication::ReplicationMetrics;
 
@@ -62,6 +64,7 @@ pub struct Metrics {
     health: Family<CheckName, Gauge>,
     log_lines_lost: Counter,
     connections: ClientConnections,
+    limits: LimitMetrics,
 }
 
 impl Default for Metrics {
@@ -83,13 +86,15 @@ impl Metrics {
         pools.register(ours);
         let connections = ClientConnections::default();
         connections.register(ours, per_replica_help);
+        let limits = LimitMetrics::default();
+        limits.register(ours);
         let lost = per_replica_help("Log lines that were lost because writing to standard error was too slow");
         ours.register("log_lines_lost", lost, log_lines_lost.clone());
         let health: Family<CheckName, Gauge> = Family::default();
         let checks = "Checks of the cluster's health: 0 passed, 1 warning, 2 failed. Only the leader reports them: aggregate by max";
         ours.register("health", checks, health.clone());
         replication.register(registry.sub_registry_with_prefix("remuda_raft"));
-        Self { registry: Mutex::new(registry), calls, pools, replication, health, log_lines_lost, connections }
+        Self { registry: Mutex::new(registry), calls, pools, replication, health, log_lines_lost, connections, limits }
     }
 
     /// Returns the count of the client port's connections.
@@ -132,6 +137,7 @@ impl Metrics {
         let mut text = String::new();
         let registry = self.registry.lock();
         self.log_lines_lost.inc_by(remuda_daemon::log::lines_lost().saturating_sub(self.log_lines_lost.get()));
+        self.limits.refresh();
         // Writing to a string does not fail.
         let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
         text
@@ -160,6 +166,11 @@ impl Metrics {
     /// Counts a committed command that the state machine refused, by command and reason.
     pub fn count_refusal(&self, command: &str, refusal: &Refusal) {
         self.calls.count_refusal(command, refusal);
+    }
+
+    /// Counts a call that the named quota or limit refused.
+    pub(crate) fn count_limit_refusal(&self, limit: String) {
+        self.limits.count(limit);
     }
 
     /// Counts a proposal that failed in replication.

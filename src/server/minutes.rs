@@ -123,6 +123,8 @@ impl PoolActivity {
 
     fn minute(&mut self, pool: &PoolId, at: u64) -> &mut MinuteActivity {
         if !self.0.contains_key(pool) {
+            // The waiters of a deleted pool can end after it, which would keep its statistics forever.
+            self.0.retain(|_, hour| hour.last_key_value().is_some_and(|(last, _)| *last + HISTORY_MINUTES >= at));
             self.0.insert(pool.clone(), ActivityByMinute::new());
         }
         let hour = self.0.get_mut(pool).expect("the entry was just found in this collection");

@@ -9,6 +9,7 @@
 //! # Invariants
 //! * All pages of one list show the same revision. A list that uses an index may omit rows that have been deleted since.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,13 +18,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
 use prost::Message;
-use remuda_registry::ReplicaId;
+use remuda_registry::queue::Wanting;
 use remuda_registry::row::Table;
+use remuda_registry::{AccountId, ReplicaId, Revision};
 use remuda_wire::convert::Violations;
 use remuda_wire::reasons;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
+use crate::access::{self, ReadTurn};
 use crate::failure::Failure;
 use crate::raft::Rows;
 use crate::util::message_budget::MessageBudget;
@@ -40,8 +43,10 @@ mod limits {
     pub(super) const MAX_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(600);
     /// The interval at which expired snapshots are dropped.
     pub(super) const SNAPSHOT_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-    /// The maximum number of database snapshots kept for paginated lists. The least recently used one is dropped first.
+    /// The maximum number of database snapshots kept for paginated lists.
     pub(super) const MAX_SNAPSHOTS: usize = 256;
+    /// The number of copied waiters that count as another snapshot. They take about 400 kB.
+    pub(super) const WAITERS_PER_SNAPSHOT: usize = 2_000;
     /// The maximum number of database rows read for one page, so that a label selector with few matches cannot make a
     /// call slow.
     pub(super) const MAX_ROWS_READ_PER_PAGE: usize = 20_000;
@@ -65,7 +70,16 @@ struct TokenIssuer {
     run: u64,
 }
 
+/// The queued acquires that a list shows. They are copied from memory, because their rows are not sorted by pool.
+pub(crate) struct QueueCopy {
+    pub(crate) revision: Revision,
+    /// The acquires, sorted by pool and then by queue position.
+    pub(crate) waiting: Vec<Wanting>,
+}
+
 struct RetainedSnapshot {
+    account: AccountId,
+    queue: Option<Arc<QueueCopy>>,
     since: Instant,
     /// The time at which a token for this snapshot was last issued.
     last_used: Instant,
@@ -73,6 +87,11 @@ struct RetainedSnapshot {
 }
 
 impl RetainedSnapshot {
+    /// Returns how much of [`limits::MAX_SNAPSHOTS`] this snapshot uses.
+    fn weight(&self) -> usize {
+        1 + self.queue.as_ref().map_or(0, |queue| queue.waiting.len() / limits::WAITERS_PER_SNAPSHOT)
+    }
+
     fn is_expired(&self) -> bool {
         self.last_used.elapsed() >= limits::SNAPSHOT_IDLE_TIMEOUT
             || self.since.elapsed() >= limits::MAX_SNAPSHOT_LIFETIME
@@ -94,14 +113,22 @@ pub struct Page {
     pub rows: Rows,
     /// The key after which this page begins. It is empty for the first page.
     pub after: Vec<u8>,
+    /// The waiters of a list of waiters, which its first page copies.
+    pub(crate) queue: Option<Arc<QueueCopy>>,
     snapshot: u64,
     query: u64,
+    _turn: Option<ReadTurn>,
 }
 
 impl Page {
     /// Starts a new list over `rows` and returns its first page.
     pub fn first(rows: Rows, query: u64) -> Self {
-        Self { rows, after: Vec::new(), snapshot: rand::random(), query }
+        Self { rows, after: Vec::new(), queue: None, snapshot: rand::random(), query, _turn: None }
+    }
+
+    /// Keeps the caller's turn to read until the page is dropped.
+    pub(crate) fn during(self, turn: ReadTurn) -> Self {
+        Self { _turn: Some(turn), ..self }
     }
 
     /// Reads up to `size` messages from `table`, restricted to keys that start with `prefix` if one is given. Also
@@ -248,8 +275,10 @@ impl Pages {
         }
         let mut snapshots = self.snapshots.lock();
         snapshots.retain(|_, snapshot| !snapshot.is_expired());
-        let rows = snapshots.get(&token.snapshot).ok_or_else(expired)?.rows.clone();
-        Ok(Page { rows, after: token.after, snapshot: token.snapshot, query: token.query })
+        let RetainedSnapshot { rows, queue, .. } = snapshots.get(&token.snapshot).ok_or_else(expired)?;
+
+        let PageToken { after, snapshot, query, .. } = token;
+        Ok(Page { rows: rows.clone(), after, queue: queue.clone(), snapshot, query, _turn: None })
     }
 
     /// Returns the token for the page after `page`, which ended at the key `last`, and keeps the snapshot for it.
@@ -262,12 +291,17 @@ impl Pages {
         if let Some(known) = snapshots.get_mut(&page.snapshot) {
             known.last_used = now;
         } else {
-            while snapshots.len() >= limits::MAX_SNAPSHOTS {
-                let oldest = snapshots.iter().min_by_key(|(_, snapshot)| snapshot.last_used).map(|(number, _)| *number);
-                snapshots.remove(&oldest.expect("the table is not empty"));
-            }
-            snapshots.insert(page.snapshot, RetainedSnapshot { since: now, last_used: now, rows: page.rows.clone() });
+            let snapshot = RetainedSnapshot {
+                account: access::caller().quota_account().clone(),
+                queue: page.queue.clone(),
+                since: now,
+                last_used: now,
+                rows: page.rows.clone(),
+            };
+            make_room(&mut snapshots, snapshot.weight());
+            snapshots.insert(page.snapshot, snapshot);
         }
+
         let token = PageToken { issuer: self.issuer.clone(), snapshot: page.snapshot, query: page.query, after };
         URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&token).expect("a token holds only plain fields"))
     }
@@ -282,6 +316,22 @@ impl Pages {
                 () = closing.cancelled() => {}
             }
         }
+    }
+}
+
+/// Drops snapshots until one of this weight fits. The account that uses the most room loses its least recently used
+/// snapshot, so that its abandoned lists do not end those of others.
+fn make_room(snapshots: &mut HashMap<u64, RetainedSnapshot>, weight: usize) {
+    while snapshots.values().map(RetainedSnapshot::weight).sum::<usize>() + weight > limits::MAX_SNAPSHOTS {
+        let mut used = HashMap::<&AccountId, usize>::new();
+        for snapshot in snapshots.values() {
+            *used.entry(&snapshot.account).or_default() += snapshot.weight();
+        }
+
+        let victim =
+            snapshots.iter().min_by_key(|(_, snapshot)| (Reverse(used[&snapshot.account]), snapshot.last_used));
+        let Some((&number, _)) = victim else { return };
+        snapshots.remove(&number);
     }
 }
 
@@ -302,9 +352,10 @@ pub fn key_range(table: Table, prefix: Option<Vec<u8>>) -> (Vec<u8>, Vec<u8>) {
     (from, until)
 }
 
-/// Returns the first possible key after `after`, or `from` if `after` is empty.
+/// Returns the first possible key after `after`, but none before `from`. A client can alter the key in its page token,
+/// and must not reach the rows of other pools with it.
 pub fn key_after(from: Vec<u8>, after: Vec<u8>) -> Vec<u8> {
-    if after.is_empty() {
+    if after.is_empty() || after < from {
         return from;
     }
     let mut next = after;
@@ -337,6 +388,12 @@ mod tests {
                 None => return pages,
             }
         }
+    }
+
+    #[test]
+    fn a_page_never_starts_before_its_range() {
+        assert_eq!(key_after(b"b\0".to_vec(), b"a\0w-1".to_vec()), b"b\0");
+        assert_eq!(key_after(b"b\0".to_vec(), b"b\0w-1".to_vec()), b"b\0w-1\0");
     }
 
     #[test]

@@ -23,6 +23,8 @@ use crate::raft::AppliedEntry;
 const LISTED_WITHOUT_SESSION: Millis = Millis::secs(90);
 /// How long any refusal is remembered. An agent that has a session does not try again while it is cleaning a worker.
 const REFUSAL_RETENTION: Millis = Millis::mins(10);
+/// The maximum number of refused agents that are remembered. `remuda needs` lists no more than this.
+const MAX_REMEMBERED_AGENTS: usize = 1_000;
 /// The maximum number of workers in one suggested command. Once they are dealt with, the next ones are listed.
 const MAX_NAMED_WORKERS: usize = 64;
 
@@ -92,7 +94,7 @@ impl RefusedAgents {
         }
         let key = (open.agent.clone(), open.machine.clone());
         let since = refusals.attempts.remove(&key).map_or(at, |earlier| earlier.since);
-        if workers.is_empty() {
+        if workers.is_empty() || refusals.attempts.len() >= MAX_REMEMBERED_AGENTS {
             return;
         }
         let host = open.workers.iter().find_map(|row| row.labels.get("host")).unwrap_or(&open.agent.0).clone();

@@ -20,8 +20,8 @@ use crate::open_acquires::OpenAcquires;
 use crate::pages::{Page, PageToken, Pages};
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
-use crate::recent_queues::RecentQueues;
 use crate::refused_agents::RefusedAgents;
+use crate::request_log::JobSpans;
 use crate::tasks::backups::Backups;
 use crate::tasks::liveness::Liveness;
 use crate::tasks::renewals::Renewals;
@@ -42,8 +42,6 @@ pub struct Replica {
     pub acquires: Arc<OpenAcquires>,
     /// The signal that makes waiting calls and streams check their contact with the leader.
     pub waiting_calls: Arc<WaitingCalls>,
-    /// The pools' queues as they were within the last second.
-    pub(crate) recent_queues: RecentQueues,
     /// The snapshots of paginated lists that are in progress.
     pub pages: Arc<Pages>,
     /// The authentication and authorization of callers.
@@ -117,6 +115,10 @@ impl Replica {
 
     /// Converts a failure to a gRPC status that carries this replica's current response header.
     pub fn status(&self, failure: Failure) -> Status {
+        if let Some(limit) = failure.limit_name() {
+            self.metrics.count_limit_refusal(limit);
+        }
+
         let revision = failure.revision.unwrap_or_else(|| self.node.applied().borrow().revision);
         failure.status(&self.header(revision, false))
     }
@@ -218,14 +220,17 @@ impl Replica {
         deadline: Instant,
     ) -> Result<Page, Failure> {
         if let Some(token) = token {
+            let turn = self.access.read_turn().await;
             access::check(&self.node, about)?;
-            return self.pages.resume(token);
+            return Ok(self.pages.resume(token)?.during(turn));
         }
+
         self.prepare_read(about, read, deadline).await?;
+        let turn = self.access.read_turn().await;
         let rows = self.node.rows().await?;
         // Check access again, because the rows may be newer than the state that authorized the read.
         access::check(&self.node, about)?;
-        Ok(Page::first(rows, query))
+        Ok(Page::first(rows, query).during(turn))
     }
 
     /// Builds the response header for a page of a list.
@@ -255,7 +260,8 @@ impl Replica {
         };
         let caller = access::caller();
         let kinds: Vec<RequestKind> = requests.iter().map(RequestKind::of).collect();
-        let (admitted, authorized) = caller.admit_all(&self.node, requests);
+        let spans = JobSpans::open(&requests);
+        let (admitted, authorized) = self.access.admit_all(&caller, &self.node, requests);
         let proposer = caller.account().cloned();
         let answers =
             if admitted.is_empty() { Vec::new() } else { self.node.propose_for(proposer, admitted, deadline).await };
@@ -265,7 +271,10 @@ impl Replica {
             authorized?;
             self.write_result(kind, answers.next().expect("the iterator is infinite"), deadline)
         };
-        kinds.into_iter().zip(authorized).map(result).collect()
+        let results: Vec<_> = kinds.into_iter().zip(authorized).map(result).collect();
+
+        spans.close(|position| results[position].as_ref().map(|done| done.revision));
+        results
     }
 
     fn write_result(&self, kind: RequestKind, answer: Proposed, deadline: Instant) -> Result<WriteResult, Failure> {

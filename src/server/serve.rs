@@ -180,7 +180,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
             () = replica.closing.cancelled() => break,
         };
         // A client moves to another replica as soon as its connection is closed. In the listen queue it would time out.
-        let Some(counted) = connections.admit() else { continue };
+        let Some(counted) = connections.admit(|| newcomers.evict_oldest()).await else { continue };
         let newcomer = replica.access.is_required().then(|| newcomers.enter());
         let party = Party::new(Origin::Port(address), newcomer);
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party.clone());

@@ -14,6 +14,7 @@ use remuda_wire::mask::ReadMask;
 use remuda_wire::name::Parent;
 use remuda_wire::v1;
 
+use crate::access;
 use crate::failure::Failure;
 use crate::pages::{PageBuilder, key_after, key_range};
 use crate::raft::{Node, Rows};
@@ -81,7 +82,7 @@ pub struct WorkerList<'a> {
 
 impl WorkerList<'_> {
     /// Returns up to `size` workers after the key `after`. If there may be more, also returns the last key that the
-    /// page covers.
+    /// page covers. Only the pools of the current caller are listed.
     ///
     /// # Errors
     /// Fails if a row cannot be read.
@@ -91,7 +92,23 @@ impl WorkerList<'_> {
         after: Vec<u8>,
         size: usize,
     ) -> Result<(Vec<v1::Worker>, Option<Vec<u8>>), Failure> {
-        let (from, until) = match self.parent {
+        let mut page = PageBuilder::new(size, after);
+        for parent in self.node.read(|state| access::visible_parents(state, self.parent)) {
+            if !self.add_workers(rows, &parent, &mut page).await? {
+                return Ok(page.partial());
+            }
+        }
+        Ok(page.last())
+    }
+
+    /// Adds the workers of `parent` that follow the page's last key. Returns `false` if the page is full.
+    async fn add_workers(
+        &self,
+        rows: &Rows,
+        parent: &Parent,
+        page: &mut PageBuilder<v1::Worker>,
+    ) -> Result<bool, Failure> {
+        let (from, until) = match parent {
             Parent::All => key_range(Table::Worker, None),
             Parent::Pool(pool) => key_range(Table::Worker, Some(row::worker_prefix(pool))),
             Parent::Worker(worker) => {
@@ -101,7 +118,10 @@ impl WorkerList<'_> {
                 (key, until)
             }
         };
-        let mut page = PageBuilder::new(size, after);
+        if page.last_key() >= until.as_slice() {
+            return Ok(true);
+        }
+
         let mut labels = HashMap::new();
         loop {
             let next = key_after(from.clone(), page.last_key().to_vec());
@@ -111,11 +131,11 @@ impl WorkerList<'_> {
                 let worker = row::decode_worker(&value).map_err(Failure::unreadable)?;
                 let message = self.message_if_matching(rows, &worker, &mut labels).await?;
                 if !page.add(key, message) {
-                    return Ok(page.partial());
+                    return Ok(false);
                 }
             }
             if last {
-                return Ok(page.last());
+                return Ok(true);
             }
         }
     }

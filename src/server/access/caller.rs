@@ -1,20 +1,23 @@
 //! Identifies the caller of the current task and authorizes its access to pools, workers and jobs.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Instant;
 
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::lease::Renewal;
 use remuda_registry::limits::CACHES_LEVEL;
-use remuda_registry::limits::ID_BYTES_MAX;
+use remuda_registry::limits::{EVIDENCE_BYTES_MAX, ID_BYTES_MAX};
 use remuda_registry::request::Record;
 use remuda_registry::selector::Labels;
 use remuda_registry::warm::TEAM_LABEL;
-use remuda_registry::{AgentId, Command, LogTime, PoolId, Request, RequestId, SecretHash, State, Token, WorkerId};
+use remuda_registry::{
+    AccountId, AgentId, Command, LogTime, PoolId, Request, RequestId, SecretHash, State, Token, WorkerId,
+};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::reasons;
 
 use super::Share;
+use super::audit::command_detail;
 use super::table::Rule;
 use super::unknown_account_error;
 use crate::failure::Failure;
@@ -45,6 +48,14 @@ pub struct Caller {
     pub(super) rule: Rule,
     /// The name of the accessed resource, for the audit log.
     pub(super) about: OnceLock<String>,
+    /// The job that the call concerns, for the audit log.
+    pub(super) job: OnceLock<String>,
+    /// The call's notable arguments, for the audit log.
+    pub(super) detail: OnceLock<String>,
+    /// The account that a refused token named, for the audit log.
+    pub(super) refused_account: Option<String>,
+    /// The reservation for the size of the request, which lasts as long as the call.
+    pub(crate) request_bytes: OnceLock<Share>,
     _share: Option<Share>,
 }
 
@@ -59,6 +70,11 @@ pub(super) enum Identity {
 }
 
 impl<'a> About<'a> {
+    /// Returns the resource of a list or watch that leaves out the pools that its caller may not access.
+    pub(crate) fn filtered(parent: &'a Parent) -> Self {
+        if *parent == Parent::All { Self::None } else { parent.into() }
+    }
+
     /// Returns the pool that contains the resource, if there is one.
     fn pool(self) -> Option<&'a PoolId> {
         match self {
@@ -84,6 +100,22 @@ impl<'a> From<&'a Parent> for About<'a> {
 pub fn caller() -> Arc<Caller> {
     let nobody = || Caller::new(Identity::Anonymous, Rule::Join, None);
     CALLER.try_with(Arc::clone).unwrap_or_else(|_| Arc::new(nobody()))
+}
+
+/// Returns the parts of `parent` that a list may show to the current caller, sorted by name. For an account that is
+/// restricted to some pools, "all pools" means those. Access to any other parent must already have been checked.
+pub(crate) fn visible_parents(state: &State, parent: &Parent) -> Vec<Parent> {
+    let scope = caller().scope(state);
+    if *parent != Parent::All || scope.is_all() {
+        return vec![parent.clone()];
+    }
+
+    state.pools().filter(|pool| scope.covers(&pool.id)).map(|pool| Parent::Pool(pool.id.clone())).collect()
+}
+
+/// Returns the name under which an account appears in logs and events.
+fn account_name(account: &AccountId) -> String {
+    if account.agent().is_some() { account.to_string() } else { format!("accounts/{account}") }
 }
 
 /// Runs `work` with `caller` as the task's current caller.
@@ -160,12 +192,32 @@ impl Caller {
     /// Creates the caller of a method with the access rule `rule`. `share` is the call's part of the account's
     /// in-flight quota.
     pub(super) fn new(who: Identity, rule: Rule, share: Option<Share>) -> Self {
-        Self { who, rule, about: OnceLock::new(), _share: share }
+        Self {
+            who,
+            rule,
+            about: OnceLock::new(),
+            job: OnceLock::new(),
+            detail: OnceLock::new(),
+            refused_account: None,
+            request_bytes: OnceLock::new(),
+            _share: share,
+        }
     }
 
     /// Returns the caller's account, if it has one.
     pub fn account(&self) -> Option<&Proposer> {
         if let Identity::Account(proposer) = &self.who { Some(proposer) } else { None }
+    }
+
+    /// Returns the account whose quotas the caller uses. Callers without an account share one that cannot exist.
+    pub(crate) fn quota_account(&self) -> &AccountId {
+        static SHARED: LazyLock<AccountId> = LazyLock::new(|| AccountId::from("(none)"));
+        self.account().map_or(&*SHARED, |proposer| &proposer.account)
+    }
+
+    /// Returns `true` if the caller has full access without an account.
+    pub(crate) fn is_trusted(&self) -> bool {
+        matches!(self.who, Identity::Trusted(_))
     }
 
     /// Returns `true` unless the caller is anonymous.
@@ -191,14 +243,13 @@ impl Caller {
         match &self.who {
             Identity::Trusted(name) => name.clone().unwrap_or_default(),
             Identity::Anonymous => "nobody".to_owned(),
-            Identity::Account(proposer) if proposer.account.agent().is_some() => proposer.account.to_string(),
-            Identity::Account(proposer) => format!("accounts/{}", proposer.account),
+            Identity::Account(proposer) => account_name(&proposer.account),
         }
     }
 
     /// Runs the access check `authorize`, unless the caller has full access.
     fn authorize_unless_trusted(&self, authorize: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-        if matches!(self.who, Identity::Trusted(_)) { Ok(()) } else { authorize() }
+        if self.is_trusted() { Ok(()) } else { authorize() }
     }
 
     /// Checks this caller's access to a resource, using the replica's current state.
@@ -245,6 +296,19 @@ impl Caller {
         };
         // The audit log only needs the first resource.
         let _ = self.about.set(text);
+    }
+
+    /// Records the job that the call concerns in the audit log and in the request's span.
+    pub(crate) fn record_job(&self, job: &str) {
+        if self.job.set(job.to_owned()).is_ok() {
+            tracing::Span::current().record("job", job);
+        }
+    }
+
+    /// Records the call's notable arguments in the audit log. They may not have been validated, so they are shortened.
+    pub(crate) fn record_detail(&self, mut detail: String) {
+        detail.truncate(detail.floor_char_boundary(EVIDENCE_BYTES_MAX));
+        let _ = self.detail.set(detail);
     }
 
     fn authorize(&self, state: &State, now: LogTime, rule: Rule, about: About<'_>) -> Result<(), Failure> {
@@ -314,19 +378,38 @@ impl Caller {
             let ended = row.last_lease.as_ref();
             live || ended.is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret)
         });
-        if has_secret { Ok(()) } else { self.authorize(state, now, Rule::Role(Role::Client), About::Worker(worker)) }
+        if has_secret {
+            return Ok(());
+        }
+
+        let worker = About::Worker(worker);
+        self.authorize(state, now, Rule::Role(Role::Client), worker).inspect_err(|_| self.record_resource(worker))
     }
 
     /// Authorizes a batch of requests. Returns the allowed requests, each with the caller's name recorded as the one
     /// who issued it, and one authorization result for each original request.
-    pub fn admit_all(&self, node: &Node, mut requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
+    pub fn admit_all(&self, node: &Node, requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
+        self.admit_if(node, requests, |_, _| Ok(()))
+    }
+
+    /// Works like [`Self::admit_all`], but an authorized request must also pass `check`.
+    pub(super) fn admit_if(
+        &self,
+        node: &Node,
+        mut requests: Vec<Request>,
+        check: impl Fn(&State, &Request) -> Result<(), Failure>,
+    ) -> (Vec<Request>, Vec<Result<(), Failure>>) {
         if matches!(self.who, Identity::Trusted(None)) {
             let results = vec![Ok(()); requests.len()];
             return (requests, results);
         }
         let results: Vec<_> = node.read(|state| {
             let now = node.log_time(state);
-            requests.iter_mut().map(|request| self.authorize_command(state, now, &mut request.command)).collect()
+            let admit = |request: &mut Request| {
+                self.authorize_command(state, now, &mut request.command)?;
+                check(state, request)
+            };
+            requests.iter_mut().map(admit).collect()
         });
         let admitted = requests.into_iter().zip(&results).filter(|(_, result)| result.is_ok());
         (admitted.map(|(request, _)| request).collect(), results)
@@ -334,6 +417,10 @@ impl Caller {
 
     /// Authorizes a command against the resource that it affects, and records in the command that the caller issued it.
     fn authorize_command(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
+        if let Some(detail) = command_detail(command) {
+            self.record_detail(detail);
+        }
+
         let client = Rule::Role(Role::Client);
         match command {
             Command::CreatePool { pool, actor, .. }
@@ -367,7 +454,8 @@ impl Caller {
             Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } => {
                 acquire.holder = self.signed(&acquire.holder);
                 self.set_team(state, &mut acquire.job_labels);
-                self.authorize(state, now, client, About::Pool(&acquire.pool))
+                let pool = About::Pool(&acquire.pool);
+                self.authorize(state, now, client, pool).inspect_err(|_| self.record_resource(pool))
             }
             Command::CancelAcquire { request, .. } => {
                 let pool = pool_of(state, request);
@@ -382,10 +470,15 @@ impl Caller {
                 // The session is unknown, so the registry will refuse the command.
                 None => self.authorize(state, now, Rule::Agent, About::None),
             },
-            Command::CreateAccount(_)
-            | Command::CreateTeamAccount { .. }
-            | Command::RemoveAccount { .. }
-            | Command::RaiseFeatureLevel { .. } => self.authorize(state, now, self.rule, About::None),
+            Command::CreateAccount(new) | Command::CreateTeamAccount { account: new, .. } => {
+                let _ = self.about.set(account_name(&new.account));
+                self.authorize(state, now, self.rule, About::None)
+            }
+            Command::RemoveAccount { account } => {
+                let _ = self.about.set(account_name(account));
+                self.authorize(state, now, self.rule, About::None)
+            }
+            Command::RaiseFeatureLevel { .. } => self.authorize(state, now, self.rule, About::None),
             other => {
                 tracing::error!(command = other.name(), "bug: a call tried to propose an internal command");
                 Err(Failure::new(reasons::INTERNAL, "this command cannot be proposed by a client"))

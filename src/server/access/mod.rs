@@ -18,18 +18,19 @@
 
 mod audit;
 mod caller;
+mod quota;
+mod read_turns;
+mod stored_responses;
 mod table;
 mod unauthenticated;
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use http::HeaderValue;
-use parking_lot::Mutex;
-use remuda_registry::AccountId;
 use remuda_registry::account::Role;
+use remuda_registry::{AccountId, Request};
 use remuda_wire::reasons;
 use remuda_wire::token::AccessToken;
 use tokio::sync::Semaphore;
@@ -40,22 +41,21 @@ use crate::raft::Node;
 use crate::raft::propose::Proposer;
 use audit::{AuditRecord, RecentDenials};
 use caller::Identity;
+pub(crate) use caller::visible_parents;
 pub use caller::{About, Caller, caller, check, check_agent, check_holder, check_team, pool_of, serving, serving_now};
+use quota::Quotas;
+pub use quota::Share;
+pub(crate) use quota::{AccountQuota, CallClass};
+pub(crate) use read_turns::ReadTurn;
+use read_turns::ReadTurns;
+use stored_responses::StoredResponses;
 use table::Rule;
 pub use unauthenticated::{Newcomer, Newcomers};
 
-/// Per-replica resource limits for accounts and unauthenticated callers.
+/// Per-replica resource limits for unauthenticated callers.
 mod limits {
     use std::time::Duration;
 
-    /// The maximum number of in-flight calls per account. This is twice what one client library can open.
-    pub(super) const MAX_CALLS_PER_ACCOUNT: usize = 16_384;
-    /// The maximum number of commands per account that this replica has pending at the leader. The total across
-    /// replicas leaves room in the leader's queue.
-    pub(super) const MAX_COMMANDS_PER_ACCOUNT: usize = 8_192;
-    /// The maximum number of waiting acquires per account. The total across replicas leaves half of a pool's queue to
-    /// other accounts.
-    pub(super) const MAX_WAITING_ACQUIRES_PER_ACCOUNT: usize = 16_384;
     /// The maximum number of callers with an unknown token that may wait for this replica to catch up with the leader,
     /// in case their account was only just created.
     pub(super) const MAX_UNKNOWN_TOKEN_CALLERS: usize = 64;
@@ -90,9 +90,9 @@ pub struct Refused {
 pub struct Access {
     required: bool,
     unrecognized_callers: Semaphore,
-    calls: Arc<AccountQuota>,
-    commands: Arc<AccountQuota>,
-    waits: Arc<AccountQuota>,
+    quotas: Quotas,
+    read_turns: ReadTurns,
+    stored_responses: StoredResponses,
     refusals: RecentDenials,
 }
 
@@ -103,6 +103,18 @@ impl std::fmt::Display for Origin {
             Self::Pages => f.write_str("the admin port"),
             Self::Socket { .. } => f.write_str("the local socket"),
         }
+    }
+}
+
+impl Refused {
+    /// Denies a caller that could not be authenticated. If its token named an account, the access log shows that name.
+    fn unauthenticated(failure: Failure) -> Self {
+        let caller = failure.fact("account").map(|account| {
+            let mut caller = Caller::new(Identity::Anonymous, Rule::Join, None);
+            caller.refused_account = Some(account.to_owned());
+            Arc::new(caller)
+        });
+        Self { failure, caller }
     }
 }
 
@@ -118,9 +130,9 @@ impl Access {
         Arc::new(Self {
             required,
             unrecognized_callers: Semaphore::new(limits::MAX_UNKNOWN_TOKEN_CALLERS),
-            calls: AccountQuota::new(limits::MAX_CALLS_PER_ACCOUNT),
-            commands: AccountQuota::new(limits::MAX_COMMANDS_PER_ACCOUNT),
-            waits: AccountQuota::new(limits::MAX_WAITING_ACQUIRES_PER_ACCOUNT),
+            quotas: Quotas::new(),
+            read_turns: ReadTurns::default(),
+            stored_responses: StoredResponses::default(),
             refusals: RecentDenials::default(),
         })
     }
@@ -145,7 +157,9 @@ impl Access {
         let rule = table::rule_for_method(method);
         let who = match origin {
             Origin::Socket { uid } => Identity::Trusted(Some(format!("local/{uid}"))),
-            Origin::Port(_) | Origin::Pages => self.authenticate(node, presented, deadline).await?,
+            Origin::Port(_) | Origin::Pages => {
+                self.authenticate(node, presented, deadline).await.map_err(Refused::unauthenticated)?
+            }
         };
         // Trusted callers pass through, so that the services report an unknown method themselves.
         let unknown = || Failure::new(reasons::UNKNOWN_METHOD, reasons::UNKNOWN_METHOD.meaning);
@@ -156,7 +170,7 @@ impl Access {
             self.catch_up_with_leader(node, deadline).await?;
         }
         let share = match &who {
-            Identity::Account(proposer) => Some(require_quota_share(self.calls.take(&proposer.account, 1))?),
+            Identity::Account(proposer) => Some(self.quotas.take_call(&proposer.account, CallClass::of(method))?),
             Identity::Trusted(_) | Identity::Anonymous => None,
         };
         let caller = Arc::new(Caller::new(who, rule, share));
@@ -210,7 +224,7 @@ impl Access {
     /// # Errors
     /// Fails with TOO_MANY_CALLS if the quota is exhausted.
     pub fn take_commands(&self, count: usize) -> Result<Option<Share>, Failure> {
-        self.take(&self.commands, count)
+        caller().account().map(|proposer| self.quotas.take_commands(&proposer.account, count)).transpose()
     }
 
     /// Reserves a slot in the quota of the current caller's account for acquire calls that wait for a worker. Returns
@@ -219,13 +233,40 @@ impl Access {
     /// # Errors
     /// Fails with TOO_MANY_CALLS if the quota is exhausted.
     pub fn take_wait(&self) -> Result<Option<Share>, Failure> {
-        self.take(&self.waits, 1)
+        self.take_wait_of_size(0)
     }
 
-    fn take(&self, quota: &Arc<AccountQuota>, count: usize) -> Result<Option<Share>, Failure> {
-        let caller = caller();
-        let account = caller.account().map(|proposer| &proposer.account);
-        account.map(|account| require_quota_share(quota.take(account, count))).transpose()
+    /// Works like [`Self::take_wait`], but a request of many `bytes` counts as several.
+    pub(crate) fn take_wait_of_size(&self, bytes: usize) -> Result<Option<Share>, Failure> {
+        let count = 1 + bytes / quota::SMALL_REQUEST_BYTES;
+        caller().account().map(|proposer| self.quotas.take_waiting_acquires(&proposer.account, count)).transpose()
+    }
+
+    /// Reserves the size of a request in the caller's quota. Returns `None` if the request is not counted.
+    pub(crate) fn take_bytes(&self, caller: &Caller, class: CallClass, bytes: usize) -> Result<Option<Share>, Failure> {
+        if caller.is_trusted() { Ok(None) } else { self.quotas.take_bytes(caller.quota_account(), class, bytes) }
+    }
+
+    /// Reserves one of the client port's `port_limit` connections for the caller.
+    pub(crate) fn take_connection(&self, caller: &Caller, port_limit: usize) -> Result<Share, Failure> {
+        self.quotas.take_connection(caller.quota_account(), port_limit)
+    }
+
+    /// Waits until the current caller may run an expensive read.
+    pub(crate) async fn read_turn(&self) -> ReadTurn {
+        self.read_turns.wait(caller().quota_account()).await
+    }
+
+    /// Authorizes requests like [`Caller::admit_all`], and counts the responses that they will store.
+    pub(crate) fn admit_all(
+        &self,
+        caller: &Caller,
+        node: &Node,
+        requests: Vec<Request>,
+    ) -> (Vec<Request>, Vec<Result<(), Failure>>) {
+        caller.admit_if(node, requests, |state, request| {
+            caller.account().map_or(Ok(()), |proposer| self.stored_responses.admit(state, &proposer.account, request))
+        })
     }
 
     /// Writes a call to the audit log if it was denied or is a privileged call by a named caller.
@@ -239,60 +280,14 @@ impl Access {
             let actor = caller.map_or_else(|| "nobody".to_owned(), Caller::name);
             let from = origin.to_string();
             let about = caller.and_then(|caller| caller.about.get()).map_or("", String::as_str);
-            self.refusals.record(&AuditRecord { actor: &actor, from: &from, method, about, code });
+            let job = caller.and_then(|caller| caller.job.get()).map(String::as_str);
+            let detail = caller.and_then(|caller| caller.detail.get()).map(String::as_str);
+            let refused_account = caller.and_then(|caller| caller.refused_account.as_deref());
+
+            let record = AuditRecord { actor: &actor, refused_account, from: &from, method, about, job, detail, code };
+            self.refusals.record(&record);
         }
     }
-}
-
-/// A per-account quota, which keeps one account from exhausting this replica's capacity.
-struct AccountQuota {
-    /// The maximum number of units, such as calls or commands, that each account may have reserved at once.
-    limit: usize,
-    taken: Mutex<HashMap<AccountId, usize>>,
-}
-
-/// A reservation from an account's quota, released on drop.
-pub struct Share {
-    of: Arc<AccountQuota>,
-    account: AccountId,
-    count: usize,
-}
-
-impl AccountQuota {
-    fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self { limit, taken: Mutex::default() })
-    }
-
-    /// Reserves `count` units for an account, or returns `None` if that would exceed its limit. An account with no
-    /// reservations may take any amount.
-    fn take(self: &Arc<Self>, account: &AccountId, count: usize) -> Option<Share> {
-        let mut taken = self.taken.lock();
-        let in_use = taken.get(account).copied().unwrap_or(0);
-        if in_use > 0 && in_use + count > self.limit {
-            return None;
-        }
-        taken.insert(account.clone(), in_use + count);
-        Some(Share { of: Arc::clone(self), account: account.clone(), count })
-    }
-}
-
-impl Drop for Share {
-    fn drop(&mut self) {
-        let mut taken = self.of.taken.lock();
-        if let Some(in_use) = taken.get_mut(&self.account) {
-            *in_use -= self.count;
-            if *in_use == 0 {
-                taken.remove(&self.account);
-            }
-        }
-    }
-}
-
-/// Converts a failed reservation into a TOO_MANY_CALLS error.
-fn require_quota_share(share: Option<Share>) -> Result<Share, Failure> {
-    share.ok_or_else(|| {
-        Failure::new(reasons::TOO_MANY_CALLS, "this account has too many calls in flight on this replica")
-    })
 }
 
 fn unknown_account_error(account: &AccountId) -> Failure {
@@ -301,23 +296,4 @@ fn unknown_account_error(account: &AccountId) -> Failure {
     }
     let message = format!("there is no account {account} with this access token");
     Failure::new(reasons::TOKEN_UNKNOWN, message).with("account", account)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quotas_are_per_account() {
-        let shares = AccountQuota::new(3);
-        let one = AccountId::from("one");
-        let other = AccountId::from("other");
-        let first = shares.take(&one, 2);
-        assert!(first.is_some() && shares.take(&one, 2).is_none());
-        let second = shares.take(&one, 1);
-        assert!(second.is_some() && shares.take(&one, 1).is_none());
-        assert!(shares.take(&other, 9).is_some(), "a single large call is allowed");
-        drop((first, second));
-        assert!(shares.taken.lock().is_empty());
-    }
 }

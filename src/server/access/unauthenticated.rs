@@ -1,7 +1,7 @@
 //! Tracks connections that have not yet authenticated with an account or a lease secret.
 //!
 //! When accounts are required, their number is limited and the oldest is evicted, so unauthenticated clients cannot
-//! lock others out.
+//! lock others out. Connections beyond their account's quota are treated in the same way.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +33,11 @@ pub struct Newcomer {
 }
 
 impl Newcomers {
+    /// Evicts the oldest connection. Returns `false` if there is none.
+    pub(crate) fn evict_oldest(&self) -> bool {
+        self.0.lock().connections.pop_first().inspect(|(_, oldest)| oldest.cancel()).is_some()
+    }
+
     /// Registers a new connection, and evicts the oldest if there are too many.
     pub fn enter(self: &Arc<Self>) -> Newcomer {
         let turned_out = CancellationToken::new();

@@ -22,8 +22,8 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use remuda_registry::account::{Role, Scope};
-use remuda_registry::{Event, PoolId, Revision, WorkerId};
-use remuda_wire::convert::event::{event_out, pool_of};
+use remuda_registry::{PoolId, Revision, WorkerId};
+use remuda_wire::convert::event::event_out;
 use remuda_wire::convert::pool::counts_out;
 use remuda_wire::json::to_json;
 use remuda_wire::mask::ReadMask;
@@ -34,7 +34,7 @@ use tokio::time::Interval;
 
 use super::{Console, call, files, session};
 use crate::access::{About, Caller};
-use crate::hub::{Batch, RecentEvents};
+use crate::hub::{Batch, RecentEvents, is_in_scope};
 use crate::metrics::OpenWatch;
 use crate::replica::Replica;
 use crate::util::ticks;
@@ -337,8 +337,7 @@ impl LiveStream {
     }
 
     fn add_batch(&self, batch: &Batch, changes: &mut PendingChanges) {
-        let is_own = |event: &Event| pool_of(&event.fact).map_or(self.own.is_all(), |pool| self.own.covers(pool));
-        for (ordinal, event) in (0_u32..).zip(batch.events.iter()).filter(|(_, event)| is_own(event)) {
+        for (ordinal, event) in (0_u32..).zip(batch.events.iter()).filter(|(_, event)| is_in_scope(&self.own, event)) {
             changes.workers.extend(event.fact.worker().filter(|worker| self.shown.includes_worker(worker)).cloned());
             let routine = is_routine(&event.fact);
             let list = if routine { &mut changes.routine } else { &mut changes.events };

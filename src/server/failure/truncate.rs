@@ -20,8 +20,10 @@ const OMITTED_COUNT_BYTES: usize = 40;
 /// The marker appended to truncated text.
 const TRUNCATION_MARKER: &str = " ..";
 
-/// Truncates `text` so that its percent-encoded form takes at most `bytes`.
+/// Redacts any secret in `text`, and truncates it so that its percent-encoded form takes at most `bytes`.
 pub(super) fn truncate_text(text: &str, bytes: usize) -> String {
+    let text = &*remuda_wire::redact::redact_secrets(text);
+
     let mut taken = 0;
     let end = text.char_indices().find(|(_, character)| {
         // Other characters are encoded as `%XX` for each byte.

@@ -52,6 +52,7 @@ use super::view::{Leadership, RelaySink, Sink, StopReason};
 use super::wall_clocks::WallClocks;
 use super::{driver, failover, read, trim};
 use crate::failpoint;
+use crate::util::bounded_listener::{self, Port};
 
 /// The interval between keepalive pings on an idle peer connection. A connection that does not respond is closed.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -348,7 +349,7 @@ pub(super) async fn serve(listener: TcpListener, acceptor: Acceptor, service: Se
         return serve_connections(super::simulation::network::listen(), service, stopping).await;
     }
 
-    serve_connections(remuda_transport::incoming(listener, acceptor), service, stopping).await;
+    serve_connections(bounded_listener::incoming(listener, acceptor, Port::Peer), service, stopping).await;
 }
 
 async fn serve_connections<C: ByteStream + Connected + 'static>(

@@ -17,11 +17,14 @@ use crate::failure::Failure;
 use crate::replica::Replica;
 use crate::util::method::method;
 
-/// Defines a gRPC method that the leader handles. `$kind` names its variant of [`Call`] and [`Reply`].
+/// Defines a gRPC method that the leader handles. `$kind` names its variant of [`Call`] and [`Reply`], and
+/// `$subject` the field of the request that the access log shows.
 macro_rules! leader_call {
-    ($method:ident, $request:ty, $response:ty, $kind:ident) => {
+    ($method:ident, $request:ty, $response:ty, $kind:ident, $subject:ident) => {
         method!(ClusterService, $method, $request, $response, |service, request| {
             let deadline = Deadline::of(&request, Duration::ZERO);
+            crate::access::caller().record_detail(format!("replica {:?}", request.get_ref().$subject));
+
             match call_leader(&service.replica, Call::$kind(request.into_inner()), deadline).await? {
                 Reply::$kind(response) => Ok(Response::new(response)),
                 _ => Err(unexpected_reply(&service.replica)),
@@ -68,7 +71,7 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
             header: Some(replica.header(revision, replica.node.may_be_outdated())),
         }))
     });
-    leader_call!(transfer_leader, v1::TransferLeaderRequest, v1::TransferLeaderResponse, Transfer);
+    leader_call!(transfer_leader, v1::TransferLeaderRequest, v1::TransferLeaderResponse, Transfer, to);
     call!(
         ClusterService,
         finish_upgrade,
@@ -76,8 +79,8 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         v1::FinishUpgradeResponse,
         |service, request, deadline| upgrade::finish_upgrade(&service.replica, &request.without, deadline)
     );
-    leader_call!(add_replica, v1::AddReplicaRequest, v1::AddReplicaResponse, Add);
-    leader_call!(remove_replica, v1::RemoveReplicaRequest, v1::RemoveReplicaResponse, Remove);
+    leader_call!(add_replica, v1::AddReplicaRequest, v1::AddReplicaResponse, Add, peer_endpoints);
+    leader_call!(remove_replica, v1::RemoveReplicaRequest, v1::RemoveReplicaResponse, Remove, id);
 
     type SaveBackupStream = BackupStream;
 

@@ -12,7 +12,7 @@ use tonic::{Response, Status};
 use super::call::call;
 use super::middleware::Deadline;
 use super::validate_read_options;
-use crate::access;
+use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::replica::Replica;
 use crate::util::method::method;
@@ -53,7 +53,8 @@ impl EventService {
         let parent = violations.finish(parent)?;
         let before = if request.before_revision == 0 { u64::MAX } else { request.before_revision };
         let query = PastQuery { parent, before: Revision(before), wanted, routine: request.routine };
-        let point = self.replica.prepare_read((&query.parent).into(), request.read.as_ref(), deadline).await?;
+        let point = self.replica.prepare_read(About::filtered(&query.parent), request.read.as_ref(), deadline).await?;
+        let _turn = self.replica.access.read_turn().await;
         let rows = self.replica.node.rows().await?;
         let past = past::read(&self.replica.node, &rows, &query).await?;
         Ok(v1::ListEventsResponse {
@@ -103,7 +104,7 @@ impl EventService {
             // Without a start position, the watch begins after every write that was acknowledged before the call.
             self.replica.node.read_index(deadline).await?
         };
-        access::check(&self.replica.node, (&parent).into())?;
+        access::check(&self.replica.node, About::filtered(&parent))?;
         let until = if request.no_follow { Some(self.replica.node.read_index(deadline).await?) } else { None };
         let next = match request.start_revision {
             0 if token => Revision(floor.0 + 1),

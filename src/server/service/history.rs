@@ -38,6 +38,8 @@ pub(super) async fn read_state_history(
     validate_read_options(&mut found, request.read.as_ref());
     let id = found.finish(worker)?;
     let point = replica.prepare_read(About::Worker(&id), request.read.as_ref(), deadline).await?;
+    let _turn = replica.access.read_turn().await;
+
     // Read the rows first, so that the worker's state is never older than its returns.
     let rows = replica.node.rows().await?;
     let found = replica.node.read(|state| {
@@ -48,7 +50,7 @@ pub(super) async fn read_state_history(
     });
     let (present, shown) = found.ok_or_else(|| Refusal::WorkerNotFound { worker: id.clone() })?;
     let mut past = Vec::new();
-    for (_, key) in returns::newest_return_keys(&rows, &Parent::Worker(id), u64::MAX, MAX_RETURNS_IN_HISTORY)
+    for (_, key) in returns::newest_return_keys(&rows, &[Parent::Worker(id)], u64::MAX, MAX_RETURNS_IN_HISTORY)
         .await?
         .into_iter()
         .rev()

@@ -45,6 +45,7 @@ impl HostService {
         let pool = violations.finish(pool)?;
 
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
+        let _turn = self.replica.access.read_turn().await;
         let node = &self.replica.node;
         let (response, unreachable, revision) = node.read(|state| {
             let now = node.log_time(state);

@@ -159,8 +159,7 @@ async fn list(
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
     validate_read_options(&mut found, request.read.as_ref());
     let (parent, selector) = found.finish(parent.zip(selector))?;
-    let about = if matches!(parent, Parent::All) { About::None } else { (&parent).into() };
-    let page = replica.page(about, token, query, request.read.as_ref(), deadline).await?;
+    let page = replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
     let pools = replica.node.read(|state| access::caller().scope(state));
     let message = |key: &[u8], value: &[u8]| {
         let (return_id, job) = row::decode_ended_job(key, value).map_err(Failure::unreadable)?;
@@ -222,13 +221,16 @@ async fn stop(
     replica.check_level(&command)?;
     let gone = || job_not_found_error("the job is no longer waiting or running");
     let live = replica.node.read(|state| match &job {
-        LiveJob::Waiting(id) => state.waiter(*id).map(|waiter| (waiter.pool.clone(), waiter.job_labels.clone())),
+        LiveJob::Waiting(id) => {
+            state.waiter(*id).map(|waiter| (waiter.pool.clone(), waiter.job.clone(), waiter.job_labels.clone()))
+        }
         LiveJob::Running(id, epoch) => {
             let lease = state.worker(id)?.lease().filter(|lease| lease.epoch == *epoch)?;
-            Some((id.pool.clone(), lease.job_labels.clone()))
+            Some((id.pool.clone(), lease.job.clone(), lease.job_labels.clone()))
         }
     });
-    let (pool, labels) = live.ok_or_else(gone)?;
+    let (pool, job_id, labels) = live.ok_or_else(gone)?;
+    access::caller().record_job(job_id.as_str());
     access::check_team(&replica.node, &pool, labels.get(TEAM_LABEL).map(|team| &**team))?;
     let late = [reasons::WAITER_NOT_FOUND, reasons::STALE_TOKEN, reasons::WRONG_STATE, reasons::WORKER_NOT_FOUND];
     let done = replica.propose(Request::unmarked(command), deadline).await;
@@ -258,6 +260,7 @@ async fn visit(
         }
     };
     let (job, _) = find_job(replica, &worker, epoch).await?;
+    caller.record_job(&job.job_id);
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
     if request.enter && job.state() != v1::job::State::Running {
         return Err(job_not_found_error(format!("job {} has ended", job.job_id)));

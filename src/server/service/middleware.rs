@@ -6,8 +6,8 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -22,10 +22,13 @@ use remuda_wire::token::HEADER;
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
+use tracing::{Instrument as _, Span};
 
-use crate::access::{self, Caller, Newcomer, Origin, Refused};
+use super::request_size::CountedRequest;
+use crate::access::{self, CallClass, Caller, Newcomer, Origin, Refused, Share};
 use crate::failure::Failure;
 use crate::replica::Replica;
+use crate::request_log;
 
 /// Limits on call deadlines.
 mod limits {
@@ -74,12 +77,14 @@ pub struct Party {
     pub newcomer: Option<Newcomer>,
     /// The number of calls in flight on the connection.
     open_calls: AtomicUsize,
+    /// The connection's part of the quota of the first account that used it.
+    share: OnceLock<Share>,
 }
 
 impl Party {
     /// Creates the state for a new connection that has no calls yet.
     pub fn new(origin: Origin, newcomer: Option<Newcomer>) -> Arc<Self> {
-        Arc::new(Self { origin, newcomer, open_calls: AtomicUsize::new(0) })
+        Arc::new(Self { origin, newcomer, open_calls: AtomicUsize::new(0), share: OnceLock::new() })
     }
 
     /// Returns the number of calls in flight on the connection.
@@ -97,10 +102,25 @@ impl Party {
     }
 
     /// Marks the connection as authenticated if `caller` qualifies. `succeeded` is `false` if the call has only been
-    /// authorized so far.
-    fn mark_authenticated(&self, caller: &Caller, succeeded: bool) {
-        if let Some(newcomer) = self.newcomer.as_ref().filter(|_| caller.may_stay(succeeded)) {
+    /// authorized so far. Fails if the caller has too many connections, in which case this one can still be evicted.
+    fn mark_authenticated(&self, replica: &Replica, caller: &Caller, succeeded: bool) -> Result<(), Failure> {
+        if let Some(newcomer) = &self.newcomer
+            && self.share.get().is_none()
+            && caller.may_stay(succeeded)
+        {
+            let port_limit = replica.metrics.connections().limit() as usize;
+            let _ = self.share.set(replica.access.take_connection(caller, port_limit)?);
             newcomer.accept();
+        }
+        Ok(())
+    }
+
+    /// Admits an authorized call, unless its connection exceeds the caller's quota. Calls that keep leases and sessions
+    /// alive are served even then.
+    fn admit(&self, replica: &Replica, caller: Arc<Caller>, method: &str) -> Result<Arc<Caller>, Refused> {
+        match self.mark_authenticated(replica, &caller, false) {
+            Err(failure) if CallClass::of(method) != CallClass::Upkeep => Err(failure.into()),
+            Ok(()) | Err(_) => Ok(caller),
         }
     }
 }
@@ -114,7 +134,7 @@ impl<S> CallMiddleware<S> {
 
 impl<S, B> Service<Request<B>> for CallMiddleware<S>
 where
-    S: Service<Request<B>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<Request<CountedRequest<B>>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
     B: Send + 'static,
 {
@@ -144,6 +164,7 @@ where
             caller: None,
             method,
             started_at,
+            span: Span::none(),
             _open: open,
         };
         let token = request.headers_mut().remove(HEADER);
@@ -154,7 +175,7 @@ where
             move_slow_call_to_own_task(&timer.method).await;
             let presented = (timer.method.as_str(), token);
             let caller = replica.access.identify(&replica.node, presented, party.origin, started_at + left).await;
-            let caller = match caller {
+            let caller = match caller.and_then(|caller| party.admit(&replica, caller, &timer.method)) {
                 Ok(caller) => caller,
                 Err(Refused { failure, caller }) => {
                     timer.caller = caller;
@@ -163,12 +184,16 @@ where
                     return Ok(response.map(|body| MeteredBody { body, timer: Some(timer), header_code }));
                 }
             };
-            party.mark_authenticated(&caller, false);
+
             if !caller.has_name() {
                 replica.metrics.count_anonymous_call(&timer.method);
             }
             timer.caller = Some(caller.clone());
-            let called = CatchPanic::new(access::serving(caller, async move { inner.call(request).await }));
+            timer.span = request_log::request_span(&timer.method, &caller, is_fast_method(&timer.method));
+
+            let request = request.map(|body| CountedRequest::new(body, &timer.method, &replica, &caller));
+            let handler = async move { inner.call(request).await }.instrument(timer.span.clone());
+            let called = CatchPanic::new(access::serving(caller, handler));
             let answered = match named {
                 None => called.await,
                 Some(timeout) => match tokio::time::timeout(timeout, called).await {
@@ -270,6 +295,7 @@ struct CallTracker {
     caller: Option<Arc<Caller>>,
     method: String,
     started_at: Instant,
+    span: Span,
     _open: OpenCallGuard,
 }
 
@@ -303,7 +329,8 @@ impl MeteredBody {
             let code = tonic::Code::from_i32(code.or(self.header_code).unwrap_or(tonic::Code::Cancelled as i32));
             let CallTracker { replica, party, caller, method, started_at, .. } = timer;
             if let Some(caller) = caller.as_ref().filter(|_| code == Code::Ok) {
-                party.mark_authenticated(caller, true);
+                // The call has been served, so an exhausted quota only leaves the connection open to eviction.
+                let _ = party.mark_authenticated(&replica, caller, true);
             }
             replica.metrics.count_answer(&method, code, started_at.elapsed());
             replica.access.record(caller.as_deref(), &method, party.origin, code);
@@ -324,7 +351,8 @@ impl HttpBody for MeteredBody {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, tonic::Status>>> {
         // Streaming handlers run while the body is polled, so set the caller and catch panics here too.
         let caller = self.timer.as_ref().and_then(|timer| timer.caller.clone());
-        let mut poll = || Pin::new(&mut self.body).poll_frame(cx);
+        let span = self.timer.as_ref().map_or_else(Span::none, |timer| timer.span.clone());
+        let mut poll = || span.in_scope(|| Pin::new(&mut self.body).poll_frame(cx));
         let polled = catch_panic(|| match &caller {
             Some(caller) => access::serving_now(caller, poll),
             None => poll(),

@@ -22,6 +22,7 @@ pub mod pool;
 pub mod probes;
 mod queue;
 pub mod relay;
+pub mod request_size;
 pub mod returns;
 mod status;
 mod stream;

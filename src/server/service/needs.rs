@@ -32,6 +32,8 @@ pub(super) async fn list_operator_problems(
     validate_read_options(&mut found, request.read.as_ref());
     found.finish(Some(()))?;
     let point = replica.prepare_read(About::None, request.read.as_ref(), deadline).await?;
+    let _turn = replica.access.read_turn().await;
+
     let caller = access::caller();
     let (pools, shown): (Vec<PoolId>, _) = replica.node.read(|state| {
         let own = state.pools().filter(|pool| caller.covers(state, &pool.id));

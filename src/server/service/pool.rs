@@ -29,6 +29,8 @@ use crate::util::method::method;
 /// The maximum number of attempts to apply an unconditional update (one without an etag) to a pool whose settings keep
 /// changing concurrently.
 const MAX_UPDATE_ATTEMPTS: u32 = 5;
+/// The maximum number of pools. Each has about a hundred metric series. A restricted account may use half of them.
+const MAX_POOLS: usize = 10_000;
 /// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
 const ROWS_PER_SCAN: usize = 20;
 /// A settings version that no pool has, since versions (generations) start at 1. An update that is conditional on it
@@ -91,6 +93,8 @@ impl PoolService {
                 spec = (*portable).clone();
             }
         }
+        self.check_pool_limit(&pool)?;
+
         if request.validate_only {
             self.replica.prepare_read(About::Pool(&pool), None, deadline).await?;
             if self.replica.node.read(|state| state.pool(&pool).is_some()) {
@@ -107,6 +111,19 @@ impl PoolService {
         let revision = pool_saved_revision(&self.replica.propose(proposal, deadline).await?)?;
         let created = self.pool_after_write(&pool, revision, deadline).await?;
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(created) })
+    }
+
+    /// Fails if there is no room for the pool. Concurrent calls can exceed the limit by their number.
+    fn check_pool_limit(&self, pool: &PoolId) -> Result<(), Failure> {
+        access::check(&self.replica.node, About::Pool(pool))?;
+
+        let is_full = self.replica.node.read(|state| {
+            let scope = access::caller().scope(state);
+            let own = if scope.is_all() { 0 } else { state.pools().filter(|pool| scope.covers(&pool.id)).count() };
+            // A pool that exists needs no room, and the request may be the retry of its creation.
+            state.pool(pool).is_none() && (state.pools().count() >= MAX_POOLS || own >= MAX_POOLS / 2)
+        });
+        if is_full { Err(Failure::new(reasons::TOO_MANY_POOLS, reasons::TOO_MANY_POOLS.meaning)) } else { Ok(()) }
     }
 
     /// Waits until this replica has applied `revision`, then returns the pool.
@@ -131,6 +148,10 @@ impl PoolService {
     ) -> Result<v1::UpdatePoolResponse, Failure> {
         let (update, mark) = mark_of("UpdatePool", request.request.as_ref(), update_in(&request))?;
         let mark = mark.filter(|_| !request.validate_only);
+        if request.validate_only {
+            access::caller().record_detail("dry run".to_owned());
+        }
+
         let mut merge = 1;
         loop {
             self.replica.prepare_read(About::Pool(&update.pool), None, deadline).await?;
@@ -259,7 +280,7 @@ impl PoolService {
         let (stats, shown) = self.replica.node.read(|state| (pool_stats(state, &pool), state.revision()));
         let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
         if request.capacity {
-            super::queue::add_capacity_stats(&self.replica, &pool, &mut stats).await?;
+            super::queue::add_capacity_stats(&self.replica, &pool, &mut stats).await;
         }
         Ok(v1::GetPoolStatsResponse { header: Some(self.replica.read_header(point, shown)?), stats: Some(stats) })
     }

@@ -34,6 +34,7 @@ use super::middleware::{Deadline, transport_failure};
 use crate::access::{self, About, Caller};
 use crate::failure::Failure;
 use crate::replica::Replica;
+use crate::util::descriptors::auxiliary_connection_limit;
 use crate::util::method::method;
 
 /// The maximum number of bytes in one response. Larger messages save no more CPU time.
@@ -51,6 +52,7 @@ type ResponseSender = mpsc::Sender<Result<RelayToAgentResponse, Status>>;
 pub struct RelayService {
     replica: Arc<Replica>,
     quota: Arc<RelayQuota>,
+    account_quota: Arc<access::AccountQuota>,
 }
 
 impl v1::relay_service_server::RelayService for RelayService {
@@ -65,7 +67,24 @@ impl v1::relay_service_server::RelayService for RelayService {
 impl RelayService {
     /// Creates the service for `replica`.
     pub fn new(replica: Arc<Replica>) -> Self {
-        Self { replica, quota: Arc::default() }
+        Self {
+            replica,
+            quota: Arc::default(),
+            account_quota: access::AccountQuota::new("relays", "relayed connections"),
+        }
+    }
+
+    /// Counts a connection against the limits of the replica, of the job and of the caller, which gets half of all.
+    fn take_permits(&self, epoch: u64) -> Result<(quota::RelayPermit, access::Share), Failure> {
+        let limit = auxiliary_connection_limit();
+        let permit = self.quota.take(epoch, limit)?;
+
+        let share =
+            self.account_quota.take(access::caller().quota_account(), 1, limit / 2).map_err(|mut failure| {
+                failure.reason = remuda_wire::reasons::TOO_MANY_RELAYS;
+                failure
+            })?;
+        Ok((permit, share))
     }
 
     /// Authorizes the caller, connects to the agent and starts the task that relays the bytes.
@@ -76,7 +95,7 @@ impl RelayService {
         found.require(first.lease.is_some(), "lease", "must be set in the first message");
         let proof = found.finish(first.lease)?;
         let (worker, job) = authorize(&replica, &proof, deadline).await?;
-        let permit = self.quota.take(job.epoch)?;
+        let permit = self.take_permits(job.epoch)?;
         let mut socket = connect(&replica, &worker, &job, proof).await?;
 
         let (sender, receiver) = mpsc::channel(QUEUED_RESPONSES);
@@ -119,6 +138,8 @@ async fn authorize(replica: &Replica, proof: &LeaseProof, deadline: Instant) -> 
     let (worker, epoch) = found.finish(lease)?;
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;
     let (job, _) = find_job(replica, &worker, epoch).await?;
+    access::caller().record_job(&job.job_id);
+
     // A job that was started without an account has no team, so its secret alone decides.
     if let Some(team) = job.job_labels.get(TEAM_LABEL) {
         access::check_team(&replica.node, &worker.pool, Some(team))?;

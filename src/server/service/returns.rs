@@ -114,12 +114,13 @@ pub async fn list(
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
     validate_read_options(&mut found, request.read.as_ref());
     let parent = found.finish(parent)?;
-    let page = replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
+    let page = replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
     let before = page.after.as_slice().try_into().map_or(u64::MAX, u64::from_be_bytes);
     let mut builder = PageBuilder::new(size, page.after.clone());
     let mut whole = true;
+    let parents = replica.node.read(|state| access::visible_parents(state, &parent));
     // Read one extra item to find out whether there is another page.
-    for (token, key) in newest_return_keys(&page.rows, &parent, before, size + 1).await? {
+    for (token, key) in newest_return_keys(&page.rows, &parents, before, size + 1).await? {
         let value = page.rows.get(key).await.map_err(Failure::unreadable)?;
         let message = match value {
             Some(value) => {
@@ -145,16 +146,25 @@ pub async fn list(
 /// them are kept in memory.
 pub(super) async fn newest_return_keys(
     rows: &Rows,
-    parent: &Parent,
+    parents: &[Parent],
     before: u64,
     count: usize,
 ) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
+    let mut newest = NewestReturns::new(count);
+    for parent in parents {
+        scan_returns(rows, parent, before, &mut newest).await?;
+    }
+    Ok(newest.into_newest_first())
+}
+
+/// Adds the returns of `parent` whose fencing token is below `before` to `newest`.
+async fn scan_returns(rows: &Rows, parent: &Parent, before: u64, newest: &mut NewestReturns) -> Result<(), Failure> {
     let (from, until) = match parent {
         Parent::All => key_range(Table::Return, None),
         Parent::Pool(pool) => key_range(Table::Return, Some(row::return_prefix(pool))),
         Parent::Worker(worker) => (row::return_key(worker, Token(0)), row::return_key(worker, Token(u64::MAX))),
     };
-    let mut newest = NewestReturns::new(count);
+
     let mut next = from;
     loop {
         let chunk = rows.scan(next, until.clone(), limits::ROWS_PER_SCAN).await.map_err(Failure::unreadable)?;
@@ -167,7 +177,7 @@ pub(super) async fn newest_return_keys(
             }
         }
         if last {
-            return Ok(newest.into_newest_first());
+            return Ok(());
         }
     }
 }

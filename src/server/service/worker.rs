@@ -70,7 +70,7 @@ impl WorkerService {
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
         validate_read_options(&mut found, request.read.as_ref());
         let (parent, selector) = found.finish(parent.zip(selector))?;
-        let page = self.replica.page((&parent).into(), token, query, request.read.as_ref(), deadline).await?;
+        let page = self.replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
         let node = &self.replica.node;
         // Report an unknown pool as an error rather than as an empty list.
         if let name::Parent::Pool(pool) = &parent

@@ -19,7 +19,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use remuda_registry::lease::{Lease, Renewal};
-use remuda_registry::worker::StateKind;
 use remuda_registry::{Command, Millis, Outcome, Request, Revision, State};
 use remuda_wire::convert::lease::{renew_after, renewed_out, unconfirmed_out, unrenewed_out};
 use remuda_wire::convert::worker::cordon_out;
@@ -41,6 +40,9 @@ mod limits {
     /// The maximum number of lease renewals in one command, chosen so that the log entry can be replicated within one
     /// batching interval.
     pub(super) const MAX_RENEWALS_PER_COMMAND: usize = 1_000;
+    /// The number of nonexistent leases that a call may take into the log. A holder renews a lost lease once, and a new
+    /// lease looks the same on a lagging replica, so a few are not worth a read barrier.
+    pub(super) const MAX_MISSING_LEASES_PROPOSED: usize = 4;
     /// The timeout for committing a batch. Individual callers may give up earlier.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
     /// The target rate of renewals across all leases.
@@ -81,6 +83,42 @@ impl Renewals {
     /// # Errors
     /// Fails if the batch as a whole is refused or is not committed before `deadline`.
     pub async fn renew(
+        &self,
+        renewals: Vec<Renewal>,
+        deadline: Instant,
+    ) -> Result<(Revision, Vec<v1::RenewalResult>), Failure> {
+        let has_many_missing = self.node.read(|state| {
+            let mut missing = renewals.iter().filter_map(|renewal| state.missing_lease_refusal(renewal));
+            missing.nth(limits::MAX_MISSING_LEASES_PROPOSED).is_some()
+        });
+        if !has_many_missing {
+            return self.renew_through_log(renewals, deadline).await;
+        }
+
+        // A lease that is missing after a read barrier has ended or never existed, so refusing it needs no log entry.
+        let barrier = self.node.read_index(deadline).await?;
+        let (read_at, refusals): (_, Vec<_>) = self.node.read(|state| {
+            (state.revision(), renewals.iter().map(|renewal| state.missing_lease_refusal(renewal)).collect())
+        });
+
+        let existing = renewals.iter().zip(&refusals).filter(|(_, refusal)| refusal.is_none());
+        let existing: Vec<_> = existing.map(|(renewal, _)| renewal.clone()).collect();
+        let (revision, results) = if existing.is_empty() {
+            (barrier.max(read_at), Vec::new())
+        } else {
+            self.renew_through_log(existing, deadline).await?
+        };
+
+        let mut results = results.into_iter();
+        let merged = renewals.iter().zip(refusals).filter_map(|(renewal, refusal)| match refusal {
+            Some(refusal) => Some(unrenewed_out(renewal, refusal.code(), refusal.to_string())),
+            None => results.next(),
+        });
+        Ok((revision, merged.collect()))
+    }
+
+    /// Commits `renewals`, except those whose agent has yet to confirm them after a restore.
+    async fn renew_through_log(
         &self,
         renewals: Vec<Renewal>,
         deadline: Instant,
@@ -223,9 +261,7 @@ fn drain_notice(state: &State, renewal: &Renewal) -> Option<v1::Cordon> {
 
 /// Returns the renewal interval per lease that keeps the cluster's total renewal rate within its limit.
 pub fn fair_interval(state: &State) -> Millis {
-    let busy = StateKind::ALL.iter().position(|kind| *kind == StateKind::Busy).unwrap_or(0);
-    let counts = state.pools().filter_map(|pool| state.pool_counts(&pool.id));
-    Millis(counts.map(|counts| counts.by_state[busy]).sum::<u64>() * 1_000 / limits::MAX_RENEWALS_PER_SECOND)
+    Millis(state.lease_count() * 1_000 / limits::MAX_RENEWALS_PER_SECOND)
 }
 
 /// Returns how long a holder should wait before renewing a lease that has `granted` left. This is a third of that time,

@@ -5,8 +5,10 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// File descriptors reserved for the databases, peer connections and the admin port, which need a few hundred at most.
-const RESERVED_DESCRIPTORS: u64 = 512;
+/// File descriptors reserved for the databases and for connections to other replicas.
+const RESERVED_DESCRIPTORS: u64 = 320;
+/// The number of users of connections besides the client port: the admin port, the peer port and the relay.
+const AUXILIARY_USERS: u64 = 3;
 
 /// Raises the soft limit on open files to the hard limit.
 pub(crate) fn raise_open_file_limit() {
@@ -25,9 +27,19 @@ pub(crate) fn connection_limit(wanted: usize) -> usize {
     current.map_or(wanted, |current| usize::try_from(available_for_connections(current)).unwrap_or(wanted).min(wanted))
 }
 
+/// Returns how many connections the admin port, the peer port and the relay may each have.
+pub(crate) fn auxiliary_connection_limit() -> usize {
+    auxiliary_share(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)) as usize
+}
+
+/// Returns a sixteenth of `files`, but enough for the peers of seven replicas, and no more than a large team needs.
+fn auxiliary_share(files: u64) -> u64 {
+    (files / 16).clamp(64, 1_024)
+}
+
 /// Returns how many of `files` descriptors are available for client connections.
 fn available_for_connections(files: u64) -> u64 {
-    files.saturating_sub(RESERVED_DESCRIPTORS).max(files / 4).max(1)
+    files.saturating_sub(RESERVED_DESCRIPTORS + AUXILIARY_USERS * auxiliary_share(files)).max(files / 4).max(1)
 }
 
 #[cfg(test)]
@@ -36,7 +48,7 @@ mod tests {
 
     #[test]
     fn connections_leave_files_to_the_databases() {
-        assert_eq!([1 << 20, 1_024, 600, 100, 0].map(available_for_connections), [(1 << 20) - 512, 512, 150, 25, 1]);
+        assert_eq!([1 << 20, 1_024, 600, 100, 0].map(available_for_connections), [(1 << 20) - 3_392, 512, 150, 25, 1]);
         assert_eq!(connection_limit(1), 1);
     }
 }

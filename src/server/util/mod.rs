@@ -1,5 +1,6 @@
 //! Small utilities that depend on no other part of the server.
 
+pub(crate) mod bounded_listener;
 pub(crate) mod descriptors;
 pub(crate) mod incremental_sync;
 pub(crate) mod message_budget;

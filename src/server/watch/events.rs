@@ -2,7 +2,7 @@
 //! storage, and then recent events from memory.
 //!
 //! ```text
-//!   [send_initial: workers at one revision] ──> [rows: older events] ──> [ring] <──> wait for the head
+//!   [send_initial: workers at one revision] ──> [rows: older events] ──> [ring] <──> wait for an event
 //! ```
 //!
 //! The ring may still hold events whose rows have been trimmed, so `REVISION_COMPACTED` is returned only if neither has
@@ -18,17 +18,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use remuda_registry::account::Scope;
 use remuda_registry::selector::Selector;
 use remuda_registry::{Event, Revision, row};
 use remuda_wire::convert::event::{event_out, pool_of};
 use remuda_wire::mask::ReadMask;
 use remuda_wire::name::Parent;
 use remuda_wire::{reasons, v1};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::resume;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::hub::{Batch, RecentEvents};
+use crate::hub::{Batch, Interest, NextEvent, RecentEvents, is_in_scope};
 use crate::raft::Rows;
 use crate::replica::Replica;
 use crate::util::message_budget::{MAX_RESPONSE_BYTES, MessageBudget};
@@ -39,7 +41,10 @@ mod limits {
     /// The maximum number of revisions whose events are read from the in-memory buffer at a time.
     pub(super) const REVISIONS_PER_BUFFER_READ: usize = 256;
     /// The number of revisions read from storage at a time. Each may have thousands of events.
-    pub(super) const REVISIONS_PER_SCAN: usize = 64;
+    pub(super) const REVISIONS_PER_SCAN: usize = 16;
+    /// The number of unsent events at which a stream stops reading further revisions. It bounds what a client that has
+    /// stopped reading costs.
+    pub(super) const MAX_UNSENT_EVENTS: usize = 64;
     /// The maximum number of workers per message when a stream starts by sending their current state.
     pub(super) const INITIAL_WORKERS_PER_MESSAGE: usize = 200;
 }
@@ -65,6 +70,10 @@ pub struct WatchOptions {
 pub struct EventStream {
     replica: Arc<Replica>,
     options: WatchOptions,
+    /// The pools that the watcher may see.
+    scope: Scope,
+    /// The subscription of a stream that has read all revisions so far.
+    idle: Option<NextEvent>,
     initial: Option<(Rows, Vec<u8>)>,
     rows: Option<Rows>,
     ready: VecDeque<v1::WatchEventsResponse>,
@@ -78,7 +87,7 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// Opens a stream with the given options.
+    /// Opens a stream with the given options. It leaves out the pools that the current caller may not access.
     ///
     /// # Errors
     /// Fails if the stored rows cannot be read.
@@ -95,7 +104,21 @@ impl EventStream {
         let last_message = Instant::now();
         let live = false;
         let finished = false;
-        Ok(Self { replica, options, initial, rows, ready, last_read, sent: last_read, last_message, live, finished })
+        let scope = replica.node.read(|state| access::caller().scope(state));
+        Ok(Self {
+            replica,
+            options,
+            scope,
+            idle: None,
+            initial,
+            rows,
+            ready,
+            last_read,
+            sent: last_read,
+            last_message,
+            live,
+            finished,
+        })
     }
 
     /// Returns the next message, or `None` once the stream has ended.
@@ -128,12 +151,16 @@ impl EventStream {
         if let Some((rows, after)) = self.initial.take() {
             return self.read_initial_workers(rows, after).await.map(Some);
         }
-        let mut head = self.replica.hub.follow();
+
         loop {
             if let Some(message) = self.ready.pop_front() {
                 return Ok(Some(message));
             }
+
             self.replica.check_contact()?;
+            if let Some(idle) = self.idle.take() {
+                self.advance_to(idle.skipped_through());
+            }
             if self.options.until.is_some_and(|until| self.last_read >= until) {
                 self.finished = true;
                 return Ok(Some(self.progress_message()));
@@ -141,20 +168,38 @@ impl EventStream {
             if self.read_more_events().await? {
                 continue;
             }
+
+            // Subscribe before reporting progress, because the client may take a long time to read that message.
+            self.idle = self.replica.hub.next_event(&self.interest(), self.last_read);
             let wait = self.options.progress.saturating_sub(self.last_message.elapsed());
             if wait.is_zero() {
                 return Ok(Some(self.progress_message()));
             }
-            let _ = head.borrow_and_update();
-            if self.replica.hub.head() > self.last_read {
-                continue;
-            }
+
+            let Some(idle) = &mut self.idle else { continue };
+            let mut head = self.replica.hub.follow();
+            let until = self.options.until;
             tokio::select! {
-                _ = head.changed() => {}
+                () = idle.wait() => {}
+                // The last revision may have no events.
+                _ = head.wait_for(|head| Some(*head) >= until), if until.is_some() => {}
                 () = self.replica.waiting_calls.pause_until(Instant::now() + wait) => {}
                 () = self.replica.closing.cancelled() => return Err(Failure::stopping()),
             }
         }
+    }
+
+    fn interest(&self) -> Interest {
+        match &self.options.parent {
+            Parent::All => Interest::Scope(self.scope.clone()),
+            Parent::Pool(pool) => Interest::Pool(pool.clone()),
+            Parent::Worker(worker) => Interest::Pool(worker.pool.clone()),
+        }
+    }
+
+    /// Returns `true` if the queued messages must be sent before more revisions are read.
+    fn has_enough_to_send(&self) -> bool {
+        self.ready.iter().map(|message| message.events.len()).sum::<usize>() >= limits::MAX_UNSENT_EVENTS
     }
 
     /// Reads the events after `last_read` from the ring buffer or from storage. Returns `false` if there are no new
@@ -174,11 +219,16 @@ impl EventStream {
             RecentEvents::Batches { batches, through } => {
                 self.rows = None;
                 let progress = through > self.last_read;
+                self.live = through >= self.replica.hub.head();
+
                 for batch in &batches {
                     self.queue_matching_events(batch);
+                    if self.has_enough_to_send() {
+                        self.advance_to(batch.revision);
+                        return Ok(true);
+                    }
                 }
                 self.advance_to(through);
-                self.live = self.last_read >= self.replica.hub.head();
                 Ok(progress)
             }
         }
@@ -191,8 +241,10 @@ impl EventStream {
             Some(_) | None => self.replica.node.rows().await?,
         };
         let until = row::events_key(Revision(rows.revision().0 + 1));
-        let found =
-            rows.scan(row::events_key(next), until, limits::REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
+        let scanned = rows.clone();
+        let scan = async move { scanned.scan(row::events_key(next), until, limits::REVISIONS_PER_SCAN).await };
+        let found = read_in_turn(&self.replica, scan).await?.map_err(Failure::unreadable)?;
+
         // Check for trimming after the scan. The state is at least as new as the rows, so it covers anything that they
         // lack.
         let trimmed = self.replica.node.read(|state| state.events_trimmed());
@@ -211,8 +263,11 @@ impl EventStream {
             let term = events.first().map_or(0, |event| event.term);
             self.queue_matching_events(&Batch { revision, term, events: events.into() });
             self.advance_to(revision);
+            if self.has_enough_to_send() {
+                break;
+            }
         }
-        if found.len() < limits::REVISIONS_PER_SCAN {
+        if found.len() < limits::REVISIONS_PER_SCAN && !self.has_enough_to_send() {
             self.advance_to(rows.revision());
         }
         self.rows = Some(rows);
@@ -232,7 +287,7 @@ impl EventStream {
             return;
         }
         let numbered = (0_u32..).zip(batch.events.iter());
-        let fits = numbered.filter(|(_, event)| self.options.includes(event));
+        let fits = numbered.filter(|(_, event)| self.options.includes(event) && is_in_scope(&self.scope, event));
         let events = fits.map(|(ordinal, event)| event_out(batch.revision, ordinal, event));
         let mut parts = split_by_size(events, MAX_RESPONSE_BYTES).into_iter().peekable();
         while let Some(events) = parts.next() {
@@ -244,10 +299,16 @@ impl EventStream {
     }
 
     async fn read_initial_workers(&mut self, rows: Rows, after: Vec<u8>) -> Result<v1::WatchEventsResponse, Failure> {
-        let WatchOptions { parent, selector, .. } = &self.options;
-        let mask = ReadMask::default();
-        let list = WorkerList { node: &self.replica.node, parent, selector, states: &[], mask: &mask };
-        let (initial, last) = list.page(&rows, after, limits::INITIAL_WORKERS_PER_MESSAGE).await?;
+        let WatchOptions { parent, selector, .. } = self.options.clone();
+        let node = self.replica.node.clone();
+        let listed = rows.clone();
+        let page = async move {
+            let mask = ReadMask::default();
+            let list = WorkerList { node: &node, parent: &parent, selector: &selector, states: &[], mask: &mask };
+            list.page(&listed, after, limits::INITIAL_WORKERS_PER_MESSAGE).await
+        };
+        let (initial, last) = read_in_turn(&self.replica, page).await??;
+
         let revision = rows.revision();
         let message = self.message(revision);
         match last {
@@ -270,6 +331,22 @@ impl EventStream {
         let resume_token = resume::token(&header.cluster_id, revision);
         v1::WatchEventsResponse { header: Some(header), resume_token, ..Default::default() }
     }
+}
+
+/// Runs `read` when it is the caller's turn. It gets its own task, because a stream whose client stops reading is no
+/// longer polled, and would keep the turn from the account's other calls.
+async fn read_in_turn<T: Send + 'static>(
+    replica: &Replica,
+    read: impl Future<Output = T> + Send + 'static,
+) -> Result<T, Failure> {
+    let access = Arc::clone(&replica.access);
+    let task = tokio::spawn(access::serving(access::caller(), async move {
+        let _turn = access.read_turn().await;
+        remuda_daemon::catch_panic::CatchPanic::new(read).await
+    }));
+
+    let result = AbortOnDropHandle::new(task).await.map_err(|_| Failure::stopping())?;
+    result.map_err(|panic| Failure::new(reasons::INTERNAL, panic.to_string()))
 }
 
 impl WatchOptions {

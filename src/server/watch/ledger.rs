@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use remuda_registry::selector::Selector;
-use remuda_registry::{Frame, Revision};
+use remuda_registry::{Frame, Outcome, Revision};
 use remuda_wire::convert::event::event_out;
 use remuda_wire::convert::log::command_out;
 use remuda_wire::name::Parent;
@@ -43,6 +43,10 @@ mod limits {
     /// The maximum total number of commands in the buffered entries. Cleaning reports are the largest, at up to a few
     /// kilobytes. Commands are kept encoded, which takes a tenth of the space.
     pub(super) const MAX_COMMANDS: usize = 20_000;
+    /// The size that counts as one command in an entry whose commands are larger, which bounds the buffer at 64 MB.
+    pub(super) const BYTES_PER_COMMAND: usize = 3_200;
+    /// The estimated size of an event, or of the result for one lease or worker.
+    pub(super) const BYTES_PER_ITEM: usize = 256;
     /// The maximum number of entries read from the ledger at a time.
     pub(super) const ENTRIES_PER_READ: usize = 64;
     /// The interval at which an idle stream checks for new entries.
@@ -61,8 +65,7 @@ impl Default for Ledger {
 impl Ledger {
     /// Appends an entry, evicting the oldest ones if the ledger is full.
     pub fn add(&self, published: AppliedEntry) {
-        let commands = published.executed.as_ref().map_or(0, |executed| executed.results.len());
-        self.0.lock().push(published.revision, commands, published);
+        self.0.lock().push(published.revision, weight(&published), published);
     }
 
     /// Clears the ledger after the state was loaded or replaced at `revision`.
@@ -79,6 +82,19 @@ impl Ledger {
         }
         Ok(kept.since(next).take(limits::ENTRIES_PER_READ).map(|(_, entry)| entry.clone()).collect())
     }
+}
+
+/// Returns the number of commands for which an entry counts.
+fn weight(entry: &AppliedEntry) -> usize {
+    let Some(executed) = &entry.executed else { return 0 };
+    let results = executed.results.iter().map(|result| match result {
+        Ok(Outcome::Renewed { results }) => results.len(),
+        Ok(Outcome::SessionOpened(opened)) => opened.workers.len(),
+        _ => 1,
+    });
+
+    let bytes = executed.frame.len() + (results.sum::<usize>() + entry.events.len()) * limits::BYTES_PER_ITEM;
+    executed.results.len().max(bytes / limits::BYTES_PER_COMMAND)
 }
 
 /// A stream of committed entries, starting at a given revision.

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 
+use remuda_registry::account::Scope;
 use remuda_registry::{Event, Revision, row};
 use remuda_wire::convert::event::event_out;
 use remuda_wire::name::Parent;
@@ -15,7 +16,9 @@ use remuda_wire::v1;
 
 use super::events::is_below;
 use super::routine::is_routine;
+use crate::access;
 use crate::failure::Failure;
+use crate::hub::is_in_scope;
 use crate::raft::{Node, Rows};
 use crate::util::message_budget::MessageBudget;
 
@@ -53,7 +56,8 @@ pub struct PastEvents {
     room: MessageBudget,
 }
 
-/// Returns the newest events in `rows` that match `query` and fit into one response.
+/// Returns the newest events in `rows` that match `query`, that the current caller may see, and that fit into one
+/// response.
 ///
 /// # Errors
 /// Fails if a row cannot be read.
@@ -61,6 +65,8 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
     let first = node.read(|state| state.events_trimmed()).0 + 1;
     let mut until = query.before.0.min(rows.revision().0 + 1).max(first);
     let oldest = until.saturating_sub(MAX_REVISIONS_SEARCHED).max(first);
+    let scope = node.read(|state| access::caller().scope(state));
+
     let mut found = PastEvents::default();
     let mut is_full = false;
     while !is_full && until > oldest {
@@ -73,7 +79,7 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
             let revision = row::events_revision(key)
                 .ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
-            if !found.try_prepend(query, revision, &events) {
+            if !found.try_prepend(query, &scope, revision, &events) {
                 (is_full, until) = (true, revision.0 + 1);
                 break;
             }
@@ -91,10 +97,12 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
 impl PastEvents {
     /// Prepends the matching events of a revision that precedes all those added so far. Returns `false`, and adds
     /// nothing, if they do not fit.
-    fn try_prepend(&mut self, query: &PastQuery, revision: Revision, events: &[Event]) -> bool {
+    fn try_prepend(&mut self, query: &PastQuery, scope: &Scope, revision: Revision, events: &[Event]) -> bool {
         let mut taken = Vec::new();
         let mut left_out = 0;
-        for (ordinal, event) in (0_u32..).zip(events).filter(|(_, event)| is_below(&query.parent, event)) {
+        for (ordinal, event) in
+            (0_u32..).zip(events).filter(|(_, event)| is_below(&query.parent, event) && is_in_scope(scope, event))
+        {
             if query.routine || !is_routine(&event.fact) {
                 taken.push(event_out(revision, ordinal, event));
             } else {
@@ -135,8 +143,9 @@ mod tests {
         let query = PastQuery { parent: Parent::All, before: Revision(10), wanted: 1_000, routine: true };
         let third = MAX_RESPONSE_BYTES / 3 / 1_100;
         let mut found = PastEvents::default();
-        let takes =
-            |found: &mut PastEvents, revision, pools| found.try_prepend(&query, Revision(revision), &events(pools));
+        let takes = |found: &mut PastEvents, revision, pools| {
+            found.try_prepend(&query, &Scope::all(), Revision(revision), &events(pools))
+        };
         assert!(takes(&mut found, 9, third) && takes(&mut found, 8, 0) && takes(&mut found, 7, third));
         assert!(!takes(&mut found, 6, 2 * third), "it does not fit");
         let order: Vec<_> = found.events.iter().map(|event| (event.revision, event.ordinal)).collect();

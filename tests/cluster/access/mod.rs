@@ -2,6 +2,9 @@
 
 mod browser;
 mod callers;
+mod log;
+mod neighbors;
+mod scoped_lists;
 mod silent;
 pub(crate) mod tls;
 
@@ -40,6 +43,12 @@ async fn account(client: &Client, name: &str, role: v1::Role, pools: &[&str]) ->
     };
     client.request(request).await.with_context(|| name.to_owned())?;
     Ok(token)
+}
+
+/// Creates an account and returns a client that calls only the first replica with it.
+async fn client_of_new_account(cluster: &Cluster, name: &str, role: v1::Role, pools: &[&str]) -> Result<Client> {
+    let token = account(&cluster.client, name, role, pools).await?;
+    Ok(Client::builder([cluster.endpoint(0)]).fixed().token(token).build()?)
 }
 
 /// Prepends `--token-file FILE` to the command-line arguments.

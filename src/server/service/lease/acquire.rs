@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use prost::Message as _;
 use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::{Labels, Selector};
@@ -106,7 +107,7 @@ impl AcquireCall {
         replica.check_level(&proposal.command)?;
         check_disk_space(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
-        let share = if may_wait { replica.access.take_wait()? } else { None };
+        let share = if may_wait { replica.access.take_wait_of_size(request.encoded_len())? } else { None };
         Ok((proposal, Self { pool, wanted, labels, holder, started_at, waited: false, retry, _share: share }))
     }
 

@@ -49,6 +49,7 @@ pub(super) async fn return_worker(
     if job.job_id != request.job_id {
         return Err(not_busy_with_job_error(replica, worker, &request.job_id));
     }
+    access::caller().record_job(&job.job_id);
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
 
     let (revision, new_return) = propose(replica, command, deadline).await?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use prost::Message as _;
 use remuda_registry::Request as Proposal;
 use remuda_transport::calls::server::{CallAnswers, Started};
 use remuda_wire::convert::Violations;
@@ -21,7 +22,7 @@ use super::{
     cancel_acquire_proposal, cancel_acquire_response, requested_wait_time, return_worker_proposal,
     return_worker_response,
 };
-use crate::access;
+use crate::access::{self, CallClass};
 use crate::failure::Failure;
 use crate::replica::{Replica, WriteResult};
 use crate::service::revision_only_header;
@@ -179,6 +180,7 @@ async fn renew(
     deadline: Instant,
 ) -> CallAnswers<v1::LeaseAnswer> {
     let renewed = async {
+        let _share = replica.access.take_bytes(&access::caller(), CallClass::Upkeep, request.encoded_len())?;
         let renewals = renewals_in(&request)?;
         access::check_holder(&replica.node, &renewals, deadline).await?;
         replica.renewals.renew(renewals, deadline).await

@@ -10,8 +10,6 @@ use crate::failure::Failure;
 
 /// The maximum number of connections for one job. Each concurrent `remuda exec`, `cp` or `logs` needs one.
 const MAX_PER_JOB: usize = 32;
-/// The maximum number of connections in total. A stalled connection can hold about 2 MB in buffers.
-const MAX_PER_REPLICA: usize = 512;
 
 /// The number of relayed connections of each job, keyed by the epoch of its lease, which is unique in the cluster.
 #[derive(Debug, Default)]
@@ -25,12 +23,13 @@ pub(super) struct RelayPermit {
 }
 
 impl RelayQuota {
-    /// Counts another connection for the job with this epoch, or fails with TOO_MANY_RELAYS.
-    pub(super) fn take(self: &Arc<Self>, epoch: u64) -> Result<RelayPermit, Failure> {
+    /// Counts another connection for the job with this epoch, or fails with TOO_MANY_RELAYS. The replica may relay
+    /// `limit` in total. A stalled connection can hold about 2 MB in buffers.
+    pub(super) fn take(self: &Arc<Self>, epoch: u64, limit: usize) -> Result<RelayPermit, Failure> {
         let mut open = self.0.lock();
         let refuse = |message: String| Err(Failure::new(reasons::TOO_MANY_RELAYS, message));
-        if open.values().sum::<usize>() >= MAX_PER_REPLICA {
-            return refuse(format!("this replica already relays {MAX_PER_REPLICA} connections"));
+        if open.values().sum::<usize>() >= limit {
+            return refuse(format!("this replica already relays {limit} connections"));
         }
         let count = open.entry(epoch).or_default();
         if *count >= MAX_PER_JOB {
@@ -55,16 +54,19 @@ impl Drop for RelayPermit {
 mod tests {
     use super::*;
 
+    const MAX_PER_REPLICA: usize = 100;
+
     #[test]
     fn limits_connections_per_job_and_per_replica() {
         let quota = Arc::<RelayQuota>::default();
-        let mut permits: Vec<_> = (0..MAX_PER_JOB).map(|_| quota.take(1).unwrap()).collect();
-        assert!(quota.take(1).unwrap_err().message.contains("for this job"));
-        permits.extend((2..).take(MAX_PER_REPLICA - MAX_PER_JOB).map(|epoch| quota.take(epoch).unwrap()));
-        assert_eq!(quota.take(9_999).unwrap_err().reason, reasons::TOO_MANY_RELAYS);
+        let mut permits: Vec<_> = (0..MAX_PER_JOB).map(|_| quota.take(1, MAX_PER_REPLICA).unwrap()).collect();
+        assert!(quota.take(1, MAX_PER_REPLICA).unwrap_err().message.contains("for this job"));
+        permits
+            .extend((2..).take(MAX_PER_REPLICA - MAX_PER_JOB).map(|epoch| quota.take(epoch, MAX_PER_REPLICA).unwrap()));
+        assert_eq!(quota.take(9_999, MAX_PER_REPLICA).unwrap_err().reason, reasons::TOO_MANY_RELAYS);
 
         permits.swap_remove(0);
-        permits.push(quota.take(1).unwrap());
+        permits.push(quota.take(1, MAX_PER_REPLICA).unwrap());
         drop(permits);
         assert!(quota.0.lock().is_empty());
     }

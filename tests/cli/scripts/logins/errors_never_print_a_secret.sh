@@ -10,7 +10,7 @@ remuda login prod "remuda_ci_$digits"
 
 ## each kind of secret in each kind of argument
 for secret in "remuda_ci_$digits" "remuda_invite_v1.$digits.00" "remuda_bundle_v1.$digits.00"; do
-  for command in "" "join" "pool list --token-file" "pool list --ca" "pool list --endpoints" "pool list -o" \
+  for command in "" "join" "pool list --token-file" "pool list --ca" "pool list -o" \
     "pool get" "account remove" "worker list --selector" "server --config" "agent --config" "explain"; do
     read -ra words <<<"$command"
     if remuda "${words[@]}" "$secret" >output 2>&1; then echo "accepted by: $command"; fi

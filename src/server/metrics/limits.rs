@@ -1,0 +1,37 @@
+//! Counts how often callers reach a quota or another limit.
+
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+
+use super::per_replica_help;
+use crate::util::bounded_listener::Port;
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct LimitLabel {
+    limit: String,
+}
+
+/// The number of refusals by the name of their limit.
+#[derive(Default)]
+pub(super) struct LimitMetrics(Family<LimitLabel, Counter>);
+
+impl LimitMetrics {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let help = per_replica_help("Calls refused and connections closed because of a quota or limit, by its name");
+        registry.register("limit_refusals", help, self.0.clone());
+    }
+
+    pub(super) fn count(&self, limit: String) {
+        self.0.get_or_create_owned(&LimitLabel { limit }).inc();
+    }
+
+    /// Adds the connections that the listeners have closed since the last scrape.
+    pub(super) fn refresh(&self) {
+        for (port, limit) in [(Port::Admin, "admin_connections"), (Port::Peer, "peer_connections")] {
+            let counter = self.0.get_or_create_owned(&LimitLabel { limit: limit.to_owned() });
+            counter.inc_by(port.evictions().saturating_sub(counter.get()));
+        }
+    }
+}

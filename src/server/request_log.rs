@@ -1,0 +1,65 @@
+//! Creates the spans that tie a replica's log lines to a request and its job.
+//!
+//! A busy replica serves tens of thousands of lease calls per second. Like routine transitions, they get spans and log
+//! lines only if the filter enables `remuda::routine`.
+
+use remuda_registry::{Command, Request, Revision};
+use tracing::Span;
+use tracing::field::Empty;
+
+use crate::access::Caller;
+use crate::failure::Failure;
+
+/// The log target of the spans and their lines.
+const TARGET: &str = "remuda::requests";
+
+fn logs_routine_calls() -> bool {
+    tracing::enabled!(target: "remuda::routine", tracing::Level::INFO)
+}
+
+/// Returns the span for a call to the gRPC method at `path`. Its handler adds the job once it has found one.
+pub(crate) fn request_span(path: &str, caller: &Caller, is_routine: bool) -> Span {
+    if is_routine && !logs_routine_calls() {
+        return Span::none();
+    }
+
+    let method = path.rsplit('/').next();
+    tracing::info_span!(target: TARGET, "request", method, caller = caller.name(), job = Empty)
+}
+
+/// The spans of the commands in a proposal that start or end a job, with their positions. They are separate from the
+/// request's span, because one stream carries the commands of many jobs.
+pub(crate) struct JobSpans(Vec<(usize, Span)>);
+
+impl JobSpans {
+    pub(crate) fn open(requests: &[Request]) -> Self {
+        if !logs_routine_calls() {
+            return Self(Vec::new());
+        }
+
+        let spans = requests.iter().map(|request| job_span(&request.command)).enumerate();
+        Self(spans.filter_map(|(position, span)| Some((position, span?))).collect())
+    }
+
+    /// Logs the result of each command in its span. `result_at` returns the result at a position of the proposal.
+    pub(crate) fn close<'a>(self, result_at: impl Fn(usize) -> Result<Revision, &'a Failure>) {
+        for (position, span) in self.0 {
+            span.in_scope(|| match result_at(position) {
+                Ok(revision) => tracing::info!(target: TARGET, revision = revision.0, "committed"),
+                Err(failure) => tracing::info!(target: TARGET, reason = failure.reason.name, "failed"),
+            });
+        }
+    }
+}
+
+fn job_span(command: &Command) -> Option<Span> {
+    match command {
+        Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } => {
+            Some(tracing::info_span!(target: TARGET, "acquire", job = acquire.job.as_str(), pool = %acquire.pool))
+        }
+        Command::BeginReturn { worker, job, .. } => {
+            Some(tracing::info_span!(target: TARGET, "return", job = job.as_str(), %worker))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,196 @@
+//! Tests that an account that leaks or floods reaches a limit of its own, while other accounts are still served.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use remuda_client::{Acquire, CallOptions, Client};
+use remuda_wire::v1;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+use super::{account, client_of_new_account, renewal_of_unknown_lease, require_accounts};
+use crate::fixture::cli::Terminal;
+use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_unchecked_cluster};
+use crate::fixture::metrics::counter;
+
+/// The first replica's limit on open files in the tests of connections. A quarter of them are for clients.
+const OPEN_FILES: u64 = 320;
+
+fn limit_open_files(cluster: &Cluster) -> Result<()> {
+    let pid = Pid::from_raw(cluster.replicas[0].pid().context("the replica has exited")?.try_into()?);
+    prlimit(pid, Resource::Nofile, Rlimit { current: Some(OPEN_FILES), ..getrlimit(Resource::Nofile) })?;
+    Ok(())
+}
+
+/// Returns how often the first replica has enforced a limit.
+fn refusals(cluster: &Cluster, limit: &str) -> Result<f64> {
+    counter(cluster, 0, &format!("remuda_limit_refusals_total{{limit={limit:?}}}"))
+}
+
+#[test]
+fn leaked_selectors_leave_room_for_another_team() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        let token = account(&cluster.client, "noisy", v1::Role::Client, &["*"]).await?;
+        let noisy = Client::builder([cluster.endpoint(0)]).fixed().token(token.clone()).build()?;
+        let quiet = client_of_new_account(cluster, "quiet", v1::Role::Client, &["*"]).await?;
+
+        let acquire = Acquire::new("pools/default", "job".parse()?).wait(10 * limits::WAIT);
+        let mut waiting = JoinSet::new();
+        for (client, builds) in [(&noisy, 0..1_000), (&quiet, 1_000..1_001)] {
+            for build in builds.clone() {
+                let (client, acquire) = (client.clone(), acquire.clone().selector(format!("build={build}")));
+                waiting.spawn(async move { client.acquire(&acquire).await.map(drop) });
+            }
+            until(&format!("{} waiters", builds.end), limits::WAIT, async || {
+                let request = v1::GetPoolRequest { name: "pools/default".into(), read: None };
+                Ok(cluster.client.request(request).await?.pool.filter(|pool| pool.waiting == builds.end))
+            })
+            .await?;
+        }
+
+        let error = noisy.acquire(&acquire.wait(Duration::from_millis(500))).await.err();
+        ensure!(error.as_ref().is_some_and(|error| error.is("QUEUE_FULL")), "{error:?}");
+        ensure!(refusals(cluster, "queue_full")? >= 1.0);
+
+        let file = cluster.directory().join("noisy.token").display().to_string();
+        std::fs::write(&file, token.text())?;
+        let args = ["--token-file", &file, "acquire", "--pool", "default", "--wait", "500ms"];
+        let stderr = Terminal::of(cluster)?.fails(5, "QUEUE_FULL", &args).await?;
+        ensure!(stderr.contains("distinct selectors; trying again"), "{stderr}");
+        Ok(())
+    });
+}
+
+#[test]
+fn renewals_of_missing_leases_stay_out_of_the_log() {
+    with_unchecked_cluster(ClusterOptions::default(), async |cluster| {
+        let noisy = client_of_new_account(cluster, "noisy", v1::Role::Client, &["*"]).await?;
+        let key = cluster.acquire().await?;
+        let held = v1::Renewal {
+            worker: key.worker.to_string(),
+            epoch: key.epoch,
+            secret: key.secret.bytes().into(),
+            ttl: None,
+        };
+        let renewals = vec![
+            v1::Renewal { worker: "pools/default/workers/none".into(), ..held.clone() },
+            v1::Renewal { epoch: 1, ..held.clone() },
+            held.clone(),
+            v1::Renewal { secret: vec![1; 32], ..held },
+        ];
+
+        // So few missing leases go through the log, which gives the results to compare with.
+        let describe = |result: &v1::RenewalResult| (result.refused.clone(), result.detail.clone());
+        let logged = noisy.request(v1::RenewLeasesRequest { renewals: renewals.clone() }).await?.results;
+        ensure!(logged.iter().map(|result| result.refused.is_empty()).eq([false, false, true, false]), "{logged:?}");
+
+        let before = counter(cluster, 0, "remuda_renewals_total")?;
+        let renewals = renewals.into_iter().cycle().take(400).collect();
+        let results = noisy.request(v1::RenewLeasesRequest { renewals }).await?.results;
+        ensure!(results.iter().map(describe).eq(logged.iter().map(describe).cycle().take(400)), "{results:?}");
+
+        let proposed = counter(cluster, 0, "remuda_renewals_total")? - before;
+        ensure!(proposed == 100.0, "{proposed} renewals were proposed");
+        Ok(())
+    });
+}
+
+#[test]
+fn large_requests_beyond_the_quota_are_refused_at_once() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        let noisy = client_of_new_account(cluster, "noisy", v1::Role::Client, &["*"]).await?;
+        let quiet = client_of_new_account(cluster, "quiet", v1::Role::Client, &["*"]).await?;
+
+        // These reads stay in flight, because they wait for a revision that never comes. Ten fit into the quota.
+        let large = v1::ListWaitersRequest { job_id: "x".repeat(3 << 20), ..Default::default() };
+        let read = Some(v1::ReadOptions { min_revision: 1 << 60, ..Default::default() });
+        let mut calls = JoinSet::new();
+        for _ in 0..11 {
+            let (noisy, request) = (noisy.clone(), v1::ListWaitersRequest { read, ..large.clone() });
+            calls.spawn(async move { noisy.request_with(CallOptions::once(limits::WAIT), request).await.err() });
+        }
+
+        let error = calls.join_next().await.context("no call was made")??.context("a read succeeded")?;
+        ensure!(error.is("TOO_MANY_CALLS") && error.fact("quota") == Some("request_bytes"), "{error:?}");
+        ensure!(refusals(cluster, "request_bytes")? == 1.0);
+
+        quiet.request_with(CallOptions::once(limits::WAIT), large).await?;
+        noisy.request_with(CallOptions::once(limits::WAIT), renewal_of_unknown_lease()).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn abandoned_lists_do_not_end_those_of_another_account() {
+    with_unchecked_cluster(ClusterOptions::default(), async |cluster| {
+        let noisy = client_of_new_account(cluster, "noisy", v1::Role::Viewer, &["*"]).await?;
+        let quiet = client_of_new_account(cluster, "quiet", v1::Role::Viewer, &["*"]).await?;
+        let page = |page_token| v1::ListWorkersRequest { page_size: 1, page_token, ..Default::default() };
+
+        let quiet_token = quiet.request(page(String::new())).await?.next_page_token;
+        let noisy_token = noisy.request(page(String::new())).await?.next_page_token;
+        futures_util::future::try_join_all((0..300).map(|_| noisy.request(page(String::new())))).await?;
+
+        ensure!(noisy.request(page(noisy_token)).await.is_err_and(|error| error.is("PAGE_EXPIRED")));
+        ensure!(quiet.request(page(quiet_token)).await?.workers[0].name.ends_with("w-2"));
+        Ok(())
+    });
+}
+
+#[test]
+fn leaked_client_connections_leave_room_for_another_account() {
+    with_unchecked_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
+        let admin = account(&cluster.client, "admin", v1::Role::Admin, &["*"]).await?;
+        require_accounts(cluster, admin).await?;
+        cluster.wait_for_readiness(0, 200).await?;
+        let noisy = account(&cluster.client, "noisy", v1::Role::Client, &["*"]).await?;
+        limit_open_files(cluster)?;
+
+        // These are plain channels, because the client library closes its idle connections.
+        let mut leaked = Vec::new();
+        let mut last = None;
+        for _ in 0..OPEN_FILES / 2 {
+            let channel =
+                tonic::transport::Endpoint::new(format!("http://{}", cluster.ports.client(1)))?.connect_lazy();
+            let method = "remuda.v1.AccessService/WhoAmI";
+            last = crate::invalid_input::call(&channel, method, Some(&noisy), Vec::new(), limits::WAIT).await.err();
+            leaked.push(channel);
+        }
+        ensure!(last.as_ref().is_some_and(|status| status.message().contains("limit of 60 connections")), "{last:?}");
+
+        let quiet = client_of_new_account(cluster, "quiet", v1::Role::Client, &["*"]).await?;
+        quiet.request(v1::ListPoolsRequest::default()).await?;
+        let noisy = Client::builder([cluster.endpoint(0)]).fixed().token(noisy).build()?;
+        noisy.request(renewal_of_unknown_lease()).await.context("the account cannot renew its leases")?;
+        Ok(())
+    });
+}
+
+#[test]
+fn idle_admin_and_peer_connections_do_not_exhaust_the_open_files() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        limit_open_files(cluster)?;
+
+        for (limit, address, greeting) in [
+            ("admin_connections", cluster.ports.admin(1), "GET /livez HTTP/1.1\r\nHost: replica\r\n\r\n"),
+            ("peer_connections", cluster.ports.peer(1), ""),
+        ] {
+            let mut idle = Vec::new();
+            for _ in 0..OPEN_FILES {
+                let mut connection = TcpStream::connect(&address).await?;
+                connection.write_all(greeting.as_bytes()).await?;
+                idle.push(connection);
+            }
+
+            // Each port keeps 64 connections.
+            until("the idle connections to be closed", limits::WAIT, async || {
+                Ok((refusals(cluster, limit)? >= (OPEN_FILES - 64) as f64).then_some(()))
+            })
+            .await?;
+            Client::fixed([cluster.endpoint(0)])?.request(v1::ListPoolsRequest::default()).await?;
+        }
+        Ok(())
+    });
+}
