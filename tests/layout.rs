@@ -44,7 +44,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
     ),
     ("remuda-testbed", &[]),
     ("remuda-tests", &["remuda-agent", "remuda-client", "remuda-registry", "remuda-testbed", "remuda-wire"]),
-    ("remuda-bench", &["remuda-measure", "remuda-testbed", "remuda-wire"]),
+    ("remuda-bench", &["remuda-client", "remuda-measure", "remuda-testbed", "remuda-wire"]),
     ("remuda-demo", &["remuda-client", "remuda-testbed", "remuda-wire"]),
     ("remuda-jepsen", &["remuda-client", "remuda-testbed", "remuda-tests", "remuda-wire"]),
 ];
@@ -385,7 +385,7 @@ const SERVER_LAYERS: [&str; 31] = [
     "pages",
     "worker_list",
     "waiting_calls",
-    "recent_queues",
+    "request_log",
     "minutes",
     "refused_agents",
     "unreachable_agents",

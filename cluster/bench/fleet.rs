@@ -50,7 +50,7 @@ enum Scenario {
 }
 
 /// The description of each figure that a scenario measured, with its formatted value.
-type Figures = Vec<(String, String)>;
+pub(crate) type Figures = Vec<(String, String)>;
 
 /// One release under test.
 struct Setup<'a> {
@@ -82,20 +82,34 @@ pub(crate) fn measure(
         "---|".repeat(names.len())
     );
     for scenario in Scenario::value_variants().iter().filter(|it| args.only.is_empty() || args.only.contains(it)) {
-        let mut columns = Vec::new();
-        for (name, program) in releases {
+        add_rows(&mut table, releases, |program| {
             let setup = Setup { program, simulator: &releases[0].1, directory: directory.path(), seconds };
-            let figures = setup.run(*scenario, args.hosts).with_context(|| format!("{scenario:?} of {name}"))?;
-            figures.iter().for_each(|(figure, value)| eprintln!("{name}: {figure}: {value}"));
-            columns.push(figures);
-        }
-        for (row, (figure, _)) in columns[0].iter().enumerate() {
-            let values: Vec<&str> = columns.iter().map(|figures| figures[row].1.as_str()).collect();
-            writeln!(table, "| {figure} | {} |", values.join(" | "))?;
-        }
+            setup.run(*scenario, args.hosts).with_context(|| format!("{scenario:?}"))
+        })?;
     }
+
     std::fs::write(out.join("fleet.md"), &table)?;
     println!("{table}\nkept in {}: fleet.md", out.display());
+    Ok(())
+}
+
+/// Calls `measure` with the executable of each release, and adds one row to `table` for each figure.
+pub(crate) fn add_rows(
+    table: &mut String,
+    releases: &[(String, PathBuf)],
+    measure: impl Fn(&Path) -> Result<Figures>,
+) -> Result<()> {
+    let mut columns = Vec::new();
+    for (name, program) in releases {
+        let figures = measure(program).with_context(|| name.clone())?;
+        figures.iter().for_each(|(figure, value)| eprintln!("{name}: {figure}: {value}"));
+        columns.push(figures);
+    }
+
+    for (row, (figure, _)) in columns[0].iter().enumerate() {
+        let values: Vec<&str> = columns.iter().map(|figures| figures[row].1.as_str()).collect();
+        writeln!(table, "| {figure} | {} |", values.join(" | "))?;
+    }
     Ok(())
 }
 
@@ -194,13 +208,14 @@ fn replica_cpu_us(leg: &Value) -> Option<f64> {
 }
 
 /// Reads one value from each measurement of `operation`, except the warm-up.
-fn samples(report: &Value, operation: &str, read: impl Fn(&Value) -> Option<f64>) -> Result<Vec<f64>> {
+pub(crate) fn samples(report: &Value, operation: &str, read: impl Fn(&Value) -> Option<f64>) -> Result<Vec<f64>> {
     let legs = report["legs"].as_array().into_iter().flatten().filter(|leg| leg["operation"] == operation);
     let values: Option<Vec<f64>> = legs.skip(1).map(read).collect();
     values.filter(|values| !values.is_empty()).with_context(|| format!("a figure of {operation} is missing: {report}"))
 }
 
-fn median_and_range(mut values: Vec<f64>, decimals: usize) -> String {
+/// Formats the median of `values`, followed by their range.
+pub(crate) fn median_and_range(mut values: Vec<f64>, decimals: usize) -> String {
     values.sort_by(f64::total_cmp);
     let (least, median, most) = (values[0], values[values.len() / 2], values[values.len() - 1]);
     format!("{median:.decimals$} ({least:.decimals$} to {most:.decimals$})")

@@ -10,8 +10,8 @@
 //! docs/development/benchmarks.md explains the settings of each system.
 //!
 //! `--earlier` adds an earlier release to the comparison. `--secure` instead compares Remuda with and without TLS and
-//! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients, and
-//! `fleet` measures a pool of thousands of hosts.
+//! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients.
+//! `fleet` measures a pool of thousands of hosts, and `neighbor` what one team's mistakes cost the others.
 
 mod chart;
 mod disk;
@@ -23,6 +23,7 @@ mod figure;
 mod fleet;
 mod growth;
 mod machine;
+mod neighbor;
 mod postgres;
 mod process;
 mod processor;
@@ -131,6 +132,8 @@ enum BenchCommand {
     Growth(growth::GrowthArgs),
     /// Measure a pool of up to ten thousand hosts: idle, under load, and during failovers and restarts
     Fleet(fleet::FleetArgs),
+    /// Measure what one team's leaks and floods cost the replicas and another team
+    Neighbor(neighbor::NeighborArgs),
 }
 
 fn main() -> ExitCode {
@@ -158,12 +161,12 @@ fn compare(args: &Args) -> Result<()> {
         return growth::measure(wanted, &remuda_executable(args, &executable_dir)?, &args.data, &out, args.seconds);
     }
     if let Some(BenchCommand::Fleet(wanted)) = &args.what {
-        let mut releases = vec![("this build".to_owned(), remuda_executable(args, &executable_dir)?)];
-        if let Some(commit) = &args.earlier {
-            releases.push((commit.clone(), release_executable(commit)?));
-        }
-        return fleet::measure(wanted, &releases, &args.data, &out, args.seconds);
+        return fleet::measure(wanted, &releases(args, &executable_dir)?, &args.data, &out, args.seconds);
     }
+    if let Some(BenchCommand::Neighbor(wanted)) = &args.what {
+        return neighbor::measure(wanted, &releases(args, &executable_dir)?, &args.data, &out, args.seconds);
+    }
+
     let slots = slots(args.lines(), args.rounds, |figure, clients, system| args.wants(figure, clients, system));
     ensure!(
         !slots.is_empty(),
@@ -260,6 +263,15 @@ fn start(
 fn etcd_executable(args: &Args) -> Result<PathBuf> {
     let downloaded = || process::run_checked(&mut Command::new("cluster/bench/peers")).map(|path| path.trim().into());
     args.etcd.clone().map_or_else(downloaded, Ok)
+}
+
+/// Returns the name and executable of this build, followed by those of the release that `--earlier` names.
+fn releases(args: &Args, executable_dir: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let mut releases = vec![("this build".to_owned(), remuda_executable(args, executable_dir)?)];
+    if let Some(commit) = &args.earlier {
+        releases.push((commit.clone(), release_executable(commit)?));
+    }
+    Ok(releases)
 }
 
 /// Returns the path of the `remuda` executable of an earlier release.

@@ -172,10 +172,16 @@ impl Replicas {
         size(&self.set.data_dir(replica))
     }
 
-    /// Returns the value of one of a replica's metrics.
-    pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
+    /// Returns the text of all of a replica's metrics.
+    pub(crate) fn metrics(&self, replica: usize) -> Result<String> {
         let address = self.set.ports.admin(u16::try_from(replica)? + 1);
         let (_, text) = remuda_testbed::http::get_within(&address, "/metrics", Duration::from_secs(5))?;
+        Ok(text)
+    }
+
+    /// Returns the value of one of a replica's metrics.
+    pub(crate) fn figure(&self, replica: usize, name: &str) -> Result<f64> {
+        let text = self.metrics(replica)?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
         value.with_context(|| format!("replica {} has no metric {name}", replica + 1))
     }
