@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -37,6 +38,7 @@ use crate::files::{ReloadingFiles, trusted_cas};
 use crate::joint_tasks::JointTasks;
 use crate::listen::{Connection, TrustedCas};
 use crate::pem_file::PemFile;
+use crate::resolve::{Resolved, resolve_host};
 use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
 
 /// The timeout for the TLS handshake, after the TCP connection is established. A server can be slow when many clients
@@ -196,17 +198,30 @@ impl Dialer {
     /// Returns a human-readable description of the failure.
     pub(crate) async fn dial(&self, uri: Uri, connect_timeout: Duration) -> Result<Connection, DialError> {
         let side = self.tls.current().await;
-        let stream = connect_tcp(&uri, connect_timeout).await?;
+        let host = resolve_uri(&uri).await?;
+        let stream = connect_tcp(&uri, &host, connect_timeout).await?;
         match side.handshake(&uri, stream).await {
             Err(error) if self.or_plain && error.kind == DialErrorKind::NotTls => {
-                connect_tcp(&uri, connect_timeout).await.map(Connection::plain)
+                connect_tcp(&uri, &host, connect_timeout).await.map(Connection::plain)
             }
+            // Another server may have the address by now, so the failure is not final.
+            Err(error) if !host.is_current => Err(DialError {
+                kind: DialErrorKind::Unreachable,
+                message: format!("{error} (at the last known address, because the name lookup failed or was slow)"),
+            }),
             Err(error) if error.kind == DialErrorKind::CertificateRejected => {
                 Err(error.with_reload_error(self.refused()))
             }
             result => result,
         }
     }
+}
+
+/// Returns a channel like [`Dialer::connect`], but without TLS.
+pub fn connect_plain(endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+    endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| async move {
+        dial_plain(&uri, connect_timeout).await.map(TokioIo::new)
+    }))
 }
 
 /// Returns a client channel to `endpoint`, which uses TLS like [`Dialer::connect`] if `dialer` is given and plaintext
@@ -232,7 +247,7 @@ pub fn connect_with_guard<G: Send + Unpin + 'static>(
         async move {
             let connection = match dialer {
                 Some(dialer) => dialer.dial(uri, connect_timeout).await?,
-                None => connect_tcp(&uri, connect_timeout).await.map(Connection::plain)?,
+                None => dial_plain(&uri, connect_timeout).await.map(Connection::plain)?,
             };
             // The connection owns this closure, and with it the guard.
             let expects_more = move || {
@@ -294,9 +309,20 @@ fn server_name_from_uri(uri: &Uri) -> Result<ServerName<'static>, DialError> {
     })
 }
 
-/// Opens a TCP connection in the same way as tonic.
-async fn connect_tcp(uri: &Uri, connect_timeout: Duration) -> Result<TcpStream, DialError> {
-    let mut connector = HttpConnector::new();
+async fn resolve_uri(uri: &Uri) -> Result<Resolved, DialError> {
+    let resolved = resolve_host(uri.host().unwrap_or_default()).await;
+    resolved.map_err(|error| DialError { kind: DialErrorKind::Unreachable, message: format!("dns error: {error}") })
+}
+
+async fn dial_plain(uri: &Uri, connect_timeout: Duration) -> Result<TcpStream, DialError> {
+    connect_tcp(uri, &resolve_uri(uri).await?, connect_timeout).await
+}
+
+/// Opens a TCP connection to the port of `uri` at one of the addresses of `host`, in the same way as tonic.
+async fn connect_tcp(uri: &Uri, host: &Resolved, connect_timeout: Duration) -> Result<TcpStream, DialError> {
+    let addresses = host.addresses.clone().into_iter();
+    let resolver = service_fn(move |_: Name| std::future::ready(io::Result::Ok(addresses.clone())));
+    let mut connector = HttpConnector::new_with_resolver(resolver);
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(connect_timeout));

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
-use tokio::net::{UdpSocket, lookup_host};
+use tokio::net::UdpSocket;
 
 /// How often the route to the replicas is checked. The check sends nothing and looks up no name.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -83,8 +83,8 @@ async fn find_route(wildcard: IpAddr, replicas: &[String]) -> io::Result<Route> 
     let mut failure = io::Error::other("the replicas have no IPv4 address");
     for url in replicas {
         let address = url.split_once("://").map_or(url.as_str(), |(_, address)| address).trim_end_matches('/');
-        let mut targets: Vec<SocketAddr> = match lookup_host(address).await {
-            Ok(targets) => targets.filter(|target| target.is_ipv4() || wildcard.is_ipv6()).collect(),
+        let mut targets: Vec<SocketAddr> = match remuda_transport::resolve(address).await {
+            Ok(targets) => targets.into_iter().filter(|target| target.is_ipv4() || wildcard.is_ipv6()).collect(),
             Err(error) => {
                 failure = io::Error::new(error.kind(), format!("{address}: {error}"));
                 continue;

@@ -16,6 +16,7 @@
 //! empty replicas that are waiting to join in the same way.
 //!
 //! These responses are also the only way for a replica to learn that it has been removed from the cluster.
+//! Calling every member also resolves its name, so followers can still reach each other for an election if DNS fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -92,7 +92,7 @@ impl Channels {
 
         Ok(match &self.dialer {
             Some(dialer) => dialer.connect(&endpoint, CONNECT_TIMEOUT),
-            None => endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(),
+            None => remuda_transport::connect_plain(&endpoint, CONNECT_TIMEOUT),
         })
     }
 }

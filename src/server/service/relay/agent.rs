@@ -48,12 +48,12 @@ pub(in crate::service) async fn connect_to_any(
     address: &str,
     is_permitted: fn(IpAddr) -> bool,
 ) -> Result<(TcpStream, SocketAddr), Failure> {
-    let resolved = timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(address)).await;
+    let resolved = timeout(CONNECT_TIMEOUT, remuda_transport::resolve(address)).await;
     let resolved = resolved.map_err(|_| unreachable(address, "the name lookup timed out"))?;
     let resolved = resolved.map_err(|error| unreachable(address, &error.to_string()))?;
     let mut failure =
         not_relayed(address, "its address is not a routable one, such as a loopback or link-local address");
-    for target in resolved.filter(|target| is_permitted(target.ip())).take(MAX_ADDRESSES) {
+    for target in resolved.into_iter().filter(|target| is_permitted(target.ip())).take(MAX_ADDRESSES) {
         failure = match timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
             Ok(Ok(socket)) if socket.set_nodelay(true).is_ok() => return Ok((socket, target)),
             Ok(Ok(_)) => unreachable(address, "the connection was reset"),
