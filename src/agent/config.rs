@@ -251,8 +251,8 @@ remuda_daemon::settings! {
         /// again.
         on_stop: OnStop = ON_STOP_CHOICES, Unset::Default("leave");
         /// How many seconds jobs have to finish when `on_stop = "finish"`. After that, their leases are ended. The
-        /// agent then waits until the workers are cleaned. Its service manager must allow time for both, but systemd
-        /// kills it after 90 seconds unless you raise `TimeoutStopSec=`.
+        /// agent then waits until the workers are cleaned. Under the packaged systemd unit, it extends the stop timeout
+        /// by itself. Any other service manager must allow time for both.
         finish_seconds: u64 = FINISH_SECONDS_RANGE, Unset::Default("3600");
         /// Program that supervises jobs. Defaults to `remuda-supervisor` in the same directory as this executable, or
         /// to this executable if that is missing.

@@ -21,7 +21,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::future::join_all;
 use remuda_client::{AccessToken, Client, ClientBuilder, transport_is_private};
-use remuda_daemon::parent;
+use remuda_daemon::{notify, parent};
 use remuda_transport::{Acceptor, CANCELLED_CALLS, Fingerprint, Protocol, make};
 use remuda_wire::agent::v1::execution_service_server::ExecutionServiceServer;
 use remuda_wire::agent::v1::output_service_server::OutputServiceServer;
@@ -40,7 +40,7 @@ use crate::metrics;
 use crate::metrics::Metrics;
 use crate::os::orphans;
 use crate::processes::stop_lease;
-use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
+use crate::sandbox::{JobDefaults, Launcher};
 use crate::worker::execution::{Executions, job_lost};
 use crate::worker::link::Link;
 use crate::worker::readiness_file;
@@ -49,6 +49,7 @@ use crate::worker::state::Facts;
 use crate::worker::state_folder::{Identity, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, CleaningSlots, HostCleaner, Workers};
 
+pub(crate) mod check;
 #[cfg(all(test, debug_assertions))]
 mod crashes;
 mod duplicates;
@@ -94,15 +95,9 @@ pub async fn run(mut config: AgentConfig, shutdown: CancellationToken) -> anyhow
         );
     }
 
-    let launcher = config.supervisor.as_ref().map_or_else(Launcher::own, |program| Launcher::new(program, [HIDDEN]));
-    // An agent whose workers are only leased may never need the program.
-    if let Some(program) = config.supervisor.as_ref().filter(|_| config.commands) {
-        launcher.check_program().with_context(|| {
-            format!("cannot run {} (set `supervisor` to the path of remuda-supervisor, or omit it)", program.display())
-        })?;
-    }
+    let agent = Agent::start(&config, check::checked_launcher(&config)?).await?;
+    notify::ready();
 
-    let agent = Agent::start(&config, launcher).await?;
     let orphaned = CancellationToken::new();
     if config.exit_with_parent {
         let orphaned = orphaned.clone();

@@ -22,6 +22,7 @@ pub mod sandbox;
 pub mod supervisor;
 pub mod worker;
 
+pub use daemon::check::check;
 pub use daemon::run;
 pub use helper::{helper_main, supervisor_main};
 pub use os::inherited::keep_open_files;

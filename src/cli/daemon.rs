@@ -31,20 +31,21 @@ pub(crate) const DAEMON_LOG_FILTER: &str = "info,openraft=warn,remuda::routine=o
 /// The default log filter for commands other than daemons. It shows why a command is waiting at one of the limits.
 const COMMAND_LOG_FILTER: &str = "error,remuda_client::limits=warn";
 
+/// Returns `true` if `command` is one that runs as a service.
+fn is_daemon(command: &Command) -> bool {
+    match command {
+        Command::Runners(runners) => matches!(**runners, RunnersCommand::Serve(_)),
+        Command::Server(_) | Command::Agent(_) | Command::Traces(_) | Command::Hosts(crate::args::HostsCommand::Serve(_)) => true,
+        _ => false,
+    }
+}
+
 /// Starts logging to stderr, at `info` level for daemons and `error` level for other commands.
 ///
 /// `REMUDA_LOG` overrides this with a `tracing` filter, where `info` is the most verbose level available.
 /// `REMUDA_LOG_FORMAT=json` writes one JSON document per line.
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
-    let has_runners = matches!(command, Command::Runners(runners) if matches!(**runners, RunnersCommand::Serve(_)));
-    let daemon = has_runners
-        || matches!(
-            command,
-            Command::Server(_)
-                | Command::Agent(_)
-                | Command::Traces(_)
-                | Command::Hosts(crate::args::HostsCommand::Serve(_))
-        );
+    let daemon = is_daemon(command);
     let filter =
         log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;
     let is_long_running = daemon || matches!(command, Command::Dev(_));
@@ -58,7 +59,7 @@ pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
 /// Installs the global log subscriber. Logging never blocks a task, even if the log's reader is slow.
 pub(crate) fn init_subscriber(is_long_running: bool, filter: EnvFilter, json: bool) -> Result<(), Failure> {
     log::start(is_long_running).map_err(|e| Failure::other(format!("cannot start logging: {e}")))?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| log::Lines).with_ansi(false);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogQueue).with_ansi(false);
     // The subscriber could panic while reporting its own errors.
     let builder = builder.log_internal_errors(false);
     if json {
@@ -67,6 +68,21 @@ pub(crate) fn init_subscriber(is_long_running: bool, filter: EnvFilter, json: bo
         builder.init();
     }
     Ok(())
+}
+
+/// The subscriber's output, which passes each event to the log queue together with its level.
+struct LogQueue;
+
+impl tracing_subscriber::fmt::MakeWriter<'_> for LogQueue {
+    type Writer = log::LinesAt;
+
+    fn make_writer(&self) -> Self::Writer {
+        log::LinesAt(tracing::Level::INFO)
+    }
+
+    fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> Self::Writer {
+        log::LinesAt(*event.level())
+    }
 }
 
 /// Parses the requested log filter, or returns `default` if none was requested.
@@ -113,6 +129,7 @@ mod included;
 mod log_targets;
 #[cfg(not(feature = "daemons"))]
 mod omitted;
+pub(crate) mod service_manager;
 #[cfg(test)]
 mod shipped_settings;
 #[cfg(test)]

@@ -51,6 +51,9 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(status) => return status,
     };
+    if let Err(failure) = daemon::service_manager::connect(&cli.command) {
+        return failure.report();
+    }
     if let Err(failure) = daemon::start_logging(&cli.command) {
         let status = failure.report();
         let runs = matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Shell(_));

@@ -1,13 +1,22 @@
-//! Asks the operating system about signals, terminals and pipes, in ways that also work on macOS.
+//! Asks the operating system about signals, terminals, pipes and variables, in ways that also work on macOS.
 
 #![expect(unsafe_code, reason = "rustix lacks these calls, or panics if a group's leader is in another pid namespace")]
 
+use std::ffi::OsString;
 use std::fs::OpenOptions;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use rustix::io::Errno;
+
+/// Removes an environment variable and returns its value. Must be called before the process starts its first thread.
+pub(crate) fn take_variable_at_startup(name: &str) -> Option<OsString> {
+    let value = std::env::var_os(name)?;
+    // SAFETY: There is no other thread yet that could access the environment.
+    unsafe { std::env::remove_var(name) };
+    Some(value)
+}
 
 /// Returns `true` if this process ignores `signal`, as it does SIGHUP under `nohup`.
 pub(crate) fn is_signal_ignored(signal: i32) -> bool {

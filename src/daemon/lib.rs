@@ -17,5 +17,6 @@ pub mod in_place;
 pub mod labels;
 pub mod locked_file;
 pub mod log;
+pub mod notify;
 pub mod parent;
 pub mod settings;

@@ -18,6 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use tracing::Level;
+
+mod journal;
 mod queue;
 mod stderr;
 mod writer;
@@ -74,10 +77,33 @@ impl Write for Lines {
     }
 }
 
+/// A writer like [`Lines`] that also tells systemd's journal the level of each event.
+#[derive(Debug, Clone, Copy)]
+pub struct LinesAt(pub Level);
+
+impl Write for LinesAt {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        push_at(self.0, event);
+        Ok(event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn push_at(level: Level, event: &[u8]) {
+    match journal::priority_prefix(level) {
+        Some(prefix) => LOG_QUEUE.push(&[prefix, event].concat()),
+        None => LOG_QUEUE.push(event),
+    }
+}
+
 /// Writes a message for the user who started this process.
 pub fn say(message: &str) {
     if IS_SERVICE.load(Ordering::Acquire) {
-        message.lines().for_each(|line| LOG_QUEUE.push(line.as_bytes()));
+        let level = journal::level_of_message(message);
+        message.lines().for_each(|line| push_at(level, line.as_bytes()));
     } else {
         // Use a single write, because other processes may share standard error. Nothing can be done if the reader is
         // gone.

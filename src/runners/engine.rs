@@ -21,6 +21,7 @@ use futures_util::stream::FuturesUnordered;
 use remuda_client::{CallOptions, Client};
 use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape::line;
+use remuda_daemon::notify;
 use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -52,6 +53,9 @@ const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
 /// How long shutdown waits for idle runners to exit or for the last ones to be unregistered, and then again for the CI
 /// server to be notified.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the service manager is kept waiting for the CI server's first response. A server refuses a wrong token at
+/// once, but may hold a valid poll open.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct AutoscalingEngine<S, F> {
     pub(crate) client: Client,
@@ -119,7 +123,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             lifecycles.push(self.run_runner(self.add_runner(runner)));
         }
         let mut polling = pin!(self.poll());
+        let started_at = Instant::now();
         while !self.is_shutdown_complete() {
+            if self.demand.borrow().is_some() || started_at.elapsed() >= FIRST_RESPONSE_TIMEOUT {
+                notify::ready();
+            }
+
             lifecycles
                 .extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add_runner(Runner::new(job)))));
             tokio::select! {

@@ -236,8 +236,8 @@ remuda_daemon::settings! {
         /// cluster transfer`, which gets at least a second.
         transfer_ms: u64 = Form::Number { min: 0, max: 60_000 }, Unset::Default("5000");
         /// Milliseconds that the whole shutdown may take, including `shutdown.transfer_ms`. Calls that are still open
-        /// after that are dropped. The process can take a few more seconds to exit, and the service's stop timeout (30
-        /// seconds as packaged) must allow for both.
+        /// after that are dropped. The process can take a few more seconds to exit. Under the packaged systemd unit, it
+        /// extends the stop timeout by itself. Any other service manager must allow for both.
         deadline_ms: u64 = Form::Number { min: 100, max: 600_000 }, Unset::Default("15000");
     }
 }

@@ -54,6 +54,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use remuda_daemon::notify;
 use remuda_registry::{Millis, ReplicaId};
 use remuda_transport::{Dialer, TlsError};
 use tokio::net::{TcpListener, TcpSocket};
@@ -84,6 +85,8 @@ use watch::publisher::Publisher;
 
 /// The listen backlog of the client port, which matches Tokio's default.
 const LISTEN_BACKLOG: u32 = 1_024;
+/// The time that the process may need to exit after `shutdown.deadline_ms`, mostly for closing its databases.
+const EXIT_ALLOWANCE: Duration = Duration::from_secs(15);
 
 /// The reason why a replica failed to start or stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
@@ -113,6 +116,15 @@ pub enum ServeError {
     /// Raft, the log or the state failed while the replica was running.
     #[error("this replica had to stop: {0}")]
     Failed(String),
+}
+
+/// Checks the files that `config` refers to. Changes no file and opens no port, so the replica may be running.
+///
+/// # Errors
+/// Fails if the certificates cannot be used.
+pub fn check(config: &ServerConfig) -> Result<(), ServeError> {
+    Transport::open(config)?;
+    Ok(())
 }
 
 /// Runs one replica until `shutdown` is cancelled, then stops it gracefully within the configured deadline.
@@ -146,6 +158,7 @@ async fn run_with_raft_runtime(
     let console = console::router(parts.console.clone());
     let admin = tokio::spawn(admin::serve(operators, acceptor, parts.admin.clone(), console));
     tokio::spawn(transport.clone().keep(parts.closing.clone()));
+    tokio::spawn(parts.closing.clone().run_until_cancelled_owned(report_state(parts.admin.clone())));
     let starting = raft.run(start_node(node_settings(&config, transport), parts.hooks()));
     let node = tokio::select! {
         node = starting => node.map_err(|panic| ServeError::Failed(panic.to_string()))??,
@@ -173,6 +186,7 @@ async fn run_with_raft_runtime(
         () = shutdown.cancelled() => None,
         reason = node.stopped() => Some(reason),
     };
+    notify::extend_timeout(shutdown_timeout + EXIT_ALLOWANCE);
     let stopping = stop_serving(&replica, client_port, &health, reason.is_none());
     if tokio::time::timeout(shutdown_timeout, stopping).await.is_err() {
         tracing::warn!("shutdown.deadline_ms expired: closing the remaining connections");
@@ -183,6 +197,22 @@ async fn run_with_raft_runtime(
         Some(StopReason::Fatal(why) | StopReason::Diverged(why)) => Err(ServeError::Failed(why)),
         Some(StopReason::Removed(why)) => Err(ServeError::Start(StartError::Removed(why))),
     }
+}
+
+/// Tells the service manager when the replica has started, and from then on logs why it is not ready.
+///
+/// The startup first reports progress once the ports are bound and the data is open, so that only other replicas can
+/// still be missing. Waiting for those would keep a cluster's first replica from starting.
+async fn report_state(admin: Arc<Admin>) {
+    if admin.progress.clone().changed().await.is_ok() {
+        notify::ready();
+    }
+
+    let checks = || match admin.replica.get() {
+        Some(replica) => replica.health.readiness(),
+        None => vec![("start", health::CheckResult::Failed(admin.progress.borrow().clone()))],
+    };
+    health::readiness_log::report_changes(checks).await;
 }
 
 /// Starts the Raft node and the tasks that watch it for stalls, low disk space and diverged state. All tasks run on the

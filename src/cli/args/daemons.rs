@@ -57,6 +57,10 @@ pub(crate) struct ServerArgs {
     /// Allow unencrypted connections on non-loopback addresses
     #[arg(long)]
     pub(crate) insecure: bool,
+    /// Check the settings and the files that they name, and exit with status 2 if they are invalid. This starts and
+    /// changes nothing
+    #[arg(long)]
+    pub(crate) check: bool,
     /// Exit when standard input is closed
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,
@@ -78,6 +82,10 @@ pub(crate) struct AgentArgs {
     /// restarts
     #[arg(long)]
     pub(crate) drain: bool,
+    /// Check the settings and the files that they name, and exit with status 2 if they are invalid. This starts and
+    /// changes nothing
+    #[arg(long)]
+    pub(crate) check: bool,
     /// Stop all jobs and exit when standard input is closed
     #[arg(long, hide = true)]
     pub(crate) exit_with_parent: bool,

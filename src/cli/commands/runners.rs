@@ -76,6 +76,9 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
     }
     let stop = CancellationToken::new();
     daemon::shut_down_on_signal(&stop)?;
+    if matches!(settings.on_stop, OnStop::Finish) {
+        daemon::service_manager::extend_stop_timeout(&stop);
+    }
     Ok(provider.run::<CliFrontend>(client, settings, &stop).await?)
 }
 

@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
+use remuda_agent::config::OnStop;
 use remuda_daemon::parent;
 use remuda_daemon::settings::Sources;
 use remuda_server::config::ServerConfig;
 pub(crate) use remuda_server::raft::state::rows::wait_until_closed as wait_until_databases_close;
 use tokio_util::sync::CancellationToken;
 
-use super::shut_down_on_signal;
+use super::{service_manager, shut_down_on_signal};
 use crate::args::{AgentArgs, Command, Context, ReplicaSettingsArgs, ServerArgs};
 use crate::error::Failure;
 use crate::{commands, run_until_signal};
@@ -51,6 +52,10 @@ async fn run_server(args: ServerArgs) -> Result<(), Failure> {
     }
     let config = ServerConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
+    if args.check {
+        return report_check(remuda_server::check(&config));
+    }
+
     let shutdown = CancellationToken::new();
     shut_down_on_signal(&shutdown)?;
     if args.exit_with_parent {
@@ -75,11 +80,25 @@ async fn run_agent(args: AgentArgs) -> Result<(), Failure> {
     flags.extend(switches.iter().filter(|(on, _)| *on).map(|(_, key)| ((*key).to_owned(), "true".to_owned())));
     let config = remuda_agent::config::AgentConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
+    if args.check {
+        return report_check(remuda_agent::check(&config));
+    }
+
     let shutdown = CancellationToken::new();
     shut_down_on_signal(&shutdown)?;
+    if config.on_stop == OnStop::Finish || config.drain {
+        service_manager::extend_stop_timeout(&shutdown);
+    }
     set_close_on_exec_for_inherited_fds()?;
     remuda_agent::adopt_orphans();
     remuda_agent::run(config, shutdown).await.map_err(|e| Failure::other(format!("{e:#}")))
+}
+
+/// Reports the result of `--check`.
+fn report_check(result: Result<(), impl std::fmt::Display>) -> Result<(), Failure> {
+    result.map_err(|error| Failure::usage(format!("{error:#}")))?;
+    crate::output::streams::print_note("the settings are valid");
+    Ok(())
 }
 
 /// Keeps child processes from inheriting the file descriptors that this process inherited from its shell. Jobs could

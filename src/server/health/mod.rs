@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   members' status, settings, state ──> monitor ──┬─> cluster    ──> GetClusterStatus, remuda_health{check}
-//!   this replica ──────────────────────────────────┴─> readiness  ──> /readyz, grpc.health.v1
+//!   this replica ──────────────────────────────────┴─> readiness  ──> /readyz, grpc.health.v1, readiness_log
 //! ```
 //!
 //! `leaders` and `host` only collect information for display. Stopping a broken replica is left to `guard` and
@@ -16,6 +16,7 @@ pub mod host;
 pub mod leaders;
 pub mod monitor;
 pub mod readiness;
+pub(crate) mod readiness_log;
 
 /// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use remuda_client::Client;
-use remuda_daemon::{files, labels};
+use remuda_daemon::{files, labels, notify};
 use remuda_hosts::{Controller, MachineTemplate, Provider, Settings, parse_extra_specs};
 use remuda_wire::convert::Violations;
 use remuda_wire::v1::{self, Role};
@@ -37,6 +37,7 @@ pub(super) async fn serve(context: &Context, client: Client, args: &HostsServeAr
     let stop = CancellationToken::new();
     daemon::shut_down_on_signal(&stop)?;
     tracing::info!(pool, max = hosts.settings.unwrap_or_default().max, "ready: managing the pool's hosts");
+    notify::ready();
     let settings = Settings {
         client,
         pool,

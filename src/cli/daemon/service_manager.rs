@@ -1,0 +1,42 @@
+//! Connects a daemon to systemd, and keeps systemd from killing one that is still waiting for its jobs.
+
+use std::time::Duration;
+
+use remuda_daemon::notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::args::Command;
+use crate::error::Failure;
+
+/// The interval at which a stopping daemon asks for more time.
+const EXTENSION_INTERVAL: Duration = Duration::from_secs(10);
+/// The time that a stopping daemon asks for. It outlasts several intervals, because the host may be overloaded.
+const EXTENSION: Duration = Duration::from_secs(60);
+
+/// Connects to the service manager if there is one and `command` is a daemon. Call this before any thread starts.
+///
+/// The socket's variable is removed, because child processes such as `podman` would report on the daemon's behalf.
+pub(crate) fn connect(command: &Command) -> Result<(), Failure> {
+    if !super::is_daemon(command) {
+        return Ok(());
+    }
+
+    let variable = notify::SOCKET_VARIABLE;
+    let Some(address) = crate::os::take_variable_at_startup(variable).filter(|it| !it.is_empty()) else {
+        return Ok(());
+    };
+    notify::connect(&address).map_err(|error| Failure::other(format!("cannot use {variable}: {error}")))
+}
+
+/// Keeps extending the stop timeout once `shutdown` is cancelled. The daemon must limit its own shutdown, because the
+/// service manager then kills it only if its runtime stalls.
+pub(crate) fn extend_stop_timeout(shutdown: &CancellationToken) {
+    let shutdown = shutdown.clone();
+    tokio::spawn(async move {
+        shutdown.cancelled().await;
+        loop {
+            notify::extend_timeout(EXTENSION);
+            tokio::time::sleep(EXTENSION_INTERVAL).await;
+        }
+    });
+}
