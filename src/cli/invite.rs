@@ -73,6 +73,9 @@ pub(crate) struct Bundle {
     /// The names that were deliberately dropped from the certificates.
     #[serde(default)]
     pub(crate) removed_tls_names: Vec<String>,
+    /// Whether a replica keeps an installed certificate that serves as well as the bundle's.
+    #[serde(default)]
+    pub(crate) keeps_certificate: bool,
 }
 
 /// The host and client port of a replica. Its peer and admin ports are the next two.
@@ -135,6 +138,11 @@ impl fmt::Display for ReplicaAddress {
 impl Credentials {
     /// Reads an invite or a bundle from a file, or from standard input if `path` is `-`.
     pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
+        Self::read_or(path, None)
+    }
+
+    /// Reads like [`Self::read`], but returns `default`, if there is one, for empty input.
+    pub(crate) fn read_or(path: &Path, default: Option<Self>) -> Result<Self, Failure> {
         let argument = path.to_string_lossy();
         if [INVITE_PREFIX, BUNDLE_PREFIX].iter().any(|prefix| argument.contains(prefix)) && !path.exists() {
             return Err(Failure::usage(
@@ -146,7 +154,8 @@ impl Credentials {
             print_note("paste the invite or bundle, then press Enter and Ctrl-D");
         }
         let text = files::read(path).map_err(|error| error.to_string());
-        let decoded = text.and_then(|text| Self::decode(&text));
+        let decoded =
+            text.and_then(|text| default.filter(|_| text.trim().is_empty()).map_or_else(|| Self::decode(&text), Ok));
         decoded.map_err(|problem| Failure::File(format!("{}: {problem}", files::name(path).display())))
     }
 

@@ -182,6 +182,8 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         // A client moves to another replica as soon as its connection is closed. In the listen queue it would time out.
         let Some(counted) = connections.admit(|| newcomers.evict_oldest()).await else { continue };
         let newcomer = replica.access.is_required().then(|| newcomers.enter());
+        // A port for both families reports IPv4 clients with IPv6 addresses.
+        let address = std::net::SocketAddr::new(address.ip().to_canonical(), address.port());
         let party = Party::new(Origin::Port(address), newcomer);
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party.clone());
         let service = TowerToHyperService::new(service);

@@ -77,6 +77,13 @@ pub(crate) struct AccountCreateArgs {
     /// Write the access token or invite to this file instead of printing it. Only you can read the file
     #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) out: Option<PathBuf>,
+    /// Succeed if the account exists already with these settings. No token or invite is then printed or written
+    #[arg(long)]
+    pub(crate) if_missing: bool,
+    /// Revoke the token of an existing account and issue a new one, unless the --out file still holds a valid one (role
+    /// `join` only). Hosts that have joined are not affected
+    #[arg(long, conflicts_with = "if_missing")]
+    pub(crate) replace: bool,
 }
 
 /// The roles that can be assigned with `--role`.

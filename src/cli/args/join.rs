@@ -43,6 +43,10 @@ pub(crate) struct JoinArgs {
     /// bundle, and needs this option if that address belongs to a NAT gateway
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
     pub(crate) listen: Option<ListenAddress>,
+    /// Address on which to serve metrics and health checks, such as 0.0.0.0 for Prometheus. The port defaults to 7402
+    /// for a replica and 7502 for a host. Without this option, a replica serves them on loopback, and a host does not
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
+    pub(crate) admin: Option<ListenAddress>,
     /// Address at which clients and replicas reach this host, if it is not the one from which the host reaches the replicas
     #[arg(long, value_name = "HOST[:PORT]", value_parser = value_parsers::parse_endpoint)]
     pub(crate) advertise: Option<String>,

@@ -22,7 +22,13 @@ Example:
 #[derive(Debug, Subcommand)]
 pub(crate) enum PoolCommand {
     /// Create a pool, using defaults for any settings that you omit
-    Create(PoolWriteArgs),
+    Create {
+        #[command(flatten)]
+        write: PoolWriteArgs,
+        /// Succeed if the pool exists already, and leave its settings as they are
+        #[arg(long)]
+        if_missing: bool,
+    },
     /// Create or update pools to match a file, leaving other pools unchanged
     #[command(after_help = APPLY_HELP_FOOTER)]
     Apply(PoolApplyArgs),

@@ -38,6 +38,10 @@ pub(crate) struct ClusterInitArgs {
     /// Confirm that an existing cluster should have these replicas instead of its current ones
     #[arg(long)]
     pub(crate) change: bool,
+    /// Do not renew certificates. A replica then keeps its own, unless that expires within 30 days or the replicas or
+    /// names have changed
+    #[arg(long)]
+    pub(crate) if_missing: bool,
     /// Additional host name or address for every replica's certificate, such as that of a load balancer. Can be repeated
     #[arg(long, value_name = "HOST")]
     pub(crate) tls_name: Vec<String>,
@@ -56,6 +60,9 @@ pub(crate) struct LoginArgs {
     /// File with an invite from `remuda account create --invite`, or `-` for standard input
     #[arg(value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
+    /// Keep the saved login if the input is empty, as it is after `remuda account create --if-missing` finds its account
+    #[arg(long)]
+    pub(crate) if_missing: bool,
 }
 
 #[derive(Debug, Args)]

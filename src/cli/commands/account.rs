@@ -3,15 +3,18 @@
 //! The CLI generates each access token itself and sends the cluster only the SHA-256 hash of its secret. The secret
 //! therefore never appears in a log.
 
+mod existing;
 mod invite;
 mod remove;
 mod secret_file;
 
+use std::path::Path;
 use std::time::Duration;
 
 use remuda_client::{AccessToken, CallOptions, Client};
 use remuda_daemon::files;
-use remuda_wire::v1::{CreateAccountRequest, ListAccountsRequest, Role, WhoAmIRequest};
+use remuda_wire::reasons;
+use remuda_wire::v1::{CreateAccountRequest, ListAccountsRequest, ListPoolsRequest, Role, WhoAmIRequest};
 use serde_json::json;
 
 use crate::args::{AccountCommand, AccountCreateArgs, Context, RoleArg};
@@ -51,6 +54,10 @@ fn print_saved_token(context: &Context) -> Result<(), Failure> {
 }
 
 async fn run_create_command(context: &Context, args: AccountCreateArgs) -> Result<(), Failure> {
+    if args.replace && args.role != RoleArg::Join {
+        return Err(Failure::usage("--replace needs --role join: remove other accounts with `remuda account remove`"));
+    }
+
     let format = context.output;
     let (client, template) = if args.invite {
         let (client, template) = InviteTemplate::prepare(context, &args).await?;
@@ -59,7 +66,6 @@ async fn run_create_command(context: &Context, args: AccountCreateArgs) -> Resul
         (context.client()?, None)
     };
     let client = &client;
-    let kind = if args.invite { "invite" } else { "token" };
     if args.team.is_some() {
         require_feature_level(client, "--team", CACHES_FEATURE_LEVEL).await?;
     }
@@ -78,10 +84,65 @@ async fn run_create_command(context: &Context, args: AccountCreateArgs) -> Resul
         team: args.team.unwrap_or_default(),
         ..Default::default()
     };
-    let name = request.name.clone();
+
     // `--out -` means standard output, which is also the default.
-    if let Some(path) = args.out.as_deref().filter(|path| !files::is_stream(path)) {
-        create_with_secret_file(client, request, path, template.as_ref()).await?;
+    let file = args.out.as_deref().filter(|path| !files::is_stream(path));
+    let template = template.as_ref();
+    if let Some(path) = file.filter(|_| args.replace)
+        && existing::has_outdated_token(client, &request.name, path, template).await?
+    {
+        existing::remove_join_account(client, &request.name, file).await?;
+    }
+
+    let create = || create_and_print(client, request.clone(), file, template, format);
+    let created = create().await;
+    let exists = created.as_ref().is_err_and(|failure| failure.reason() == Some(reasons::ACCOUNT_EXISTS.name));
+    if exists && args.replace {
+        existing::remove_join_account(client, &request.name, file).await?;
+        create().await?;
+    } else if exists && args.if_missing && !file.is_some_and(Path::exists) {
+        existing::keep(client, &request, format).await?;
+    } else {
+        created?;
+    }
+
+    warn_about_unknown_pools(client, &request.pools).await;
+    Ok(())
+}
+
+/// Warns about each of an account's pool patterns that matches no pool, because it may be misspelled.
+async fn warn_about_unknown_pools(client: &Client, patterns: &[String]) {
+    if patterns.iter().any(|pattern| pattern == "*") {
+        return;
+    }
+    // The account has been created, so the command must not fail any more.
+    let Ok(listed) = client.list(ListPoolsRequest { page_size: 1000, ..Default::default() }).await else { return };
+
+    for pattern in patterns {
+        if !listed.pools.iter().any(|pool| pattern_matches(pattern, pool.name.trim_start_matches("pools/"))) {
+            print_note(format_args!("warning: no pool matches {pattern} yet; check the name with `remuda pool list`"));
+        }
+    }
+}
+
+/// Returns `true` if one of an account's pool patterns, such as `gpu-*`, matches the pool with this short name.
+pub(crate) fn pattern_matches(pattern: &str, pool: &str) -> bool {
+    let pattern = pattern.trim_start_matches("pools/");
+    pattern.strip_suffix('*').map_or(pattern == pool, |start| pool.starts_with(start))
+}
+
+/// Creates an account, and prints its secret or writes it to `file`. With a `template`, the secret is an invite.
+async fn create_and_print(
+    client: &Client,
+    request: CreateAccountRequest,
+    file: Option<&Path>,
+    template: Option<&InviteTemplate>,
+    format: Format,
+) -> Result<(), Failure> {
+    let name = request.name.clone();
+    let kind = if template.is_some() { "invite" } else { "token" };
+    if let Some(path) = file {
+        create_with_secret_file(client, request, path, template).await?;
         let path = path.display().to_string();
         return if format == Format::Table {
             output::print_line(&key_value_list(vec![("account", name), (kind, path)]))
@@ -91,9 +152,9 @@ async fn run_create_command(context: &Context, args: AccountCreateArgs) -> Resul
     }
     let token = AccessToken::new(name.as_str().into(), rand::random());
     create_account(client, request, &token).await?;
-    let secret = format_secret(&token, template.as_ref());
+    let secret = format_secret(&token, template);
     if format == Format::Table {
-        if !args.invite {
+        if template.is_none() {
             print_note("keep this access token: it cannot be shown again");
         } else if terminal::stdout_is_terminal() {
             print_note("keep this invite secret, because it contains the access token; it cannot be shown again");

@@ -24,12 +24,13 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn log_in(context: &Context, args: &LoginArgs) -> Result<(), Failure> {
     let name = &args.name;
     let path = Login::path(name).map_err(|error| Failure::usage(error.message()))?;
-    let Credentials::Invite(login) = Credentials::read(&args.file)? else {
+    let previous = Login::load(name).ok();
+    let default = previous.clone().filter(|_| args.if_missing).map(Credentials::Invite);
+    let Credentials::Invite(login) = Credentials::read_or(&args.file, default)? else {
         return Err(Failure::usage(
             "this is a replica's bundle, not an invite: pass it to `remuda join` on that replica",
         ));
     };
-    let previous = Login::load(name).ok();
     if previous.as_ref().is_some_and(|previous| !invite::is_same_ca(previous.ca(), login.ca())) {
         return Err(Failure::File(format!(
             "the invite belongs to another cluster than the saved login {name}: choose another name, or run `remuda \

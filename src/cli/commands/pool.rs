@@ -5,7 +5,7 @@ pub(crate) mod apply;
 use prost_types::FieldMask;
 use remuda_client::Client;
 use remuda_daemon::escape;
-use remuda_wire::v1;
+use remuda_wire::{reasons, v1};
 
 use crate::args::{Context, PoolCommand, PoolUpdateArgs, PoolWriteArgs};
 use crate::commands::cluster::{self, CACHES_FEATURE_LEVEL};
@@ -19,28 +19,7 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
     let format = context.output;
     match command {
         PoolCommand::Apply(args) => apply::apply_pool_file(context, args).await,
-        PoolCommand::Create(args) => {
-            let (spec, _) = parse_pool_settings(&args)?;
-            let client = context.client()?;
-            check_pool_settings_supported(&client, &spec).await?;
-            let pool_id = names::full_pool_name(&args.pool).trim_start_matches("pools/").to_owned();
-            let request = v1::CreatePoolRequest {
-                pool_id,
-                spec: Some(spec),
-                request: None,
-                validate_only: args.dry_run,
-                actor: user_at_host(),
-            };
-            let created = client.write(request).await?;
-            let sentence = match args.dry_run {
-                true => format_pool_file(created.pool.as_ref(), false, Vec::new()),
-                false => format!(
-                    "Created pool {}. To add workers, start an agent: see remuda agent --help",
-                    short_name(&args.pool)
-                ),
-            };
-            output::print_confirmation(format, &created, &sentence)
-        }
+        PoolCommand::Create { write, if_missing } => create_pool(context, &write, if_missing).await,
         PoolCommand::Update(args) => update_pool(context, args).await,
         PoolCommand::List => {
             let request = v1::ListPoolsRequest { page_size: 1000, ..Default::default() };
@@ -96,6 +75,36 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
             output::print(format, &context.client()?.request(request).await?)
         }
     }
+}
+
+async fn create_pool(context: &Context, args: &PoolWriteArgs, if_missing: bool) -> Result<(), Failure> {
+    let (spec, _) = parse_pool_settings(args)?;
+    let client = context.client()?;
+    check_pool_settings_supported(&client, &spec).await?;
+
+    let name = names::full_pool_name(&args.pool);
+    let request = v1::CreatePoolRequest {
+        pool_id: name.trim_start_matches("pools/").to_owned(),
+        spec: Some(spec),
+        request: None,
+        validate_only: args.dry_run,
+        actor: user_at_host(),
+    };
+    let pool = short_name(&args.pool);
+    let created = match client.write(request).await {
+        Err(error) if if_missing && error.is(reasons::POOL_EXISTS.name) => {
+            let existing = client.request(v1::GetPoolRequest { name, read: None }).await?;
+            let sentence = format!("Pool {pool} already exists, and keeps its settings.");
+            return output::print_confirmation(context.output, &existing, &sentence);
+        }
+        created => created?,
+    };
+
+    let sentence = match args.dry_run {
+        true => format_pool_file(created.pool.as_ref(), false, Vec::new()),
+        false => format!("Created pool {pool}. To add workers, start an agent: see remuda agent --help"),
+    };
+    output::print_confirmation(context.output, &created, &sentence)
 }
 
 async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Failure> {

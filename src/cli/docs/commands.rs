@@ -145,7 +145,7 @@ fn check_command_line(words: &[String]) -> Result<(), String> {
         Err(error) => return Err(error.to_string().lines().next().unwrap_or_default().to_owned()),
     };
     match cli.command {
-        Command::Pool(PoolCommand::Create(write)) => check_pool_settings(&write.set),
+        Command::Pool(PoolCommand::Create { write, .. }) => check_pool_settings(&write.set),
         Command::Pool(PoolCommand::Update(update)) => check_pool_settings(&update.write.set),
         Command::Server(server) => check_set_flags(&remuda_server::config::SCHEMA, &server.set),
         Command::Agent(agent) => check_set_flags(&remuda_agent::config::SCHEMA, &agent.set),

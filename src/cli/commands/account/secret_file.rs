@@ -78,13 +78,11 @@ async fn confirm_existing_file(
     let Some(account) = find_account(client, name).await? else {
         return Err(invalid("delete it, or choose another file"));
     };
-    // An account that has just expired reports the time of the response as its expiry, so the clock is read afterward.
-    let now = SystemTime::now();
     let start_over = format!("run `remuda account remove {name}` and delete the file first");
-    if account.uses == Some(0) || system_time(account.expires_at).is_some_and(|expiry| expiry <= now) {
+    if is_used_up(&account) {
         return Err(invalid(&start_over));
     }
-    if let Some(flag) = first_difference(&account, &request, now) {
+    if let Some(flag) = first_difference(&account, &request, SystemTime::now()) {
         return Err(Failure::usage(format!(
             "account {name} already exists with another value of {flag}, and accounts cannot be changed: {start_over}"
         )));
@@ -105,7 +103,7 @@ async fn confirm_existing_file(
 }
 
 /// Returns the token in a file that this command wrote earlier, or `None` if the file has other contents.
-fn read_token(path: &Path, template: Option<&InviteTemplate>) -> Option<AccessToken> {
+pub(super) fn read_token(path: &Path, template: Option<&InviteTemplate>) -> Option<AccessToken> {
     let text = files::read(path).ok()?;
     match (template, Credentials::decode(&text)) {
         (None, _) => AccessToken::parse(&text).ok(),
@@ -114,13 +112,23 @@ fn read_token(path: &Path, template: Option<&InviteTemplate>) -> Option<AccessTo
     }
 }
 
-async fn find_account(client: &Client, name: &str) -> Result<Option<Account>, Failure> {
+pub(super) async fn find_account(client: &Client, name: &str) -> Result<Option<Account>, Failure> {
     let accounts = client.list(ListAccountsRequest::default()).await?.accounts;
     Ok(accounts.into_iter().find(|account| account.name == name))
 }
 
+/// Returns `true` if the account has expired or has no uses left.
+pub(super) fn is_used_up(account: &Account) -> bool {
+    // An account that has just expired reports the time of the response as its expiry, so the clock is read afterward.
+    account.uses == Some(0) || system_time(account.expires_at).is_some_and(|expiry| expiry <= SystemTime::now())
+}
+
 /// Returns the flag whose value differs between an existing account and a request, or `None` if they agree.
-fn first_difference(account: &Account, request: &CreateAccountRequest, now: SystemTime) -> Option<&'static str> {
+pub(super) fn first_difference(
+    account: &Account,
+    request: &CreateAccountRequest,
+    now: SystemTime,
+) -> Option<&'static str> {
     let team = |team: &str| if team.is_empty() { account.name.clone() } else { team.to_owned() };
     // The account reports only the uses that remain, which may be fewer than were requested.
     let has_same_uses = account.uses.is_some() == request.uses.is_some() && account.uses <= request.uses;

@@ -59,7 +59,7 @@ pub(super) fn init_cluster(format: Format, args: &ClusterInitArgs) -> Result<(),
     record.update_tls_names(&args.tls_name, &args.remove_tls_name);
     // Prepare everything before writing anything, so that invalid input leaves no files behind.
     let validity = record.next_validity(REPLICA_VALIDITY_DAYS);
-    let bundles = (1..=record.replicas.len()).map(|id| prepare_bundle(&args.dir, &record, &ca, validity, id));
+    let bundles = (1..=record.replicas.len()).map(|id| prepare_bundle(args, &record, &ca, validity, id));
     let bundles: Vec<(PathBuf, String)> = bundles.collect::<Result<_, _>>()?;
 
     atomic_file::create_private_directory(&args.dir)?;
@@ -145,7 +145,7 @@ fn check_change_is_confirmed(args: &ClusterInitArgs, record: &ClusterRecord) -> 
 
 /// Returns the path and contents of a replica's bundle file. Fails if an unrelated file is at that path.
 fn prepare_bundle(
-    directory: &Path,
+    args: &ClusterInitArgs,
     record: &ClusterRecord,
     ca: &Pair,
     validity: Validity,
@@ -154,7 +154,7 @@ fn prepare_bundle(
     let replica = &record.replicas[replica_id - 1];
     let hosts: Vec<String> = std::iter::once(&replica.host).chain(&record.tls_names).cloned().collect();
     let Pair { cert, key } = make::replica(ca, &hosts, REPLICA_NAME, validity)?;
-    let path = atomic_file::resolve_target(&directory.join(replica.bundle_file_name()))?;
+    let path = atomic_file::resolve_target(&args.dir.join(replica.bundle_file_name()))?;
     let is_earlier_bundle = |text: String| matches!(Credentials::decode(&text), Ok(Credentials::Bundle(old)) if invite::is_same_ca(&old.ca, &ca.cert));
     if path.exists() && !files::read(&path).is_ok_and(is_earlier_bundle) {
         return Err(Failure::File(format!(
@@ -171,6 +171,7 @@ fn prepare_bundle(
         cluster_exists: record.has_run,
         former_replicas: record.former_replicas.clone(),
         removed_tls_names: record.removed_tls_names.clone(),
+        keeps_certificate: args.if_missing,
     };
     Ok((path, format!("{}\n", Credentials::Bundle(bundle).encode())))
 }

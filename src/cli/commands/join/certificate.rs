@@ -1,12 +1,16 @@
 //! Decides whether a bundle's certificate replaces the one that is installed.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use remuda_transport::make;
 
 use super::files::{Layout, NewFile, PUBLIC_FILE_MODE, SECRET_FILE_MODE, User, read_if_present};
 use crate::error::Failure;
 use crate::invite::{self, Bundle};
+
+/// How long an installed certificate must remain valid to be kept. Replicas start to warn at the same time.
+const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
 
 pub(super) fn cert_path(layout: &Layout) -> PathBuf {
     layout.settings_dir.join("replica.pem")
@@ -46,12 +50,29 @@ pub(super) fn plan_certificate(
     Ok(Some(vec![key, cert]))
 }
 
+/// Returns `true` if the installed certificate is usable, is not about to expire and has the same names as the bundle's.
+pub(super) fn is_installed_certificate_sufficient(layout: &Layout, bundle: &Bundle) -> Result<bool, Failure> {
+    let path = cert_path(layout);
+    let (Some(cert), Some(key)) = (read_if_present(&path)?, read_if_present(&key_path(layout))?) else {
+        return Ok(false);
+    };
+    let (Some(mut installed), Some(mut offered)) = (describe(&cert), describe(&bundle.cert)) else { return Ok(false) };
+
+    installed.names.sort();
+    offered.names.sort();
+    Ok(installed.names == offered.names
+        && installed.validity.until > SystemTime::now() + MIN_REMAINING_VALIDITY
+        && make::check_text(&path, &cert, &key, &bundle.ca).is_ok())
+}
+
+/// Describes the first certificate in `pem`, if there is one.
+fn describe(pem: &str) -> Option<make::Description> {
+    make::describe_text(Path::new("the certificate"), pem).ok()?.0.into_iter().next()
+}
+
 /// Fails if the bundle's certificate lacks a name of the installed one by accident. Clients that use the name would be locked out.
 fn check_no_name_is_lost(installed: &str, bundle: &Bundle) -> Result<(), Failure> {
-    let names = |pem: &str| {
-        let certificates = make::describe_text(Path::new("the certificate"), pem).map(|(all, _)| all);
-        certificates.ok().and_then(|all| all.into_iter().next()).map(|first| first.names).unwrap_or_default()
-    };
+    let names = |pem: &str| describe(pem).map(|first| first.names).unwrap_or_default();
     let covered = [names(&bundle.cert), bundle.removed_tls_names.clone()].concat();
     match names(installed).into_iter().find(|name| !covered.iter().any(|other| other.eq_ignore_ascii_case(name))) {
         Some(name) => Err(Failure::File(format!(
@@ -65,7 +86,6 @@ fn check_no_name_is_lost(installed: &str, bundle: &Bundle) -> Result<(), Failure
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::time::{Duration, SystemTime};
 
     use remuda_transport::REPLICA_NAME;
     use remuda_transport::make::{Pair, Validity};

@@ -18,6 +18,7 @@ use super::preset::Preset;
 use super::settings::{SettingsFile, toml_path};
 use super::startup::StartupCheck;
 use crate::args::JoinArgs;
+use crate::commands::account::pattern_matches;
 use crate::error::Failure;
 use crate::invite;
 
@@ -25,6 +26,8 @@ use crate::invite;
 const SETTINGS_TEMPLATE: &str = include_str!("../../../../packaging/etc/agent.toml");
 /// The port on which the agent serves clients by default.
 const DEFAULT_PORT: u16 = 7500;
+/// The port of an `--admin` address that has none.
+const DEFAULT_ADMIN_PORT: u16 = 7502;
 /// How long to try to reach the invite's cluster. On a host's first boot, the network may not be up yet.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the cluster to say whether it knows this host's agent. The cluster has responded just before.
@@ -40,6 +43,7 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
         || args.workers.is_some()
         || args.pool.is_some()
         || args.listen.is_some()
+        || args.admin.is_some()
         || args.advertise.is_some();
     let (settings, preset) = read_settings(layout, &settings_path, has_options)?;
     let state_dir = settings.current().map(|config| &config.state_dir).or(preset.as_ref().map(|it| &it.state_dir));
@@ -92,7 +96,7 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
         settings_path,
         data_dir: state_dir.clone(),
         user: None,
-        addresses: vec![config.listen],
+        addresses: std::iter::once(config.listen).chain(config.admin).collect(),
         restore: None,
         needs_restart,
         started: StartupCheck::Serving(state_dir),
@@ -161,7 +165,7 @@ fn without_scheme(url: &str) -> &str {
 
 /// Returns `true` if an account's pool patterns include `pool`.
 fn covers(patterns: &[String], pool: &str) -> bool {
-    patterns.iter().any(|pattern| pattern.strip_suffix('*').map_or(pattern == pool, |start| pool.starts_with(start)))
+    patterns.iter().any(|pattern| pattern_matches(pattern, pool))
 }
 
 /// Checks with the cluster that the invite can add another host, and returns its account.
@@ -205,15 +209,19 @@ fn choose_pool(requested: Option<&str>, current: Option<&str>, account: Option<&
     }
 }
 
+/// Returns `true` if a socket on the IPv6 wildcard address also accepts IPv4 connections on this machine.
+pub(super) fn is_dual_stack() -> bool {
+    std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "0")
+        && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
+}
+
 /// Returns the wildcard address to listen on. The agent advertises the address from which it reaches the replicas, so it listens
 /// in both families if it can, and otherwise in theirs.
 fn choose_wildcard(endpoints: &[String]) -> IpAddr {
-    let is_dual_stack = std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "0")
-        && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
     let has_ipv4 = |endpoint: &String| {
         without_scheme(endpoint).to_socket_addrs().map_or(true, |mut addresses| addresses.any(|it| it.is_ipv4()))
     };
-    if !is_dual_stack && endpoints.iter().any(has_ipv4) {
+    if !is_dual_stack() && endpoints.iter().any(has_ipv4) {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
@@ -236,6 +244,8 @@ fn generate_settings(
         let address = if has_port { address.to_owned() } else { format!("{address}:{}", listen.port()) };
         format!("advertise = {}\n", toml::Value::from(address))
     });
+    let admin = args.admin.map(|admin| admin.or_port(DEFAULT_ADMIN_PORT)).or(previous.and_then(|it| it.admin));
+    let admin = admin.map_or_else(String::new, |admin| format!("admin = \"{admin}\"\n"));
     let previous_count = previous.and_then(|previous| previous.workers.first()?.count);
     let count = args.workers.or(previous_count).unwrap_or(1);
     let previous_labels = previous.and_then(|previous| Some(&previous.workers.first()?.labels));
@@ -253,7 +263,7 @@ ca = {ca}
 join_file = {join_file}
 state_dir = {state_dir}
 listen = "{listen}"
-{advertise}
+{admin}{advertise}
 [[workers]]
 pool = {pool}
 count = {count}

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 use super::files::{NewFile, SECRET_FILE_MODE, read_if_present};
-use super::settings::is_from_join;
+use super::settings::{is_from_join, is_template};
 use crate::args::JoinArgs;
 use crate::error::Failure;
 
@@ -22,8 +22,7 @@ pub(super) struct Preset {
 impl Preset {
     /// Reads the file at `path`. Returns `None` if it is missing, is the package's `template` or is not a preset.
     pub(super) fn read(path: &Path, template: &str, default_state_dir: &Path) -> Result<Option<Self>, Failure> {
-        let text =
-            read_if_present(path)?.filter(|text| text != template && !text.trim().is_empty() && !is_from_join(text));
+        let text = read_if_present(path)?.filter(|text| !is_template(text, template) && !is_from_join(text));
         Ok(text.and_then(|text| {
             let settings: Table = text.parse().ok()?;
             let state_dir = settings.get("state_dir").and_then(Value::as_str).map_or(default_state_dir, Path::new);

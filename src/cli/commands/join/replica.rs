@@ -12,10 +12,12 @@ use std::fs;
 use remuda_server::config::ServerConfig;
 
 use super::Plan;
-use super::certificate::{cert_path, check_certificate, key_path, plan_certificate};
+use super::certificate::{
+    cert_path, check_certificate, is_installed_certificate_sufficient, key_path, plan_certificate,
+};
 use super::files::{Layout, NewFile, User};
 use super::membership::{Findings, Membership};
-use super::replica_settings::{self, ClusterSettings, choose_listen_address};
+use super::replica_settings::{self, ClusterSettings, choose_admin_address, choose_listen_address};
 use super::restore::Restore;
 use super::settings::SettingsFile;
 use super::startup::StartupCheck;
@@ -44,7 +46,14 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     let current = settings.current();
     check_is_for_this_machine(bundle, current, args)?;
     let user = if layout.is_system { User::find(SERVICE_USER) } else { None };
-    let certificate = plan_certificate(layout, bundle, user)?;
+    let mut certificate = plan_certificate(layout, bundle, user)?;
+    // A change of replicas always installs the certificate, whose date marks the earlier bundles as outdated.
+    if bundle.keeps_certificate
+        && lists_same_replicas(bundle, current)
+        && is_installed_certificate_sufficient(layout, bundle)?
+    {
+        certificate = certificate.map(|_| Vec::new());
+    }
     let mut notes = Vec::new();
     if certificate.is_none() {
         check_outdated_bundle_changes_nothing(bundle, current, args)?;
@@ -124,17 +133,21 @@ fn check_is_for_this_machine(bundle: &Bundle, current: Option<&ServerConfig>, ar
     }
 }
 
+/// Returns `true` if this machine has joined, and its settings list the same replicas as the bundle.
+fn lists_same_replicas(bundle: &Bundle, current: Option<&ServerConfig>) -> bool {
+    current.is_some_and(|current| {
+        current.cluster.len() == bundle.replicas.len()
+            && ClusterSettings::new(bundle, Some(current), true).members == current.cluster
+    })
+}
+
 /// Fails unless a bundle that is older than the installed one only repeats what this machine has, as a boot script may.
 fn check_outdated_bundle_changes_nothing(
     bundle: &Bundle,
     current: Option<&ServerConfig>,
     args: &JoinArgs,
 ) -> Result<(), Failure> {
-    let lists_same_replicas = current.is_some_and(|current| {
-        current.cluster.len() == bundle.replicas.len()
-            && ClusterSettings::new(bundle, Some(current), true).members == current.cluster
-    });
-    if lists_same_replicas && args.restore.is_none() {
+    if lists_same_replicas(bundle, current) && args.restore.is_none() {
         return Ok(());
     }
     Err(Failure::File(
@@ -157,9 +170,10 @@ fn plan_settings(
     let generate = |previous: Option<&ServerConfig>| {
         let listen = args.listen.map(|listen| listen.or_port(address.port));
         let listen = listen.or(previous.map(|previous| previous.listen.client));
-        replica_settings::generate(layout, cluster, listen.map_or_else(|| choose_listen_address(address), Ok)?)
+        let listen = listen.map_or_else(|| choose_listen_address(address), Ok)?;
+        replica_settings::generate(layout, cluster, listen, choose_admin_address(args, listen, previous))
     };
-    let (config, file) = settings.plan(args.listen.is_some(), generate, notes)?;
+    let (config, file) = settings.plan(args.listen.is_some() || args.admin.is_some(), generate, notes)?;
     let is_current = config.cluster == cluster.members && config.bootstrap == cluster.bootstrap;
     let Some(text) = settings.edited_text().filter(|_| !is_current && bundle.cluster_exists) else {
         return Ok((config, file));

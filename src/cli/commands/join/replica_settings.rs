@@ -9,7 +9,9 @@ use toml::Spanned;
 
 use super::certificate::{cert_path, key_path};
 use super::files::Layout;
+use super::host::is_dual_stack;
 use super::settings::toml_path;
+use crate::args::JoinArgs;
 use crate::error::Failure;
 use crate::invite::{Bundle, MAX_CLIENT_PORT, ReplicaAddress};
 
@@ -102,19 +104,38 @@ pub(super) fn choose_listen_address(address: &ReplicaAddress) -> Result<SocketAd
         return Ok(first);
     }
     // A name may resolve differently elsewhere. Debian, for example, maps a machine's own name to 127.0.1.1.
-    let has_ipv6 = local.iter().any(|address| address.is_ipv6() && !address.ip().is_loopback());
+    // If IPv6 is switched off, its wildcard address can still be bound, but its loopback address cannot.
+    let has_ipv6 = (is_dual_stack() && UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok())
+        || local.iter().any(|address| address.is_ipv6() && !address.ip().is_loopback());
     let wildcard: IpAddr = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
     Ok(SocketAddr::new(wildcard, address.port))
 }
 
+/// Returns the address for the admin port: the requested one, else one that was requested earlier, else loopback.
+pub(super) fn choose_admin_address(args: &JoinArgs, client: SocketAddr, previous: Option<&ServerConfig>) -> SocketAddr {
+    let default_for = |client: SocketAddr| {
+        let loopback = if client.ip().is_loopback() { client.ip() } else { Ipv4Addr::LOCALHOST.into() };
+        SocketAddr::new(loopback, client.port().saturating_add(2))
+    };
+
+    match (args.admin, previous.map(|previous| &previous.listen)) {
+        (Some(requested), _) => requested.or_port(default_for(client).port()),
+        (None, Some(listen)) if listen.admin != default_for(listen.client) => listen.admin,
+        (None, _) => default_for(client),
+    }
+}
+
 /// Returns the whole settings file for a replica whose client port is at `client`.
-pub(super) fn generate(layout: &Layout, cluster: &ClusterSettings, client: SocketAddr) -> Result<String, Failure> {
+pub(super) fn generate(
+    layout: &Layout,
+    cluster: &ClusterSettings,
+    client: SocketAddr,
+    admin: SocketAddr,
+) -> Result<String, Failure> {
     if !(1..=MAX_CLIENT_PORT).contains(&client.port()) {
         return Err(Failure::usage(format!("--listen: a replica's port must be from 1 to {MAX_CLIENT_PORT}")));
     }
     let peer = SocketAddr::new(client.ip(), client.port() + 1);
-    let loopback = if client.ip().is_loopback() { client.ip() } else { Ipv4Addr::LOCALHOST.into() };
-    let admin = SocketAddr::new(loopback, client.port() + 2);
     let replica_id = cluster.replica_id;
     let bootstrap = if cluster.bootstrap { "" } else { "bootstrap = false\n" };
     let cluster = cluster.to_toml();

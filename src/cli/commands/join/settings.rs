@@ -45,7 +45,7 @@ impl<C: Clone> SettingsFile<C> {
         load: fn(&Sources) -> Result<C, ConfigError>,
         uses_joined_files: impl FnOnce(&C) -> bool,
     ) -> Result<Self, Failure> {
-        let Some(text) = read_if_present(&path)?.filter(|text| text != template && !text.trim().is_empty()) else {
+        let Some(text) = read_if_present(&path)?.filter(|text| !is_template(text, template)) else {
             return Ok(Self::unjoined(path, load));
         };
         let refuse = |reason: String| {
@@ -85,7 +85,7 @@ impl<C: Clone> SettingsFile<C> {
             if has_options && !is_original(None)? && !is_original(Some(config))? {
                 return Err(Failure::File(format!(
                     "{path} was edited, so it is not overwritten. Make the change in that file and restart the \
-                     service, or repeat this command without --workers, --pool, --listen and --advertise"
+                     service, or repeat this command without --workers, --pool, --listen, --admin and --advertise"
                 )));
             }
             notes.push(format!("kept your edits to {path}"));
@@ -132,6 +132,17 @@ impl<C: Clone> SettingsFile<C> {
 /// Returns sources that consist of one file. This process's variables are left out, because the service will not see them.
 fn sources(path: &Path) -> Sources {
     Sources { file: Some(path.to_owned()), ..Sources::default() }
+}
+
+/// Returns `true` if `text` is empty, or sets the same values as `template`. Comments and empty sections are ignored,
+/// because they differ between releases.
+pub(super) fn is_template(text: &str, template: &str) -> bool {
+    let values = |text: &str| {
+        let mut settings: toml::Table = text.parse().ok()?;
+        settings.retain(|_, value| !value.as_table().is_some_and(toml::Table::is_empty));
+        Some(settings)
+    };
+    text.trim().is_empty() || values(text) == values(template)
 }
 
 fn header_for(body: &str) -> String {
