@@ -12,9 +12,9 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -37,6 +37,8 @@ enum RowRequest {
     Get(u64, Vec<Vec<u8>>, oneshot::Sender<io::Result<OptionalRowValues>>),
     Scan(u64, ScanRange, oneshot::Sender<io::Result<Vec<Row>>>),
     Release(u64),
+    /// Ends the thread and the background work of the database, which becomes unusable.
+    Stop,
 }
 
 struct ScanRange {
@@ -48,6 +50,8 @@ struct ScanRange {
 /// The number of reader threads in this process that still hold their database.
 static READER_THREADS: Mutex<usize> = Mutex::new(0);
 static READER_EXITED: Condvar = Condvar::new();
+/// The request queues of the reader threads in this process.
+static READER_QUEUES: Mutex<Vec<Weak<mpsc::Sender<RowRequest>>>> = Mutex::new(Vec::new());
 
 /// A guard that counts a reader thread as running until it is dropped.
 struct ReaderThreadGuard;
@@ -66,18 +70,23 @@ impl Drop for ReaderThreadGuard {
     }
 }
 
-/// Waits up to `limit` for all reader threads to release their databases.
+/// Stops all reader threads before the process exits, and waits up to `limit` for them to release their databases.
 ///
-/// A reader thread usually holds the last handle and closes the database after all tasks have ended. RocksDB aborts the
-/// process if it exits during that close.
+/// RocksDB aborts a process that exits while a database is being closed or compacted. A reader thread that holds the
+/// last handle closes its database. The parts of a replica refer to each other and so keep a handle, in which case the
+/// thread only ends the database's background work.
 pub fn wait_until_closed(limit: Duration) {
+    for requests in READER_QUEUES.lock().iter().filter_map(Weak::upgrade) {
+        // The thread may already have exited.
+        let _ = requests.send(RowRequest::Stop);
+    }
     READER_EXITED.wait_while_for(&mut READER_THREADS.lock(), |running| *running > 0, limit);
 }
 
 /// A handle to the thread that takes and reads snapshots of one open database.
 #[derive(Clone)]
 pub struct RowReader {
-    requests: mpsc::Sender<RowRequest>,
+    requests: Arc<mpsc::Sender<RowRequest>>,
     next: Arc<AtomicU64>,
 }
 
@@ -94,6 +103,11 @@ impl RowReader {
             drop(database);
             drop(running);
         })?;
+
+        let requests = Arc::new(requests);
+        let mut queues = READER_QUEUES.lock();
+        queues.retain(|queue| queue.strong_count() > 0);
+        queues.push(Arc::downgrade(&requests));
         Ok(RowReader { requests, next: Arc::new(AtomicU64::new(1)) })
     }
 
@@ -122,7 +136,7 @@ pub struct Rows {
 /// A guard that releases a snapshot on the reader thread when it is dropped.
 struct SnapshotGuard {
     number: u64,
-    requests: mpsc::Sender<RowRequest>,
+    requests: Arc<mpsc::Sender<RowRequest>>,
 }
 
 impl Rows {
@@ -196,6 +210,7 @@ fn serve(database: &Database, queue: &mpsc::Receiver<RowRequest>) {
                 let _ = reply.send(rows);
             }
             RowRequest::Release(number) => drop(held.remove(&number)),
+            RowRequest::Stop => return db.cancel_all_background_work(true),
         }
     }
 }
