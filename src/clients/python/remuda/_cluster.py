@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
 
 from google.protobuf.message import Message
@@ -22,6 +23,7 @@ from remuda._backoff import Backoff
 from remuda._connections import Channels, Link, Purpose
 from remuda._endpoints import Endpoints, has_https
 from remuda._probe import CALL, FIRST_CONTACT, ProbeTiming, ReplicaChecks
+from remuda._replicas_file import SavedReplicas
 from remuda._requests import REQUEST_WINDOW, LogClock, Requests, Ticket, boot_time
 from remuda._rpc import send
 from remuda._tls import SystemTrust, Trust
@@ -41,6 +43,10 @@ from remuda.v1.lease_pb2 import (
 
 # The timeout in seconds for checking an endpoint's cluster id, which a replica reports without consulting its leader.
 CHECK_TIMEOUT = 2.5
+# The response header in which a replica lists the client endpoints of all replicas, separated by commas.
+REPLICAS_HEADER = "remuda-replicas"
+# The interval in seconds at which a client that makes calls resolves the names of its endpoints and checks its file.
+REFRESH_INTERVAL = 30.0
 # Refusals that do not reveal whether an earlier attempt took effect. The replica either gives them before it looks up the
 # stored response to the request, or no longer has that response.
 INCONCLUSIVE_REASONS = (
@@ -104,6 +110,7 @@ class Cluster:
         fixed: bool,
         ca: str | os.PathLike[str] | Trust | None = None,
         token: Token | None = None,
+        replicas_file: Path | None = None,
     ) -> None:
         """Validate the settings. Connections are opened on first use."""
         self.token = token or Token()
@@ -116,6 +123,12 @@ class Cluster:
         self.requests = Requests()
         self.clock = LogClock()
         self._replica_checks = ReplicaChecks(self.endpoints)
+
+        self._replicas_file = replicas_file
+        self._replicas_header = ""
+        self._refreshed_at = -math.inf
+        if replicas_file and (saved := SavedReplicas.read(replicas_file)):
+            self.endpoints.restore(saved)
 
     async def call(
         self, request: Message, response_type: type[A], options: CallOptions = CallOptions()
@@ -198,8 +211,28 @@ class Cluster:
             raise WrongCluster(UNREACHABLE, message, StatusCode.UNAVAILABLE, outcome)
         if identity.cluster != previous:
             self.endpoints.forget_learned()
+            self._replicas_header = ""
         if header.cluster_id:
             self.endpoints.record_leader(header.leader_endpoint, header.leader_term)
+
+    def record_replicas(self, listed: str) -> None:
+        """Record the list of replicas, if any, in a response from the client's cluster.
+
+        Also resolve the names of all endpoints from time to time, because they may first be needed during a DNS outage.
+        """
+        if listed and listed != self._replicas_header:
+            self._replicas_header = listed
+            self.endpoints.record_replicas(listed.split(","))
+        elif time.monotonic() - self._refreshed_at < REFRESH_INTERVAL:
+            return
+
+        self._refreshed_at = time.monotonic()
+        identity = self.endpoints.identity
+        replicas = self.endpoints.replicas
+        for endpoint in identity.configured.union(replicas):
+            self.channels.addresses_of(endpoint).refresh()
+        if self._replicas_file and replicas:
+            SavedReplicas(identity.cluster, sorted(identity.configured), replicas).update(self._replicas_file)
 
     def record_header(self, header: ResponseHeader) -> None:
         """Record the leader and the log time in a message, unless it is from another cluster."""
@@ -289,9 +322,12 @@ class _RetriedCall(Generic[A]):
         self._metadata = () if self._options.anonymous else self._cluster.token.metadata
         is_first_contact = not self._has_effect and not self._cluster.endpoints.has_served_within(endpoint, math.inf)
         timing = FIRST_CONTACT if may_hurry and is_first_contact else CALL
+        headers: dict[str, str | bytes] = {}
         try:
             with self._cluster.abandoning_if_faulty(endpoint, self._purpose, timing, "unknown"):
-                response = await send(link, self._request, self._response_type, timeout, metadata=self._metadata)
+                response = await send(
+                    link, self._request, self._response_type, timeout, metadata=self._metadata, response_headers=headers
+                )
         except Error as exc:
             if exc.facts.get("cluster_id"):
                 header = _header_of(exc)
@@ -300,6 +336,7 @@ class _RetriedCall(Generic[A]):
         header = cast("Any", response).header
         if header.cluster_id:
             self._cluster.observe(endpoint, header, is_serving=True, outcome="unknown")
+            self._cluster.record_replicas(str(headers.get(REPLICAS_HEADER, "")))
         if isinstance(response, GetTimeResponse) and not header.log_time_ms:
             raise Unavailable("NO_LEADER", f"{endpoint} does not know the cluster's time yet", StatusCode.UNAVAILABLE)
         self._cluster.clock.record(header.log_time_ms)

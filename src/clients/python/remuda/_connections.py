@@ -26,6 +26,7 @@ import grpc
 
 from remuda import _fork
 from remuda._endpoints import address
+from remuda._resolve import KnownAddresses
 from remuda._tls import SystemTrust, Trust, fetch_certificate
 from remuda.errors import Error, Outcome, error
 
@@ -165,6 +166,7 @@ class Channels:
         self.is_closed = False
         self._trust = trust
         self._agent_certificates: dict[str, bytes] = {}
+        self._addresses: dict[str, KnownAddresses] = {}
         # The key includes the trusted certificates, so that new connections are opened when the CA file changes.
         self._open: dict[tuple[str, Purpose, bytes | None], list[Connection]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -180,6 +182,12 @@ class Channels:
     def keep_running(self, task: "asyncio.Task[None]") -> None:
         """Let a task run until the client is closed."""
         self._tasks.append(_fork.protect(task))
+
+    def addresses_of(self, peer: str) -> KnownAddresses:
+        """Return the last known addresses of `peer`."""
+        if peer not in self._addresses:
+            self._addresses[peer] = KnownAddresses(peer)
+        return self._addresses[peer]
 
     def get(self, endpoint: str, purpose: Purpose = "others") -> Link:
         """Return the least busy connection to a replica for this purpose."""
@@ -200,6 +208,10 @@ class Channels:
     def dedicated(self, endpoint: str) -> Link:
         """Return a new connection to a replica, which the caller must close."""
         roots = self.get(endpoint).roots
+        known = self.addresses_of(endpoint)
+        known.refresh()
+        if known.target and known.is_lookup_failing:
+            return Link(_open_connection(known.target, roots, _with_authority(BULK_OPTIONS, endpoint)), endpoint, roots)
         return Link(_open_connection(endpoint, roots, BULK_OPTIONS), endpoint, roots)
 
     def relayed(self, peer: str, local_address: str, roots: bytes) -> Link:
@@ -214,12 +226,24 @@ class Channels:
         self, peer: str, purpose: Purpose, roots: bytes | None, options: Options, *, is_agent: bool = False
     ) -> Link:
         self._check_usable()
-        connections = self._open.setdefault((peer, purpose, roots), [])
+        connection = self._least_busy(peer, purpose, roots, options)
+        known = self.addresses_of(peer)
+        if known.is_name and connection.channel.get_state() is not grpc.ChannelConnectivity.READY:
+            known.refresh()
+            # gRPC retries a failed lookup only after a long backoff, so the addresses stay in use until it has connected.
+            if known.target and (known.is_lookup_failing or (known.target, purpose, roots) in self._open):
+                connection.channel.get_state(try_to_connect=True)
+                options = options if is_agent else _with_authority(options, peer)
+                connection = self._least_busy(known.target, purpose, roots, options)
+        return Link(connection, peer, roots, is_agent)
+
+    def _least_busy(self, target: str, purpose: Purpose, roots: bytes | None, options: Options) -> Connection:
+        connections = self._open.setdefault((target, purpose, roots), [])
         if len(connections) < MAX_CONNECTIONS and all(
             connection.calls >= CALLS_PER_CONNECTION for connection in connections
         ):
-            connections.append(_open_connection(peer, roots, options))
-        return Link(min(connections, key=lambda connection: connection.calls), peer, roots, is_agent)
+            connections.append(_open_connection(target, roots, options))
+        return min(connections, key=lambda connection: connection.calls)
 
     def _check_usable(self) -> None:
         check_process()
@@ -251,6 +275,11 @@ class Channels:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _with_authority(options: Options, peer: str) -> Options:
+    """Return options for a connection to an address of `peer`, whose certificate must still be valid for its name."""
+    return (*options, ("grpc.default_authority", peer))
 
 
 def _open_connection(peer: str, roots: bytes | None, options: Options) -> Connection:

@@ -3,17 +3,22 @@
 Any replica can serve any call, but going to the leader saves a hop. Responses and errors name the leader, whose address
 is added to the list unless the list is fixed. A client with an access token only adds addresses that it reaches over TLS
 or loopback. An added address may lead to a different cluster, so `Cluster.check` checks it before it is used.
+
+Responses also list all replicas. A client starts to follow that list only if one of its configured endpoints is on it,
+because otherwise it connects through a load balancer or a tunnel. Configured endpoints are never dropped.
 """
 
 import random
 import re
 import time
 from collections.abc import Container, Iterable
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 from remuda._identity import Identity
+from remuda._replicas_file import SavedReplicas
 from remuda._token import is_loopback
-from remuda.errors import invalid
+from remuda.errors import Error, invalid
 
 # The limit for configured and learned endpoints together. A cluster has at most seven voters.
 MAX_ENDPOINTS = 32
@@ -45,6 +50,8 @@ class Endpoints:
                 raise invalid(message)
         random.shuffle(self._rotation)
         self.identity = Identity(self._rotation)
+        self.replicas: list[str] = []
+        """The replicas that the cluster has listed, sorted. Empty if the client does not follow that list."""
         self._fixed = fixed
         self._failed_at: dict[str, float] = {}
         self._served_at: dict[str, float] = {}
@@ -83,7 +90,9 @@ class Endpoints:
         others = [
             other
             for other in self._rotation
-            if other != endpoint and identity.is_accepted(other) and not identity.is_foreign(other)
+            if other != endpoint
+            and (identity.is_accepted(other) or other in self.replicas)
+            and not identity.is_foreign(other)
         ]
         return sorted(others, key=lambda other: not self.is_preferred(other))
 
@@ -106,6 +115,7 @@ class Endpoints:
     def forget_learned(self) -> None:
         """Forget the leader and the learned endpoints, after the client has moved to another cluster."""
         self._rotation = [endpoint for endpoint in self._rotation if endpoint in self.identity.configured]
+        self.replicas = []
         self._leader = None
         self._term = 0
 
@@ -124,15 +134,41 @@ class Endpoints:
         if not leader or term < self._term:
             return
         leader = address(leader, secure=self._secure)
-        if leader not in self._rotation:
-            if (
-                (self._has_unencrypted_token and not is_loopback(leader))
-                or self._fixed
-                or len(self._rotation) >= MAX_ENDPOINTS
-            ):
-                return
-            self._rotation.append(leader)
-        self._leader, self._term = leader, term
+        if self._add(leader):
+            self._leader, self._term = leader, term
+
+    def record_replicas(self, listed: Iterable[str]) -> None:
+        """Apply the cluster's list of replicas, unless this client keeps to its configured endpoints."""
+        replicas = self._parse_listed(listed)
+        if replicas and not self._fixed and (self.replicas or not self.identity.configured.isdisjoint(replicas)):
+            self._replace_replicas(replicas)
+
+    def restore(self, saved: SavedReplicas) -> None:
+        """Add the replicas that an earlier client with the same endpoints has saved. They must show the saved id."""
+        if not self._fixed and saved.configured == sorted(self.identity.configured):
+            self.identity.cluster = saved.cluster
+            self._replace_replicas(self._parse_listed(saved.replicas))
+
+    def _parse_listed(self, listed: Iterable[str]) -> set[str]:
+        replicas = set()
+        for entry in listed:
+            with suppress(Error, ValueError):
+                replicas.add(address(entry, secure=self._secure))
+        return replicas
+
+    def _replace_replicas(self, replicas: set[str]) -> None:
+        kept = replicas | self.identity.configured
+        self._rotation = [endpoint for endpoint in self._rotation if endpoint in kept]
+        self.replicas = sorted(filter(self._add, replicas))
+
+    def _add(self, endpoint: str) -> bool:
+        """Add a learned endpoint if it is new. Return False if it may not be added."""
+        if endpoint not in self._rotation:
+            would_leak_token = self._has_unencrypted_token and not is_loopback(endpoint)
+            if would_leak_token or self._fixed or len(self._rotation) >= MAX_ENDPOINTS:
+                return False
+            self._rotation.append(endpoint)
+        return True
 
 
 def split(text: str) -> list[str]:

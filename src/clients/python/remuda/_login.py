@@ -44,6 +44,7 @@ class Login:
     endpoints: list[str]
     trust: Trust
     token: Token
+    replicas_file: Path
 
 
 def select_login(cluster: str | None, *, has_endpoints: bool, has_credentials: bool) -> Login | None:
@@ -81,7 +82,7 @@ def _load(name: str) -> Login:
             case {"endpoints": [*endpoints], "ca": str(ca), "token": str(token)} if token and all(
                 isinstance(endpoint, str) for endpoint in endpoints
             ):
-                return Login(name, endpoints, _SavedTrust(ca), Token(token))
+                return Login(name, endpoints, _SavedTrust(ca), Token(token), path.with_suffix(".replicas"))
     except FileNotFoundError:
         saved = ", ".join(sorted(file.stem for file in directory.glob("*.json"))) or "none"
         problem = f"there is no saved login named {name} (saved logins: {saved})"

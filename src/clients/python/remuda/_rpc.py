@@ -36,20 +36,28 @@ async def send(  # noqa: PLR0913
     metadata: Metadata = (),
     *,
     on_send: Callable[[], None] | None = None,
+    response_headers: dict[str, str | bytes] | None = None,
 ) -> M:
-    """Send a request once. `on_send` is called once there is a connection, because from then on the request may arrive."""
+    """Send a request once. `on_send` is called once there is a connection, because from then on the request may arrive.
+
+    The headers of a successful response are added to `response_headers`.
+    """
     with link.connection.count_call():
         await connect(link, timeout)
         if on_send:
             on_send()
         method = link.channel.unary_unary(METHOD_PATHS[request.DESCRIPTOR.full_name], _encode, response_type.FromString)
         try:
-            return await _fork.protect(method(request, timeout=timeout, metadata=metadata))
+            call = _fork.protect(method(request, timeout=timeout, metadata=metadata))
+            response = await call
+            if response_headers is not None:
+                response_headers.update(cast("Metadata", tuple(await call.initial_metadata())))
         except grpc.aio.AioRpcError as exc:
             raise from_rpc(exc, link.peer) from None
         except asyncio.CancelledError:
             _raise_if_closed(link)
             raise
+        return response
 
 
 class Stream(Generic[M]):

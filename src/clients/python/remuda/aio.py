@@ -121,7 +121,9 @@ class Client:
         if login := select_login(
             cluster, has_endpoints=bool(endpoints), has_credentials=bool(ca or token or token_file)
         ):
-            self._cluster = Cluster(login.endpoints, fixed=fixed, ca=login.trust, token=login.token)
+            self._cluster = Cluster(
+                login.endpoints, fixed=fixed, ca=login.trust, token=login.token, replicas_file=login.replicas_file
+            )
             self._recreate = partial(type(self), cluster=login.name, fixed=fixed, holder=holder)
             return
         if not (token or token_file):
