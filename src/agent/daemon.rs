@@ -433,7 +433,7 @@ fn describe_workers(
 /// Creates the agent's connection to the replicas. The agent's key serves as its access token, and is sent only if no
 /// endpoint could expose it to eavesdroppers.
 fn create_cluster_link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_client::Error> {
-    let builder = Client::builder(&config.endpoints).sticky();
+    let builder = Client::builder(&config.endpoints).sticky().replicas_file(config.state_dir.join("replicas.json"));
     let builder = config.ca.iter().fold(builder, ClientBuilder::ca_file);
     let client = builder.clone().build()?;
     if !client.endpoints().urls().iter().all(|url| transport_is_private(url)) {

@@ -18,6 +18,7 @@ pub struct ClientBuilder {
     sticky: bool,
     ca: Option<CaSource>,
     token: Option<TokenSource>,
+    replicas_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone)]
@@ -46,7 +47,7 @@ impl Client {
     /// ```
     pub fn builder<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> ClientBuilder {
         let endpoints = endpoints.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect();
-        ClientBuilder { endpoints, fixed: false, sticky: false, ca: None, token: None }
+        ClientBuilder { endpoints, fixed: false, sticky: false, ca: None, token: None, replicas_file: None }
     }
 }
 
@@ -91,6 +92,13 @@ impl ClientBuilder {
         Self { token: Some(TokenSource::InFile(path.into())), ..self }
     }
 
+    /// Keeps the list of the cluster's replicas in the file at `path`, so that a later client with the same endpoints
+    /// can start while those are down. Its directory must exist. With this option, a sticky client learns replicas too.
+    #[must_use]
+    pub fn replicas_file(self, path: impl Into<PathBuf>) -> Self {
+        Self { replicas_file: Some(path.into()), ..self }
+    }
+
     /// Builds the client. It does not connect until it is first used.
     ///
     /// # Errors
@@ -113,6 +121,9 @@ impl ClientBuilder {
             Some(TokenSource::Given(token)) => endpoints = endpoints.with_token(Credentials::from_token(&token))?,
             Some(TokenSource::InFile(path)) => endpoints = endpoints.with_token(Credentials::from_file(path)?)?,
             None => {}
+        }
+        if let Some(path) = self.replicas_file {
+            endpoints = endpoints.with_replicas_file(path);
         }
         Ok(Client::from_endpoints(endpoints))
     }

@@ -3,7 +3,8 @@
 //! Any replica can serve any call, so calling the leader only saves a hop. The client learns the leader from hints in
 //! responses and errors. If a hint names an endpoint that was not configured, the endpoint is added, unless the set is
 //! fixed. A sticky set ignores hints, so that thousands of clients spread across the replicas. An added endpoint may
-//! belong to a different cluster, so `identity.rs` checks it before it is used.
+//! belong to a different cluster, so `identity.rs` checks it before it is used. `replicas.rs` adds the other
+//! replicas in the same way.
 //!
 //! # Invariants
 //! * A hint from an older term never replaces a newer hint.
@@ -32,6 +33,8 @@ mod discovery;
 mod health;
 mod home;
 mod list;
+mod replicas;
+mod replicas_file;
 #[cfg(test)]
 mod tests;
 
@@ -39,6 +42,7 @@ pub(crate) use direct::agent_route;
 pub use direct::channel;
 pub use list::is_empty_list;
 use list::split_endpoints;
+use replicas::ListedReplicas;
 
 /// Limits for the endpoint set.
 mod limits {
@@ -71,6 +75,7 @@ pub struct Endpoints {
 struct EndpointSet {
     members: Vec<ReplicaEndpoint>,
     identity: ClusterIdentity,
+    listed: ListedReplicas,
     /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
     /// plain text.
     dialer: Option<Dialer>,
@@ -109,6 +114,28 @@ struct ReplicaEndpoint {
 }
 
 impl EndpointSet {
+    fn position(&self, url: &str) -> Option<usize> {
+        self.members.iter().position(|member| member.url == url)
+    }
+
+    /// Returns the index of the endpoint at `url`, which is added if it is new. Returns `None` if it may not be added.
+    fn find_or_add(&mut self, url: &str, has_token: bool) -> Option<usize> {
+        if let Some(index) = self.position(url) {
+            return Some(index);
+        }
+        let would_leak_token = has_token && !transport_is_private(url);
+        if would_leak_token || self.fixed || self.members.len() >= limits::MAX_ENDPOINTS {
+            return None;
+        }
+
+        let mut member = ReplicaEndpoint::new(url.to_owned(), self.dialer.as_ref()).ok()?;
+        if self.sticky {
+            member.connections.ping_rarely();
+        }
+        self.members.push(member);
+        Some(self.members.len() - 1)
+    }
+
     /// Returns `true` if `member` is known to belong to another cluster.
     fn is_other_cluster(&self, member: &ReplicaEndpoint) -> bool {
         self.identity.is_other_cluster(&member.url, member.connections.closed_connection_count())
@@ -120,6 +147,8 @@ impl EndpointSet {
             let wait = match member.faulty_cooldown {
                 Some(cooldown) => cooldown,
                 None if self.identity.is_accepted(&member.url) => limits::FAILED_ENDPOINT_COOLDOWN,
+                // An agent makes one attempt at a time, so it would not get to a replica that is not preferred.
+                None if self.sticky => limits::FAILED_ENDPOINT_COOLDOWN,
                 None => limits::UNREACHABLE_ENDPOINT_COOLDOWN,
             };
             now.saturating_duration_since(failed) > wait
@@ -134,6 +163,7 @@ impl EndpointSet {
         self.next = self.members.iter().position(|member| member.url == except).unwrap_or(0);
         self.leader = None;
         self.leader_term = 0;
+        self.listed.clear();
     }
 }
 
@@ -217,6 +247,7 @@ impl Endpoints {
         let set = EndpointSet {
             members,
             identity,
+            listed: ListedReplicas::default(),
             dialer,
             fixed,
             sticky: false,

@@ -99,6 +99,21 @@ impl ClusterIdentity {
         &self.cluster
     }
 
+    /// Starts with the cluster that an earlier process used. Until it serves a call, any cluster at a configured
+    /// endpoint replaces it.
+    pub(crate) fn expect_cluster(&mut self, cluster: String) {
+        self.cluster = cluster;
+    }
+
+    /// Forgets the ids that were reported by endpoints that are neither configured nor in `listed`.
+    pub(crate) fn forget_unless_listed(&mut self, listed: &[String]) {
+        self.reported.retain(|url, _| listed.contains(url) || self.configured.contains(url));
+    }
+
+    pub(crate) fn configured(&self) -> &[String] {
+        &self.configured
+    }
+
     pub(crate) fn is_configured(&self, url: &str) -> bool {
         self.configured.iter().any(|configured| configured == url)
     }

@@ -1,7 +1,7 @@
 //! Saved logins, which `remuda login` writes and the command line and all client libraries read.
 //!
 //! A login is the JSON file `remuda/clusters/NAME.json` in `$XDG_CONFIG_HOME` or `~/.config`. It has the fields
-//! `endpoints`, `ca` and `token`.
+//! `endpoints`, `ca` and `token`. Clients keep the replicas that they have learned next to it, in `NAME.replicas`.
 //!
 //! # Invariants
 //!
@@ -33,11 +33,19 @@ const MAX_QUOTED_NAME_BYTES: usize = 63;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Eq)]
 pub struct Login {
     endpoints: Vec<String>,
     ca: String,
     token: AccessToken,
+    /// The file for the cluster's current replicas, if this login was loaded from a file.
+    replicas_file: Option<PathBuf>,
+}
+
+impl PartialEq for Login {
+    fn eq(&self, other: &Self) -> bool {
+        self.endpoints == other.endpoints && self.ca == other.ca && self.token == other.token
+    }
 }
 
 impl Login {
@@ -49,7 +57,7 @@ impl Login {
 
     /// Creates a login from the replicas' client endpoints, the CA certificates as PEM, and an access token.
     pub fn new(endpoints: Vec<String>, ca: String, token: AccessToken) -> Self {
-        Self { endpoints, ca, token }
+        Self { endpoints, ca, token, replicas_file: None }
     }
 
     /// Reads the login that `remuda login` saved as `name`.
@@ -58,8 +66,9 @@ impl Login {
     /// Returns `INVALID_FIELD` if there is no such login or its file is damaged.
     pub fn load(name: &str) -> Result<Self, Error> {
         let path = Self::path(name)?;
+        let replicas_file = Some(Self::replicas_path(name)?);
         match std::fs::read(&path) {
-            Ok(bytes) => Self::from_json(&bytes).ok_or_else(|| {
+            Ok(bytes) => Self::from_json(&bytes).map(|login| Self { replicas_file, ..login }).ok_or_else(|| {
                 let path = path.display();
                 Error::invalid(format!("{path} is damaged: run `remuda login {name}` again with an invite"))
             }),
@@ -118,6 +127,14 @@ impl Login {
         Ok(logins_directory()?.join(format!("{name}.json")))
     }
 
+    /// Returns the path of the file in which the clients of the login `name` keep the cluster's current replicas.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Login::path`].
+    pub fn replicas_path(name: &str) -> Result<PathBuf, Error> {
+        Ok(Self::path(name)?.with_extension("replicas"))
+    }
+
     /// Parses the contents of a login file. Returns `None` if they are invalid.
     pub fn from_json(bytes: &[u8]) -> Option<Self> {
         let value: Value = serde_json::from_slice(bytes).ok()?;
@@ -126,6 +143,7 @@ impl Login {
             endpoints: endpoints.collect::<Option<_>>()?,
             ca: value["ca"].as_str()?.to_owned(),
             token: AccessToken::parse(value["token"].as_str()?).ok()?,
+            replicas_file: None,
         })
     }
 
@@ -136,7 +154,8 @@ impl Login {
 
     /// Returns a builder for a client that uses this login.
     pub fn builder(&self) -> ClientBuilder {
-        Client::builder(&self.endpoints).ca(&self.ca).token(self.token.clone())
+        let builder = Client::builder(&self.endpoints).ca(&self.ca).token(self.token.clone());
+        self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file)
     }
 
     /// Returns the client endpoints of the cluster's replicas.

@@ -22,6 +22,7 @@
 
 use std::time::{Duration, Instant};
 
+use remuda_transport::REPLICAS_HEADER;
 use remuda_wire::v1::ResponseHeader;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
@@ -234,11 +235,14 @@ where
         };
         match result {
             Ok(Ok(response)) => {
-                let answer = response.into_inner();
+                let (metadata, answer, _) = response.into_parts();
                 if let Some(header) = answer.header() {
                     if !record_sender(endpoints, &url, SenderInfo::from_header(header)) {
                         retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Unknown);
                         continue;
+                    }
+                    if !header.cluster_id.is_empty() {
+                        endpoints.record_replicas(metadata.get(REPLICAS_HEADER).and_then(|list| list.to_str().ok()));
                     }
                     clock.record_log_time(header.log_time_ms, BootInstant::now());
                     if !header.stale {

@@ -31,6 +31,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
+use tower::util::MapResponse;
 
 use crate::access::{Newcomers, Origin};
 use crate::health::readiness::is_ready;
@@ -47,6 +48,9 @@ use crate::service::pool::PoolService;
 use crate::service::relay::RelayService;
 use crate::service::worker::WorkerService;
 use crate::util::ticks;
+use replica_list::ReplicaList;
+
+mod replica_list;
 
 /// Limits and timeouts of the client port.
 mod limits {
@@ -163,6 +167,9 @@ fn http2_builder(tasks: &JointTasks) -> Builder<JointTasks> {
 
 /// Accepts connections until the replica closes, then waits a short time for them to finish.
 pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>) {
+    let replica_list = ReplicaList::start(replica.clone());
+    let routes = MapResponse::new(routes, move |response| replica_list.add_to(response));
+
     let graceful = GracefulShutdown::new();
     let connections = replica.metrics.connections();
     connections.derive_limit();

@@ -59,6 +59,8 @@ pub use resolve::{resolve, resolve_in_background};
 pub const REPLICA_NAME: &str = "replica.remuda.internal";
 /// The DNS name in the certificates of agents. It is never verified, but some libraries require a name.
 pub const AGENT_NAME: &str = "agent.remuda.internal";
+/// The response header in which a replica lists the client endpoints of all replicas, separated by commas.
+pub const REPLICAS_HEADER: &str = "remuda-replicas";
 
 /// A human-readable error about a certificate or key that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

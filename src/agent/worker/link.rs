@@ -213,6 +213,11 @@ impl Link {
         while unresponsive.changed().await.is_ok() && *unresponsive.borrow_and_update() != url {}
     }
 
+    /// Returns the `host:port` of each replica that the cluster has listed.
+    pub(super) fn replicas(&self) -> Vec<String> {
+        self.client.endpoints().replicas()
+    }
+
     /// Marks a replica as failed, so that the next calls go to another one.
     pub fn failed(&self, url: &str) {
         self.client.endpoints().failed(url);

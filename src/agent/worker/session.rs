@@ -263,12 +263,17 @@ impl SessionManager {
         self.status.send_replace(SessionStatus::Failed(reason));
     }
 
+    /// Returns the configured replicas, followed by the learned ones in case the configured names no longer exist.
+    fn known_replicas(&self) -> Vec<String> {
+        [self.host.replicas.clone(), self.workers.context().link.replicas()].concat()
+    }
+
     /// Returns the endpoint at which clients can reach this agent, waiting for a route to the replicas if it depends on
     /// one.
     async fn advertised_endpoint(&self) -> Advertised {
         let mut backoff = link::REFUSED;
         loop {
-            match address::resolve_wildcard(&self.host.execution_endpoint, &self.host.replicas).await {
+            match address::resolve_wildcard(&self.host.execution_endpoint, &self.known_replicas()).await {
                 Ok(advertised) => return advertised,
                 Err(error) => self.report_failure(format!(
                     "cannot find this host's address: {error}; check `endpoints`, or set `advertise`"
@@ -383,7 +388,8 @@ impl SessionManager {
             }
             SessionEnd::RetryRefusedWorkers
         };
-        let moved = opened.advertised.wait_until_outdated(&self.host.execution_endpoint, &self.host.replicas);
+        let replicas = self.known_replicas();
+        let moved = opened.advertised.wait_until_outdated(&self.host.execution_endpoint, &replicas);
         tokio::select! {
             end = self.send_heartbeats(opened, &lag) => end,
             end = self.watch(opened, &lag) => end,

@@ -7,6 +7,7 @@
 //!   incarnation.json  a counter that is incremented before each OpenSession
 //!   execution.json    the TLS certificate that is presented to lease holders, and its key
 //!   names.json        the worker names that the agent has generated
+//!   replicas.json     the cluster's replicas, if they differ from `endpoints` (a cache that the client library keeps)
 //!   readiness         whether the agent serves a worker, for `remuda join` (see `readiness_file`)
 //!   facts/W.json      the pool and persistent state of local worker W (see `state::Facts`)
 //! ```

@@ -11,6 +11,7 @@ use remuda_daemon::{escape, files};
 use remuda_wire::v1::GetTimeRequest;
 
 use super::{Cli, ConnectionSources, DEFAULT_ENDPOINTS};
+use crate::daemon::service_manager;
 use crate::error::Failure;
 use crate::output::Format;
 use crate::output::{streams, terminal};
@@ -28,6 +29,8 @@ pub(crate) struct Context {
     endpoints: Vec<String>,
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
+    /// The file in which a saved login or a service keeps the cluster's current replicas.
+    replicas_file: Option<PathBuf>,
     /// The contents of standard input, if `--ca` or `--token-file` is `-`. Cached because a command may build several
     /// clients.
     stdin_text: OnceLock<String>,
@@ -45,10 +48,15 @@ impl Context {
     pub(crate) fn from_cli(cli: Cli) -> (Self, super::Command) {
         let Cli { cluster, mut endpoints, ca, token_file, output, command, sources } = cli;
         let login = select_login(cluster, sources);
+        let mut replicas_file = service_manager::state_directory(&command).map(|it| it.join("replicas.json"));
         if let Ok(Some(selected)) = &login {
             endpoints = selected.login.endpoints().to_vec();
+            replicas_file = replicas_file.or(Login::replicas_path(&selected.name).ok());
         }
-        (Self { output, login, sources, endpoints, ca, token_file, stdin_text: OnceLock::new() }, command)
+        (
+            Self { output, login, sources, endpoints, ca, token_file, replicas_file, stdin_text: OnceLock::new() },
+            command,
+        )
     }
 
     /// Returns the saved login that the user has selected, if any.
@@ -105,7 +113,8 @@ impl Context {
     }
 
     pub(super) fn client_without_warning(&self) -> Result<Client, Failure> {
-        self.client_builder(&self.endpoints)?.build().map_err(|error| {
+        let builder = self.client_builder(&self.endpoints)?;
+        self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file).build().map_err(|error| {
             let hint = self.client_setup_hint(error.message());
             Failure::ClientSetup { error, hint }
         })

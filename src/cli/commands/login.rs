@@ -73,6 +73,10 @@ pub(crate) fn log_out(args: &LogoutArgs) -> Result<(), Failure> {
         ErrorKind::NotFound => Failure::NotFound(format!("there is no saved login named {name}")),
         _ => Failure::other(format!("cannot remove {}: {error}", path.display())),
     })?;
+    if let Ok(replicas) = Login::replicas_path(name) {
+        // Most logins have no such file, and it contains no secret.
+        let _ = std::fs::remove_file(replicas);
+    }
     print_note(format_args!("removed the login {name}; its account stays valid until an admin removes it"));
     Ok(())
 }

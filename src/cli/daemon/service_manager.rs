@@ -1,5 +1,6 @@
 //! Connects a daemon to systemd, and keeps systemd from killing one that is still waiting for its jobs.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use remuda_daemon::notify;
@@ -26,6 +27,12 @@ pub(crate) fn connect(command: &Command) -> Result<(), Failure> {
         return Ok(());
     };
     notify::connect(&address).map_err(|error| Failure::other(format!("cannot use {variable}: {error}")))
+}
+
+/// Returns the directory that the unit's `StateDirectory=` names, if `command` is a daemon and systemd has started it.
+pub(crate) fn state_directory(command: &Command) -> Option<PathBuf> {
+    let directories = std::env::var_os("STATE_DIRECTORY").filter(|_| super::is_daemon(command))?;
+    std::env::split_paths(&directories).find(|directory| directory.is_absolute())
 }
 
 /// Keeps extending the stop timeout once `shutdown` is cancelled. The daemon must limit its own shutdown, because the

@@ -95,8 +95,8 @@ impl Endpoints {
         let set = self.set.lock();
         let now = Instant::now();
         let in_turn = set.members.iter().cycle().skip(set.next).take(set.members.len());
-        let mut others: Vec<_> =
-            in_turn.filter(|m| m.url != url && set.identity.is_accepted(&m.url) && !set.is_other_cluster(m)).collect();
+        let is_known = |m: &ReplicaEndpoint| set.identity.is_accepted(&m.url) || set.listed.urls.contains(&m.url);
+        let mut others: Vec<_> = in_turn.filter(|m| m.url != url && is_known(m) && !set.is_other_cluster(m)).collect();
         others.sort_by_key(|member| !set.is_preferred(member, now));
         others.into_iter().map(|member| member.url.clone()).collect()
     }

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::{Endpoints, ReplicaEndpoint, limits};
-use crate::confidentiality::transport_is_private;
+use super::Endpoints;
 use crate::identity::{ClusterCheckLock, SenderInfo};
 use crate::route::normalize_url;
 
@@ -69,16 +68,7 @@ impl Endpoints {
             return;
         }
         let url = normalize_url(endpoint, set.dialer.is_some());
-        let known = set.members.iter().position(|m| m.url == url);
-        let index = known.or_else(|| {
-            let would_leak_token = self.credentials.is_some() && !transport_is_private(&url);
-            if would_leak_token || set.fixed || set.members.len() >= limits::MAX_ENDPOINTS {
-                return None;
-            }
-            let member = ReplicaEndpoint::new(url, set.dialer.as_ref()).ok()?;
-            set.members.push(member);
-            Some(set.members.len() - 1)
-        });
+        let index = set.find_or_add(&url, self.credentials.is_some());
         if index.is_some() {
             set.leader = index;
             set.leader_term = term;

@@ -68,6 +68,11 @@ impl InviteTemplate {
         invite::is_same_ca(invite.ca(), &self.ca)
     }
 
+    /// Returns a template for the same cluster at other endpoints.
+    pub(crate) fn at(&self, endpoints: Vec<String>) -> Self {
+        Self { endpoints, ca: self.ca.clone() }
+    }
+
     /// Returns the invite for the account that `token` belongs to.
     pub(crate) fn encode(&self, token: &AccessToken) -> String {
         Credentials::Invite(Login::new(self.endpoints.clone(), self.ca.clone(), token.clone())).encode()

@@ -38,14 +38,18 @@ pub(super) async fn serve(context: &Context, client: Client, args: &HostsServeAr
     daemon::shut_down_on_signal(&stop)?;
     tracing::info!(pool, max = hosts.settings.unwrap_or_default().max, "ready: managing the pool's hosts");
     notify::ready();
+    let follows_replicas = args.advertise.is_empty();
     let settings = Settings {
-        client,
+        client: client.clone(),
         pool,
         actor: user_at_host(),
         interval: args.interval,
         provider: Provider { program: args.provider.clone(), config, timeout: args.provider_timeout },
         template,
-        encode_invite: Box::new(move |token| invites.encode(token)),
+        encode_invite: Box::new(move |token| match client.endpoints().replicas() {
+            replicas if follows_replicas && !replicas.is_empty() => invites.at(replicas).encode(token),
+            _ => invites.encode(token),
+        }),
     };
     Controller::new(settings, &hosts).serve(&stop).await;
     Ok(())

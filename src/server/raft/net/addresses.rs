@@ -210,6 +210,14 @@ pub(in crate::raft) async fn run_discovery(node: Node) {
     }
 }
 
+impl Node {
+    /// Returns the endpoints at which the members currently serve clients.
+    pub(crate) fn client_endpoints(&self) -> Vec<String> {
+        let endpoints = self.parties().members().into_iter().map(|(_, member)| member.client);
+        endpoints.filter(|endpoint| !endpoint.is_empty()).collect()
+    }
+}
+
 /// Returns `true` if any of the responses came from a leader.
 pub(in crate::raft) fn has_leader(answers: &Answers) -> bool {
     answers.values().flatten().any(|answer| answer.standing.is_some())
