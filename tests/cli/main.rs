@@ -19,5 +19,4 @@ mod output;
 mod pipes;
 mod replicas;
 mod setup;
-mod systemd;
 mod values;

@@ -1,6 +1,6 @@
 //! Sets up and operates clusters on simulated machines, with commands that are taken from the manual itself.
 //!
-//! `setup/machines.sh` creates the machines, and `setup/systemctl` stands in for systemd on them. `packaging/test` covers
+//! `setup/machines.sh` creates the machines, and `setup/systemctl` stands in for systemd on them. `tests/package` covers
 //! `remuda join` under the real systemd.
 
 use std::time::Duration;
@@ -14,8 +14,6 @@ const MAINTENANCE: &str = include_str!("../../docs/operations/maintenance.md");
 const NETWORK: &str = include_str!("../../docs/operations/network.md");
 const SECURITY: &str = include_str!("../../docs/operations/security.md");
 const TROUBLESHOOTING: &str = include_str!("../../docs/operations/troubleshooting.md");
-/// The most commands that the installation guide may need, up to and including the first job.
-const MAX_INSTALL_COMMANDS: usize = 10;
 /// The timeout for a whole scenario, which starts up to a dozen daemons one after another.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(8 * 60);
 
@@ -62,13 +60,15 @@ fn reports(output: &str) -> Vec<&str> {
 }
 
 #[test]
-fn guide_sets_up_a_secure_cluster_and_runs_a_job() -> Result<()> {
-    let commands = code_blocks(INSTALL, "## Set up a cluster", "sh")?;
-    ensure!(commands.lines().count() <= MAX_INSTALL_COMMANDS, "the guide needs too many commands:\n{commands}");
-    let Some(output) = simulate(include_str!("setup/install.sh"), &[("install", commands)])? else { return Ok(()) };
-    ensure!(output.contains("hello from pools/ci/workers/host-1"), "{output}");
-    let expected =
-        ["voters: 10.0.0.1 10.0.0.2 10.0.0.3", "workers: 4", "plain text: TLS_FAILED", "no account: TOKEN_NEEDED"];
+fn recovery_needs_neither_dns_nor_the_first_replica() -> Result<()> {
+    let Some(output) = simulate(include_str!("setup/recovery.sh"), &[])? else { return Ok(()) };
+    let expected = [
+        "listens on 127.0.0.1: yes",
+        "listens on ::1: yes",
+        "while lookups hang: hello",
+        "after restarting the agent: hello",
+        "while lookups fail: hello",
+    ];
     ensure!(reports(&output) == expected, "{output}");
     Ok(())
 }

@@ -31,7 +31,6 @@ on replica-1 sh -c 'echo "# Edited." >>/etc/remuda/server.toml'
 
 step add
 report "edited settings: $(on replica-1 grep -c Edited /etc/remuda/server.toml)"
-follow update-hosts
 
 start_balancer
 step balancer
@@ -51,7 +50,6 @@ report "new certificates: $(certificates | grep -cvxFf <(echo "$before")), resta
 mkdir old
 cp 10.0.0.[13].bundle old
 step replace
-follow update-hosts
 report "old bundle on a member: $(refusal 'outdated' ssh 10.0.0.1 sudo remuda join - <old/10.0.0.1.bundle)"
 wipe replica-3
 report "old bundle on a removed replica: $(refusal 'outdated or incomplete' ssh 10.0.0.3 sudo remuda join - <old/10.0.0.3.bundle)"
