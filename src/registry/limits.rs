@@ -174,6 +174,8 @@ pub const SCHEDULERS_LEVEL: u32 = 6;
 /// The feature level from which managed hosts are filled oldest first, count as started only once a worker passes its
 /// checks and are kept for unread results, and from which a pool without a controller is reported.
 pub const HOST_STATUS_LEVEL: u32 = 6;
+/// The feature level from which a pool's health pass rate counts only the health checks that follow a lease.
+pub(crate) const RETURN_STATISTICS_LEVEL: u32 = 6;
 /// The most unread results that are recorded for a host. Every heartbeat lists them, and only the latest one determines
 /// how long the host is kept.
 pub const UNREAD_RESULTS_MAX: usize = 32;

@@ -154,7 +154,13 @@ impl Entry<'_> {
         let ReceiptEvaluation { verdict, evidence, missed, .. } = evaluation;
         let receipt = encoded.view();
         let digest = encoded.digest();
-        self.state.statistics.edit(&id.pool).expect("every pool has statistics").record_receipt(&verdict);
+
+        // A run that only stops the job has checked nothing.
+        let checked_after_lease = cleaning.epoch.is_some() && verdict != Verdict::Stopped;
+        if checked_after_lease || !self.has_feature_level(limits::RETURN_STATISTICS_LEVEL) {
+            self.state.statistics.edit(&id.pool).expect("every pool has statistics").record_receipt(&verdict);
+        }
+
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {
             self.state.change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.suspected = false));
         }

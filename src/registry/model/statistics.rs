@@ -1,6 +1,7 @@
 //! The counters behind a pool's four headline metrics: return success, health, return latency and reuse.
 //!
-//! Only returns that follow a lease are counted. The cleaning of a worker that joined or reconnected is not.
+//! Only returns that follow a lease are counted. Idle checks and the cleaning of a worker that joined or reconnected
+//! are not. Below feature level 6, the counters of receipts include those cleanings too.
 //!
 //! # Invariants
 //!
@@ -35,8 +36,8 @@ pub struct Statistics {
     pub returns_failed: u64,
     /// The number of failed returns by reason, which is a maintenance reason without its details, or `Lost`.
     pub returns_failed_by_reason: BTreeMap<String, u64>,
-    /// The number of cleaning receipts that showed a clean and healthy worker, or that completed a run which only had
-    /// to stop the job.
+    /// The number of cleaning receipts that showed a clean and healthy worker. Below feature level 6, it includes the
+    /// runs that only had to stop the job.
     pub receipts_accepted: u64,
     /// The number of receipts with a failed step or a missing observation.
     pub receipts_unclean: u64,

@@ -27,12 +27,12 @@ pub(super) fn replay(transitions: &BTreeMap<&str, Vec<&Event>>, pool: &str, revi
                 (Some(Busy), _) => is_returning = true,
                 (Some(Cleaning), Some(Cleaning)) => {}
                 (Some(Cleaning), Some(Ready)) => {
-                    metrics.health_passed += 1;
+                    metrics.health_passed += u64::from(is_returning);
                     metrics.returns_succeeded += u64::from(std::mem::take(&mut is_returning));
                 }
                 (Some(Cleaning), to) => {
                     let is_unhealthy = event.cause == PROBE_FAILED || THRESHOLD_CAUSES.contains(&event.cause.as_str());
-                    metrics.health_failed += u64::from(to == Some(Maintenance) && is_unhealthy);
+                    metrics.health_failed += u64::from(is_returning && to == Some(Maintenance) && is_unhealthy);
                     metrics.returns_failed += u64::from(std::mem::take(&mut is_returning));
                 }
                 _ => {}

@@ -137,7 +137,7 @@ fn metrics_must_match_the_log_at_their_revision() {
         returns_succeeded: 0,
         returns_failed: 1,
         returns_open: 1,
-        health_passed: 2,
+        health_passed: 0,
         health_failed: 1,
     };
     let reported = |revision| Observation::Metrics { pool: "health-memory".into(), revision, metrics };
