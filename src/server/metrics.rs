@@ -1,7 +1,8 @@
 //! Defines the Prometheus metrics. Each replica has one registry.
 //!
 //! Counters are incremented when a call completes or an event is applied. Gauges are refreshed when they are scraped.
-//! Label values are fixed strings or pool IDs, and never identify a worker, job or agent.
+//! Label values are fixed strings, the IDs of existing pools and replicas, or a bounded number of names of teams, steps
+//! and probes. They never identify a worker, job or agent.
 //!
 //! | Prefix | Subject |
 //! |---|---|
@@ -102,8 +103,10 @@ impl Metrics {
         self.connections.clone()
     }
 
-    /// Registers the metrics of replication and of the log.
+    /// Registers the metrics of replication and of the log, and records which pools exist.
     pub fn attach(&self, node: &Node) {
+        node.read(|state| self.pools.track_pools(state));
+
         let mut registry = self.registry.lock();
         let raft = registry.sub_registry_with_prefix("remuda_raft");
         node.metrics().register(raft);
@@ -178,9 +181,10 @@ impl Metrics {
         self.replication.count_failed_proposal(error);
     }
 
-    /// Counts the verdict on a cleaning receipt, which is an agent's report of the steps that it ran to clean a worker.
-    pub fn count_receipt(&self, receipt: &ReceiptView<'_>, verdict: &Verdict) {
-        self.pools.count_receipt(receipt, verdict);
+    /// Records the duration of the steps in an agent's cleaning receipt. The verdict is counted by
+    /// [`Self::count_event`], because only the event says whether the cleaning followed a lease.
+    pub fn count_receipt(&self, receipt: &ReceiptView<'_>, _verdict: &Verdict) {
+        self.pools.count_receipt(receipt);
     }
 
     /// Counts lease renewals that this replica has proposed to the Raft log.
@@ -221,6 +225,8 @@ impl Metrics {
 
     /// Updates the gauges from the Raft node and the replicated state.
     pub fn refresh(&self, node: &Node) {
+        // Hold the lock so that a concurrent scrape cannot see a partial update.
+        let _registry = self.registry.lock();
         self.replication.refresh(node);
         self.pools.refresh(node);
     }

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use remuda_registry::event::ReturnResult;
 use remuda_registry::limits::EVENTS_MAX;
 use remuda_registry::row;
 use remuda_registry::statistics::Durations;
@@ -112,7 +111,7 @@ impl PoolActivity {
                 }
                 EventKind::WaiterQueued { pool, .. } => self.minute(pool, at).waiting.step(1),
                 EventKind::WaiterEnded { pool, .. } => self.minute(pool, at).waiting.step(-1),
-                EventKind::ReturnEnded(ended) if ended.result == ReturnResult::Clean => {
+                EventKind::ReturnEnded(ended) if ended.epoch.is_some() => {
                     self.minute(&ended.worker.pool, at).returns.count(ended.took);
                 }
                 EventKind::PoolDeleted { pool, .. } => drop(self.0.remove(pool)),
@@ -355,7 +354,7 @@ fn minute_series(hour: &ActivityByMinute, first: u64, now: u64, free: u64, waiti
 #[cfg(test)]
 mod tests {
     use remuda_registry::event::WaiterEnd;
-    use remuda_registry::event::{ReturnEnded, WorkerMoved};
+    use remuda_registry::event::{ReturnEnded, ReturnResult, WorkerMoved};
     use remuda_registry::worker::Cause;
     use remuda_registry::{AgentId, LogTime, WaiterId, WorkerId};
     use tokio::sync::oneshot;
@@ -403,6 +402,23 @@ mod tests {
             took: Millis(took),
         };
         event(minute, EventKind::ReturnEnded(Box::new(ended)))
+    }
+
+    #[test]
+    fn return_latency_includes_failed_returns_but_no_idle_checks() {
+        let mut events = [returned(1, 10), returned(1, 200), returned(1, 3_000)];
+        if let EventKind::ReturnEnded(failed) = &mut events[1].fact {
+            failed.result = ReturnResult::Lost;
+        }
+        if let EventKind::ReturnEnded(idle_check) = &mut events[2].fact {
+            idle_check.cause = Cause::IdleCheck;
+            idle_check.epoch = None;
+        }
+
+        let mut counted = PoolActivity::default();
+        counted.add(&events);
+        let series = minute_series(&counted.0[&PoolId::from("ci")], 1, 1, 1, 0);
+        assert_eq!(series[0].return_p99, Some(duration(Millis(200))));
     }
 
     #[test]

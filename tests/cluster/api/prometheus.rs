@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use remuda_client::{Acquire, Client};
 use remuda_wire::v1;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -199,16 +200,23 @@ async fn check_pool_metrics(cluster: &Cluster) -> Result<()> {
     let count = |kind: &str| events.iter().filter(|event| event.kind == kind).count() as f64;
     let leased = events.iter().filter(|event| event.kind == "WORKER_LEASED");
     let used: BTreeSet<_> = leased.map(|event| &event.worker).collect();
+    let returns = count("WORKER_LEASED");
     /// A metric's name, its labels and its expected value.
     type ExpectedMetric<'a> = (&'a str, &'a [(&'a str, &'a str)], f64);
-    let expected: [ExpectedMetric<'_>; 10] = [
+    let expected: [ExpectedMetric<'_>; 15] = [
         ("remuda_workers", &[("state", "AVAILABLE")], 1.0),
         ("remuda_workers", &[("state", "MAINTENANCE")], 1.0),
         ("remuda_workers", &[("state", "BUSY")], 0.0),
-        ("remuda_returns_total", &[], count("RETURN_ENDED")),
-        ("remuda_returns_total", &[("result", "CLEAN"), ("reason", "")], count("RETURN_ENDED") - 1.0),
+        ("remuda_pool_returns_total", &[("result", "SUCCEEDED")], returns - 1.0),
+        ("remuda_pool_returns_total", &[("result", "FAILED")], 1.0),
+        ("remuda_pool_return_seconds_count", &[], returns),
+        // The broken worker was not checked.
+        ("remuda_pool_health_checks_total", &[], returns - 1.0),
+        ("remuda_other_cleanings_total", &[], count("RETURN_ENDED") - returns),
+        ("remuda_returns_total", &[], returns),
+        ("remuda_returns_total", &[("result", "CLEAN"), ("reason", "")], returns - 1.0),
         ("remuda_returns_total", &[("result", "FAILED"), ("reason", "DECLARED_BROKEN")], 1.0),
-        ("remuda_health_checks_total", &[("verdict", "CLEAN")], count("WORKER_CLEANED")),
+        ("remuda_health_checks_total", &[("verdict", "CLEAN")], returns - 1.0),
         ("remuda_health_checks_total", &[("verdict", "STOPPED")], 1.0),
         ("remuda_leases_total", &[], count("WORKER_LEASED")),
         ("remuda_leases_reused_total", &[], count("WORKER_LEASED") - used.len() as f64),
@@ -234,7 +242,7 @@ fn reports_pending_proposals_while_quorum_is_lost() {
         let leader = cluster.leader(None).await?;
         let others: Vec<usize> = (0..3).filter(|replica| *replica != leader).collect();
         // Connect first, because the leader soon notices that it has lost its quorum and stops accepting writes.
-        let client = remuda_client::Client::new([cluster.endpoint(leader)])?;
+        let client = Client::new([cluster.endpoint(leader)])?;
         client.request(v1::GetClusterStatusRequest {}).await?;
         for other in &others {
             cluster.replicas[*other].signal(rustix::process::Signal::STOP)?;
@@ -262,14 +270,8 @@ fn reports_pending_proposals_while_quorum_is_lost() {
 
 #[test]
 fn records_snapshot_build_and_install_metrics() {
-    const FREQUENT_SNAPSHOTS: [&str; 2] = ["raft.snapshot_entries=60", "raft.log_keep_entries=10"];
     with_cluster(ClusterOptions::default(), async |cluster| {
-        for replica in &mut cluster.replicas {
-            replica.kill()?;
-            replica.settings(&FREQUENT_SNAPSHOTS);
-            replica.start("")?;
-        }
-        cluster.all_available().await?;
+        restart_with_frequent_snapshots(cluster).await?;
         let leader = cluster.leader(None).await?;
         let follower = (leader + 1) % 3;
         cluster.replicas[follower].kill()?;
@@ -293,4 +295,69 @@ fn records_snapshot_build_and_install_metrics() {
         })
         .await
     });
+}
+
+#[test]
+fn only_existing_pools_have_series_even_after_a_snapshot_install() {
+    with_cluster(ClusterOptions { proxied: true, ..ClusterOptions::default() }, async |cluster| {
+        restart_with_frequent_snapshots(cluster).await?;
+        let leader = cluster.leader(None).await?;
+        let follower = (leader + 1) % 3;
+        let client = Client::new([cluster.endpoint(leader)])?;
+
+        // A job that waits in vain gives the pool series on every replica.
+        client.write(v1::CreatePoolRequest { pool_id: "pr-1".into(), ..Default::default() }).await?;
+        for pool in ["pools/pr-1", "pools/pr-2", "pools/pr-3"] {
+            let acquire = Acquire::new(pool, "job".parse()?).wait(Duration::from_secs(1));
+            ensure!(client.acquire_unheld(&acquire).await.is_err(), "{pool} has no workers");
+        }
+        until("the follower to count the waiter", limits::WAIT, async || {
+            let metrics = Metrics::of(cluster, follower).await?;
+            Ok((metrics.sum_with_labels("remuda_waiters_ended_total", &[("pool", "pr-1")]) > 0.0).then_some(()))
+        })
+        .await?;
+        let metrics = Metrics::of(cluster, leader).await?;
+        ensure!(metrics.sum_with_labels("remuda_acquires_total", &[("pool", "")]) == 2.0, "missing pools are labeled");
+
+        // The cut link delivers the first entries once it heals, so the deletion comes later. The follower then learns
+        // of it only from a snapshot.
+        cluster.links()?.cut(|flow| flow.touches(follower));
+        write_until_log_is_trimmed(cluster, &client, leader).await?;
+        client.write(v1::DeletePoolRequest { name: "pools/pr-1".into(), ..Default::default() }).await?;
+        write_until_log_is_trimmed(cluster, &client, leader).await?;
+        cluster.links()?.heal(|_| true);
+
+        until("the pool's series to disappear", limits::WAIT, async || {
+            for replica in 0..3 {
+                let metrics = Metrics::of(cluster, replica).await?;
+                let left: Vec<_> = metrics.samples.keys().filter(|sample| sample.contains("pool=\"pr-")).collect();
+                ensure!(left.is_empty(), "replica {} still reports {left:?}", replica + 1);
+            }
+            let installs = Metrics::of(cluster, follower).await?.value("remuda_raft_snapshot_install_seconds_count")?;
+            Ok((installs > 0.0).then_some(()))
+        })
+        .await
+    });
+}
+
+async fn restart_with_frequent_snapshots(cluster: &mut Cluster) -> Result<()> {
+    for replica in &mut cluster.replicas {
+        replica.kill()?;
+        replica.settings(&["raft.snapshot_entries=60", "raft.log_keep_entries=10"]);
+        replica.start("")?;
+    }
+    cluster.all_available().await.map(drop)
+}
+
+/// Creates and deletes a pool until the leader has built two more snapshots.
+async fn write_until_log_is_trimmed(cluster: &Cluster, client: &Client, leader: usize) -> Result<()> {
+    let snapshots = async || Metrics::of(cluster, leader).await?.value("remuda_raft_snapshot_build_seconds_count");
+    let before = snapshots().await?;
+    while snapshots().await? < before + 2.0 {
+        for _ in 0..10 {
+            client.write(v1::CreatePoolRequest { pool_id: "pr-4".into(), ..Default::default() }).await?;
+            client.write(v1::DeletePoolRequest { name: "pools/pr-4".into(), ..Default::default() }).await?;
+        }
+    }
+    Ok(())
 }

@@ -219,14 +219,18 @@ async fn wait_for_heartbeat(cluster: &Cluster) -> Result<()> {
 /// Checks that a replica's metrics count each accepted report once, however often it was sent and whichever replica
 /// handled it.
 async fn check_reports_counted_once(cluster: &Cluster, replica: usize) -> Result<()> {
-    let cleaned = cluster.events().await?.iter().filter(|event| event.kind == "WORKER_CLEANED").count();
+    let mut events = cluster.events().await?;
+    events.retain(|event| event.kind == "WORKER_CLEANED");
+    let cleaned = events.len();
+    let returned = events.iter().filter(|event| event.epoch > 0).count();
+
     until("the replica to have applied it", limits::WAIT, async || {
         let metrics = Metrics::of(cluster, replica).await?;
         let checks = metrics.sum_with_labels("remuda_health_checks_total", &[("verdict", "CLEAN")]);
         let stops = metrics.sum_with_labels("remuda_return_step_seconds_count", &[("step", "stop")]);
         ensure!(
-            (checks, stops) == (cleaned as f64, cleaned as f64),
-            "{cleaned} cleaned: {checks} checks, {stops} stops"
+            (checks, stops) == (returned as f64, cleaned as f64),
+            "{cleaned} cleaned, {returned} after a lease: {checks} checks, {stops} stops"
         );
         Ok(Some(()))
     })

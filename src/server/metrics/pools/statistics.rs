@@ -1,0 +1,121 @@
+//! Exports the replicated [`Statistics`] behind return success, health pass rate, return latency and reuse.
+//!
+//! `remuda pool stats`, the console and the demo read the same counters. They cover the pool's whole life and are equal
+//! on all replicas that have applied the same entries, even after a restart or a snapshot.
+
+use std::fmt;
+
+use parking_lot::Mutex;
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::{MetricType, TypedMetric};
+use prometheus_client::registry::{Registry, Unit};
+use remuda_registry::Millis;
+use remuda_registry::statistics::{BUCKETS_MS, Durations, Statistics};
+
+use super::{PoolLabel, millis_to_seconds};
+use crate::metrics::cluster_wide_help;
+
+/// The `pool` label and one other.
+type TwoLabels = [(&'static str, String); 2];
+type FloatGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
+
+/// The metric families that are copied from each pool's statistics during a scrape.
+#[derive(Default)]
+pub(super) struct StatisticsMetrics {
+    returns: Family<TwoLabels, Counter>,
+    health_checks: Family<TwoLabels, Counter>,
+    return_seconds: Family<PoolLabel, StoredHistogram>,
+    return_latency: Family<TwoLabels, FloatGauge>,
+    leases: Family<PoolLabel, Counter>,
+    leases_reused: Family<PoolLabel, Counter>,
+}
+
+impl StatisticsMetrics {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let help = cluster_wide_help("Returns since the pool was created, by result: SUCCEEDED or FAILED");
+        registry.register("pool_returns", help, self.returns.clone());
+        let help =
+            cluster_wide_help("Health checks of returns since the pool was created, by result: PASSED or FAILED");
+        registry.register("pool_health_checks", help, self.health_checks.clone());
+
+        let help = cluster_wide_help("Duration of the returns since the pool was created");
+        registry.register_with_unit("pool_return", help, Unit::Seconds, self.return_seconds.clone());
+        let help = cluster_wide_help("Return latency as `remuda pool stats` shows it, by statistic: p50, p99 or max");
+        registry.register_with_unit("pool_return_latency", help, Unit::Seconds, self.return_latency.clone());
+
+        registry.register(
+            "leases",
+            cluster_wide_help("Leases granted since the pool was created"),
+            self.leases.clone(),
+        );
+        let help = cluster_wide_help("Leases granted on a worker that had been leased before");
+        registry.register("leases_reused", help, self.leases_reused.clone());
+    }
+
+    /// Creates series in each family, so that the family appears in the generated reference manual.
+    pub(super) fn create_empty_series(&self) {
+        let mut statistics = Statistics::default();
+        statistics.took.count(Millis(0));
+        self.add_pool(&PoolLabel::default(), &statistics);
+    }
+
+    pub(super) fn clear(&self) {
+        self.returns.clear();
+        self.health_checks.clear();
+        self.return_seconds.clear();
+        self.return_latency.clear();
+        self.leases.clear();
+        self.leases_reused.clear();
+    }
+
+    /// Creates the series of a pool that has none. Counters exist from zero, so that Prometheus sees the first failure
+    /// as an increase.
+    pub(super) fn add_pool(&self, pool: &PoolLabel, statistics: &Statistics) {
+        let labels = |name, value: &str| [("pool", pool.pool.clone()), (name, value.to_owned())];
+
+        for (family, result, count) in [
+            (&self.returns, "SUCCEEDED", statistics.returns_succeeded),
+            (&self.returns, "FAILED", statistics.returns_failed),
+            (&self.health_checks, "PASSED", statistics.receipts_accepted),
+            (&self.health_checks, "FAILED", statistics.receipts_unhealthy),
+        ] {
+            family.get_or_create(&labels("result", result)).inc_by(count);
+        }
+        self.leases.get_or_create(pool).inc_by(statistics.leases);
+        self.leases_reused.get_or_create(pool).inc_by(statistics.leases_reused);
+
+        self.return_seconds.get_or_create(pool).0.lock().clone_from(&statistics.took);
+        for (statistic, permille) in [("p50", 500), ("p99", 990), ("max", 1_000)] {
+            if let Some(latency) = statistics.took.permille(permille) {
+                self.return_latency.get_or_create(&labels("statistic", statistic)).set(millis_to_seconds(latency));
+            }
+        }
+    }
+}
+
+/// A histogram whose buckets were counted by the state machine.
+#[derive(Debug, Default)]
+struct StoredHistogram(Mutex<Durations>);
+
+impl TypedMetric for StoredHistogram {
+    const TYPE: MetricType = MetricType::Histogram;
+}
+
+impl EncodeMetric for StoredHistogram {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let durations = self.0.lock();
+        let bounds = BUCKETS_MS.iter().map(|bound| millis_to_seconds(Millis(*bound))).chain([f64::INFINITY]);
+        // There are no stored buckets until the first return has ended.
+        let counts = durations.buckets.iter().copied().chain(std::iter::repeat(0));
+        let buckets: Vec<_> = bounds.zip(counts).collect();
+
+        encoder.encode_histogram::<NoLabelSet>(millis_to_seconds(durations.sum), durations.count, &buckets, None)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        Self::TYPE
+    }
+}
