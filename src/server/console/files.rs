@@ -33,7 +33,7 @@ files! {
         "jobs.js" "keys.js" "list.js" "live.js" "orders.js" "output.js" "selector.js" "session.js" "start.js"
         "states.js" "store.js" "timeline.js" "why.js"
         "pages/cluster.js" "pages/events.js" "pages/filters.js" "pages/job.js" "pages/jobs.js" "pages/overview.js"
-        "pages/pool.js" "pages/queue.js" "pages/return.js" "pages/worker.js";
+        "pages/pool.js" "pages/queue.js" "pages/return.js" "pages/stats.js" "pages/worker.js";
 }
 
 /// A hash of all console files. A page reloads itself when the server reports a different hash from its own.

@@ -152,6 +152,19 @@ export interface ManagedHosts {
   fleet?: { startError?: string; providerError?: string };
 }
 
+export interface PoolStats {
+  leases?: string;
+  returnsSucceeded?: string;
+  returnsFailed?: string;
+  healthPassed?: string;
+  healthFailed?: string;
+  returnP50?: string;
+  returnP99?: string;
+  returnSuccessPermille?: number;
+  healthPassPermille?: number;
+  reusePermille?: number;
+}
+
 export interface TeamStats {
   team?: string;
   workers?: number;

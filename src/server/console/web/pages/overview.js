@@ -254,7 +254,7 @@ export async function overview() {
       const waits = latency(minutes, "acquireWaitP50", "acquireWaitP99", "Wait for a worker, slowest pool");
       charts.replaceChildren(
         waits,
-        latency(minutes, "returnP50", "returnP99", "Return until available again, slowest pool"),
+        latency(minutes, "returnP50", "returnP99", "Return latency, slowest pool"),
       );
     }
   };

@@ -1,5 +1,5 @@
-// The pool page, which shows a pool's workers, its queue and its blocked job keys, and offers bulk actions on the
-// filtered workers.
+// The pool page, which shows a pool's metrics, its workers, its queue and its blocked job keys, and offers bulk actions
+// on the filtered workers.
 import { actionButtons } from "../actions.js";
 import { announce, h, refill } from "../dom.js";
 import { watchWorkers } from "../fleet.js";
@@ -21,10 +21,11 @@ import { grid } from "../grid.js";
 import { list } from "../list.js";
 import { poolContextFor } from "../orders.js";
 import { glyph, STATES, workerState } from "../states.js";
-import { state } from "../store.js";
+import { poll, state } from "../store.js";
 import { describeHandover, describeMaintenance, explainWorker, formatActor, NEXT, PREEMPTION_ACTOR } from "../why.js";
 import { filters } from "./filters.js";
 import { queue } from "./queue.js";
+import { poolStats } from "./stats.js";
 
 /** @typedef {import("../types.d.ts").Worker} Worker */
 
@@ -32,6 +33,8 @@ import { queue } from "./queue.js";
 const MAX_BULK_WORKERS = 200;
 /** The minimum interval between redraws of changed table rows. */
 const TABLE_REFRESH_MS = 900;
+/** The interval between reads of the pool's metrics. */
+const STATS_POLL_MS = 3000;
 
 /** Returns the text for a worker's About column. @param {Worker} worker */
 function describeWorker({ cordon, lease, run, handover, maintenance, retiredReason }) {
@@ -197,14 +200,18 @@ export async function pool(id, query) {
     workers.show(watcher.all().length, force);
     element.dispatchEvent(new Event("command", { bubbles: true }));
   };
+  const stats = id === "-" ? null : poolStats(id);
+  const stopStats = stats && poll(stats.read, STATS_POLL_MS);
   const close = () => {
+    stopStats?.();
     watcher.close();
     workers.close();
   };
   /** @type {Awaited<ReturnType<typeof queue>>} */
   let sidebar;
   try {
-    [sidebar] = await Promise.all([queue(id), watcher.first]);
+    // The page is usable without the metrics, and the next poll tries again.
+    [sidebar] = await Promise.all([queue(id), watcher.first, stats?.read().catch(() => {})]);
   } catch (error) {
     close();
     throw error;
@@ -213,6 +220,7 @@ export async function pool(id, query) {
     "div",
     { class: "pool" },
     title(id),
+    stats?.element,
     filter.element,
     h("div", { class: "split" }, workers.element, sidebar.element),
   );
