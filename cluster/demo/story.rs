@@ -69,7 +69,6 @@ pub(crate) fn run(verbose: bool) -> Result<bool> {
     let workers = wait_until_all_available(&cluster.cli)?;
     verdict.says(true, format!("all {WORKERS} workers are Available"));
     let later = job_returns(&cluster.cli, |ret| measured.iter().all(|known| known.name != ret.name))?;
-    let measured_count = measured.len();
     let returns: Vec<Return> = measured.into_iter().chain(later).collect();
     checks::jobs_and_returns(&finished, &returns, &mut verdict);
     checks::pool_counters(&pool_stats(&cluster.cli)?, &mut verdict);
@@ -81,7 +80,7 @@ pub(crate) fn run(verbose: bool) -> Result<bool> {
     if verbose {
         details::print(&workers, &returns, &events);
     }
-    metrics::print(&stats, &returns[..measured_count], &mut verdict)?;
+    metrics::print(&stats, &mut verdict)?;
     if verdict.all_passed() {
         temp.discard_logs();
     }

@@ -2,14 +2,14 @@
 
 use anyhow::{Context as _, Result};
 
-use crate::answers::{PoolStats, Return};
+use crate::answers::PoolStats;
 use crate::report::Verdict;
 
-/// The target for the duration of a return, in milliseconds.
+/// The target for the 99th percentile of the duration of returns, in milliseconds.
 const LATENCY_TARGET_MS: f64 = 2000.0;
 
 /// Prints the table and checks the three rates. Latency depends on the machine's load, so it cannot fail the demo.
-pub(super) fn print(stats: &PoolStats, returns: &[Return], verdict: &mut Verdict) -> Result<()> {
+pub(super) fn print(stats: &PoolStats, verdict: &mut Verdict) -> Result<()> {
     let row = |name: &str, measured: &str, target: &str, met: bool| {
         println!("   {name:<17} {measured:<31} {target:<11} {}", if met { "met" } else { "MISSED" });
     };
@@ -24,12 +24,10 @@ pub(super) fn print(stats: &PoolStats, returns: &[Return], verdict: &mut Verdict
         row(name, &measured, target, met);
         verdict.says(met, format!("{} is {measured}, and the target is {target}", name.to_lowercase()));
     }
-    let mut latencies = returns.iter().map(|ret| milliseconds(&ret.took)).collect::<Result<Vec<f64>>>()?;
-    latencies.sort_by(f64::total_cmp);
-    let longest = *latencies.last().context("there are no returns")?;
-    let median = latencies[latencies.len() / 2];
-    let measured = format!("median {median:.0} ms, longest {longest:.0} ms");
-    row("Return latency", &measured, "below 2 s", longest < LATENCY_TARGET_MS);
+
+    let p50 = milliseconds(&stats.return_p50)?;
+    let p99 = milliseconds(&stats.return_p99)?;
+    row("Return latency", &format!("p50 {p50:.0} ms, p99 {p99:.0} ms"), "below 2 s", p99 <= LATENCY_TARGET_MS);
     Ok(())
 }
 
