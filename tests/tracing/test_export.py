@@ -142,6 +142,21 @@ def test_failures_are_marked_where_they_happened(receiver: Receiver) -> None:
         assert all(SECRET.encode() not in export.body for export in receiver.exports)
 
 
+def test_jobs_that_their_holders_did_not_return_have_traces(dev: Dev, receiver: Receiver) -> None:
+    exporter = start_exporter(dev, receiver.url)
+    dev.run("run", "--detach", "--job", "stopped", "--", "sleep", "600")
+    dev.run("stop", "stopped", "--reason", SECRET)
+    dev.run("acquire", "--job", "expired", "--wait", "1m", "--ttl", "2s")
+    until(lambda: receiver.trace("expired"), what="the trace")
+    exporter.stop()
+
+    for job in ["stopped", "expired"]:
+        trace = receiver.trace(job)
+        check_nesting(trace)
+        assert (trace["lease"].status.message, trace["return"].status.message) == (job.upper(), "")
+    assert all(SECRET.encode() not in export.body for export in receiver.exports)
+
+
 def test_only_a_valid_context_is_continued(dev: Dev, receiver: Receiver) -> None:
     valid = f"00-{TRACE}-{CALLER}-01"
     invalid = ["", "a,b=c", valid.upper(), f"{valid}-x", f"ff{valid[2:]}", valid.replace(CALLER, "0" * 16)]

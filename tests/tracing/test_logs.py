@@ -1,4 +1,4 @@
-"""Tests that searching an agent's log for a job's id finds that job's lines."""
+"""Tests that searching the logs for a job's id finds that job's lines."""
 
 import json
 
@@ -14,7 +14,7 @@ name = "logs"
 cleaning.attempts = 1
 cleaning.hooks.clean = { command = ["sh", "-c", "case $REMUDA_JOB in x*) exit 1; esac"] }
 """
-ROUTINE = ["lease opened", "job started", "lease closed", "run started", "run ended", "responded to the cleaning"]
+ROUTINE = ["lease opened", "job started", "lease closed", "run started", "run ended"]
 
 
 def is_about(line: str, job: str, log_format: str) -> bool:
@@ -45,6 +45,18 @@ def test_agent_names_the_job_in_its_lines(log_format: str, level: str) -> None:
         assert not search("other", "cleaning step failed")
 
         if level == "info":
-            until(lambda: search(ODD_JOB, ROUTINE[-1]), what="the response to the receipt")
+            until(lambda: search(ODD_JOB, ROUTINE[-1]), what="the end of the cleaning run")
             assert [len(search(ODD_JOB, message)) for message in ROUTINE] == [1] * len(ROUTINE)
             assert len(search("other", "job started")) == 1
+
+
+def test_replica_names_the_job_in_its_lines() -> None:
+    with Dev(workers=1, REMUDA_LOG="info,openraft=warn") as dev:
+        dev.run("run", "--job", ODD_JOB, "--", "true")
+        (log,) = (dev.data / "logs").glob("replica*.log")
+
+        def has_all_lines() -> bool:
+            found = "\n".join(line for line in log.read_text().splitlines() if f"job={json.dumps(ODD_JOB)}" in line)
+            return all(text in found for text in ["acquire{", "return{", "AVAILABLE", "CLEANING"])
+
+        until(has_all_lines, what="the job's calls and transitions")

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
 use remuda_client::{Client, Error, WatchItem, WatchOptions, WatchStart};
-use remuda_wire::v1::{Consistency, Event, GetJobRequest, GetReturnRequest, JobOutcome, ReadOptions};
+use remuda_wire::v1::{Consistency, Event, GetJobRequest, GetPoolRequest, GetReturnRequest, JobOutcome, ReadOptions};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -73,6 +73,11 @@ struct Exporter {
 impl Exporter {
     /// Exports the jobs of a pool, or of all pools if `parent` is empty, starting at the oldest retained event.
     async fn watch(&mut self, parent: String) -> Result<(), Error> {
+        if !parent.is_empty() {
+            // A watch accepts a pool that does not exist, which would hide a typo.
+            self.client.request(GetPoolRequest { name: parent.clone(), read: None }).await?;
+        }
+
         let options = WatchOptions { parent, no_follow: self.once, ..WatchOptions::default() };
         let starting_at = |revision| WatchOptions { from: WatchStart::Revision(revision), ..options.clone() };
         let mut watch = self.client.watch(starting_at(1));
@@ -139,7 +144,7 @@ impl Exporter {
             match self.read_job(ended).await {
                 Ok(job) => return Ok(Some(job.iter().flat_map(FinishedJob::spans).collect())),
                 Err(error) if error.code() == Code::NotFound => {
-                    tracing::warn!(worker = ended.event.worker, %error, "dropped the trace of a job that has no record");
+                    tracing::warn!(worker = ended.event.worker, %error, "dropped the trace of a job without a record");
                     return Ok(None);
                 }
                 Err(error) => self.pause_before_retry(error).await?,

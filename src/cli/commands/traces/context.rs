@@ -1,7 +1,7 @@
 //! The ids of a job's trace, and their propagation in the W3C Trace Context format.
 //!
-//! Ids are hashes of the cluster's id and the lease, so `remuda run` and every exporter compute the same ones. They may be
-//! of different releases, so the hashed text must never change.
+//! Ids are hashes of the cluster's id and the lease, so `remuda run` and every exporter compute the same ones.
+//! They may be of different releases, so the hashed text must never change.
 
 use std::collections::HashMap;
 
@@ -14,7 +14,8 @@ use crate::names;
 pub(super) const PARENT_LABEL: &str = "traceparent";
 /// The name of the span that is the parent of the job's own spans.
 pub(super) const LEASE_SPAN: &str = "lease";
-/// The most labels to which [`PARENT_LABEL`] is added. A job can have 64, and may still get `job-key`, `image` and `team`.
+/// The most labels to which [`PARENT_LABEL`] is added. Of the 64 that a job can have, three are left for
+/// `job-key`, `image` and `team`.
 const MAX_OTHER_LABELS: usize = 60;
 
 /// The caller's span, under which a job's trace continues.
@@ -42,7 +43,7 @@ impl TraceParent {
         (version != "00" || fields.next().is_none()).then_some(Self { trace, span, is_sampled })
     }
 
-    /// Adds this process's `TRACEPARENT` to the `--job-label` arguments unless they have one, and returns the job's parent.
+    /// Adds this process's `TRACEPARENT` to the `--job-label` arguments unless they have one. Returns the parent.
     pub(crate) fn inherit(label_arguments: &mut Vec<String>) -> Result<Option<Self>, Failure> {
         let labels = names::parse_labels(label_arguments)?;
         if let Some(label) = labels.get(PARENT_LABEL) {

@@ -1,7 +1,7 @@
 //! The messages of OTLP's trace service, with only the fields that the exporter uses.
 //!
-//! `opentelemetry-proto` has them behind its `trace` feature, which would also build the SDK's tracer, an executor and a
-//! second version of `rand`. The tests decode these messages with the official Python package.
+//! `opentelemetry-proto` has them behind its `trace` feature, which would also build the SDK's tracer, an executor
+//! and a second version of `rand`. The tests decode these messages with the official Python package.
 
 use opentelemetry_proto::tonic::common::v1::{InstrumentationScope, KeyValue};
 use opentelemetry_proto::tonic::resource::v1::Resource;

@@ -120,8 +120,8 @@ impl TraceBuilder {
         }
     }
 
-    /// Adds the steps and checks that ran. A receipt has only their durations, so they are placed one after another, and
-    /// moved back where steps that really overlapped would end too late.
+    /// Adds the steps and checks that ran. A receipt has only their durations, so they are placed one after another,
+    /// and moved back where steps that really overlapped would end too late.
     fn add_receipt(&mut self, run: &str, receipt: &v1::CleaningReceipt, time: Range<u64>) {
         let mut end = time.start;
         let mut place = |took| {
