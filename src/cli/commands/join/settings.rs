@@ -23,6 +23,16 @@ use crate::invite::checksum;
 /// The start of the first line of a generated file. The checksum follows.
 const HEADER: &str =
     "# Written by `remuda join`. You can edit this file, and `join` will then leave it alone. Checksum: ";
+/// The checksums of the templates that earlier releases installed. An upgrade of the package leaves those in place.
+const RELEASED_TEMPLATES: &[&str] = &[
+    "f894c51bad37964a", // server.toml of 00c7b759
+    "5629c75859d19d68", // agent.toml of 00c7b759
+    "4b6116221e939334", // agent.toml of 382ab7a2
+    "fb2161e36b049ece", // server.toml of 0.2.0
+    "d3a9f32cfaac965b", // agent.toml of 0.2.0
+    "2a95888895fb9b1d", // server.toml of 0.3.0
+    "4fa3f2f796c6f2ae", // agent.toml of 0.3.0
+];
 
 /// A daemon's settings file as it is before joining. `C` is the daemon's type for its settings.
 pub(super) struct SettingsFile<C> {
@@ -134,15 +144,9 @@ fn sources(path: &Path) -> Sources {
     Sources { file: Some(path.to_owned()), ..Sources::default() }
 }
 
-/// Returns `true` if `text` is empty, or sets the same values as `template`. Comments and empty sections are ignored,
-/// because they differ between releases.
+/// Returns `true` if `text` is empty, or is the unedited `template` of this release or an earlier one.
 pub(super) fn is_template(text: &str, template: &str) -> bool {
-    let values = |text: &str| {
-        let mut settings: toml::Table = text.parse().ok()?;
-        settings.retain(|_, value| !value.as_table().is_some_and(toml::Table::is_empty));
-        Some(settings)
-    };
-    text.trim().is_empty() || values(text) == values(template)
+    text.trim().is_empty() || text == template || RELEASED_TEMPLATES.contains(&checksum(text.as_bytes()).as_str())
 }
 
 fn header_for(body: &str) -> String {

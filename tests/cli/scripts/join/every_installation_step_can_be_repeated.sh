@@ -9,9 +9,8 @@ create_me() {
 }
 invite_hosts() { remuda account create hosts --role join --pools ci --invite --out hosts --replace "$@" > /dev/null; }
 
-## the template of another release is replaced
-cd; mkdir node; printf '# Old comments.\ndata_dir = "/var/lib/remuda/replica"\n[listen]\n' > node/server.toml
-init --if-missing; changed; init --if-missing; changed
+## a cluster that has not run
+cd; init --if-missing; changed; init --if-missing; changed
 #> true
 #> false
 
