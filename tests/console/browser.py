@@ -176,7 +176,8 @@ class Tab:
         self.call("Page.navigate", url="about:blank")
         self.until("location.href === 'about:blank'")
         self.call("Page.navigate", url=self.address + page)
-        self.until(STANDS)
+        # The first page competes with the start of the browser.
+        self.until(STANDS, 3 * WAIT)
         return self
 
     def run(self, script):

@@ -8,25 +8,30 @@ from typing import Any
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
-from remuda_testbed import Dev
+from remuda_testbed import Machine, until
 
 MONITORING = Path(__file__).parents[2] / "cluster/monitoring"
 TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "remuda/tools/bin")
 
 
 class Prometheus:
-    """Scrapes the replicas of a secure cluster and the agent at `agent_address`. It stops with the cluster."""
+    """Scrapes the replicas and agents at the given addresses, until `cluster` is closed."""
 
-    def __init__(self, cluster: Dev, agent_address: str) -> None:
+    def __init__(
+        self, cluster: Machine, ca: Path, replicas: list[str], agents: list[str], scheme: str = "https"
+    ) -> None:
         files = cluster.directory / "prometheus/remuda"
         files.mkdir(parents=True)
-        for path in [MONITORING.parent / "alerts.yml", MONITORING / "rules.yml", cluster.data / "certs/ca.pem"]:
+        for path in [MONITORING.parent / "alerts.yml", MONITORING / "rules.yml", ca]:
             shutil.copy(path, files)
         cluster.run("account", "create", "prometheus", "--role", "viewer", "--out", files / "prometheus.token")
 
-        # Only the targets and the intervals differ from the shipped file.
-        changes = {f"10.0.0.{child['id']}:7402": child["endpoints"]["admin"] for child in cluster.children("replica")}
-        changes |= {"host-1:7502": agent_address, "15s": "2s"}
+        changes = {
+            '["10.0.0.1:7402", "10.0.0.2:7402", "10.0.0.3:7402"]': json.dumps(replicas),
+            '["host-1:7502"]': json.dumps(agents),
+            "scheme: https": f"scheme: {scheme}",
+            "15s": "2s",
+        }
         text = (MONITORING / "prometheus.yml").read_text()
         for old, new in changes.items():
             assert old in text
@@ -39,6 +44,10 @@ class Prometheus:
             f"--web.listen-address={self.address}",
         ]
         cluster.spawn("prometheus", TOOLS / "prometheus", *flags).says("Server is ready")
+        try:
+            until(lambda: self.values("up") == [1] * len(replicas + agents), what="every target to be scraped")
+        finally:
+            print({target["scrapeUrl"]: target["lastError"] for target in self.get("targets")["activeTargets"]})
 
     def get(self, path: str, **parameters: str) -> Any:
         """Call the HTTP API, and return the response's data."""

@@ -6,6 +6,7 @@ import re
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import islice
 
 import pytest
 
@@ -41,8 +42,8 @@ def run_workload(cluster: Dev, prometheus: Prometheus) -> None:
     service = cluster.file("service", "")
     cluster.run("pool", "apply", "-f", cluster.file("pool.toml", POOL_SETTINGS.format(service=service)))
 
-    def run_job(script: str = "true") -> None:
-        cluster.run("run", "--wait", "1m", "--", "sh", "-c", script)
+    def run_job() -> None:
+        cluster.run("run", "--wait", "1m", "--", "true")
 
     def repair_worker() -> None:
         cluster.until(WORKER, "MAINTENANCE")
@@ -58,7 +59,8 @@ def run_workload(cluster: Dev, prometheus: Prometheus) -> None:
 
     for _ in range(4):
         run_job()
-    run_job('echo broken > "$REMUDA_OUTCOME"')
+    cluster.run("acquire", "--wait", "1m")
+    cluster.run("return", "--outcome", "broken", "--no-wait")
     repair_worker()
 
     # The leader crashes during a job, and restarts without the counters that it kept in memory.
@@ -77,18 +79,20 @@ def run_workload(cluster: Dev, prometheus: Prometheus) -> None:
         run_job()
     until(lambda: prometheus.values("remuda_pool_return_seconds_count") == [10] * 3, what="all returns to end")
 
+    # Leave the CPU to the browser.
+    cluster.run("pool", "update", "default", "--set", "idle_check=1h")
+
 
 @pytest.fixture(scope="module")
 def monitored() -> Iterator[tuple[Dev, Prometheus]]:
     """A cluster that has finished the workload, and the Prometheus that watched it."""
-    with Machine() as machine:
-        agent_address = f"127.0.0.1:{next(machine.ports)}"
-        with Dev("--secure", replicas=3, workers=1, REMUDA_AGENT__ADMIN=agent_address) as cluster:
-            prometheus = Prometheus(cluster, agent_address)
-            expect(prometheus, "sum(up)", 4)
-            expect(prometheus, "remuda:leases:total", 0)
-            run_workload(cluster, prometheus)
-            yield cluster, prometheus
+    with Dev("--secure", replicas=3, workers=1) as cluster:
+        # Admin ports on loopback need a token, but do not use TLS.
+        replicas = [child["endpoints"]["admin"] for child in cluster.children("replica")]
+        prometheus = Prometheus(cluster, cluster.data / "certs/ca.pem", replicas, agents=[], scheme="http")
+        expect(prometheus, "remuda:leases:total", 0)
+        run_workload(cluster, prometheus)
+        yield cluster, prometheus
 
 
 def expect(prometheus: Prometheus, query: str, value: float) -> None:
@@ -145,6 +149,7 @@ def test_prometheus_records_the_same_metrics(monitored: tuple[Dev, Prometheus]) 
 
 def test_totals_neither_triple_nor_jump_when_the_leader_crashes(monitored: tuple[Dev, Prometheus]) -> None:
     _, prometheus = monitored
+    expect(prometheus, "sum(up)", 3)
     for total in ["returns", "leases"]:
         expect(prometheus, f"sum(max_over_time(remuda:{total}:total[1h]))", 10)
         expect(prometheus, f"sum(max_over_time(remuda:{total}:increase1h[1h]))", 10)
@@ -173,6 +178,38 @@ def test_every_query_of_the_dashboard_returns_data(monitored: tuple[Dev, Prometh
         if match := re.fullmatch(r"label_values\((.*), (\w+)\)", expand_variables(variable["query"])):
             choices[variable["name"]] = prometheus.get(f"label/{match[2]}/values", **{"match[]": match[1]})
     assert choices == {"job": ["remuda"], "namespace": [], "pool": ["default"]}
+
+
+def test_the_shipped_configuration_scrapes_a_standard_installation() -> None:
+    with Machine() as machine:
+        machine.environment |= {f"XDG_{kind}_HOME": str(machine.directory) for kind in ["CONFIG", "STATE", "CACHE"]}
+        client_port, _peer_port, replica_admin, agent_port, agent_admin = islice(machine.ports, 5)
+
+        def run(line: str) -> None:
+            machine.run(*line.split())
+
+        run(f"cluster init prod 127.0.0.1:{client_port}")
+        (bundle,) = machine.directory.glob("*.bundle")
+        run(f"join {bundle.name} --dir server")
+        run("cluster init prod --if-missing")
+        run(f"join {bundle.name} --dir server --admin 0.0.0.0:{replica_admin}")
+        machine.spawn("server", machine.executable, "server", "--config", "server/server.toml")
+
+        (socket,) = until(lambda: list(machine.directory.glob("server/*/admin.sock")), what="the admin socket")
+        run(f"--endpoints unix:{socket} --ca server/ca.pem account create me --role admin --invite --out me.invite")
+        run("login prod me.invite")
+        machine.environment["REMUDA_CLUSTER"] = "prod"
+
+        run("pool create ci")
+        run("account create hosts --role join --pools ci --invite --out hosts.invite --replace")
+        run(f"join hosts.invite --dir host --listen 127.0.0.1:{agent_port} --admin 0.0.0.0:{agent_admin}")
+        agent = machine.spawn("agent", machine.executable, "agent", "--config", "host/agent.toml")
+
+        ca = machine.directory / "remuda/ca/prod/ca.pem"
+        prometheus = Prometheus(machine, ca, [f"127.0.0.1:{replica_admin}"], [f"127.0.0.1:{agent_admin}"])
+        expect(prometheus, 'remuda:leases:total{job="remuda", pool="ci"}', 0)
+        expect(prometheus, 'remuda_agent_jobs_total{job="remuda-agents"}', 0)
+        agent.stop()
 
 
 def test_the_rules_pass_their_unit_tests() -> None:

@@ -319,9 +319,14 @@ fn only_existing_pools_have_series_even_after_a_snapshot_install() {
         let metrics = Metrics::of(cluster, leader).await?;
         ensure!(metrics.sum_with_labels("remuda_acquires_total", &[("pool", "")]) == 2.0, "missing pools are labeled");
 
-        // The cut link delivers the first entries once it heals, so the deletion comes later. The follower then learns
-        // of it only from a snapshot.
+        // A healed link delivers what it held. The follower must learn of the deletion only from a snapshot, so the
+        // leader first has to give up its connection, which takes 1.5 s, and then the entries that the follower lacks.
         cluster.links()?.cut(|flow| flow.touches(follower));
+        until("the follower to lose contact", limits::WAIT, async || {
+            let silence = Metrics::of(cluster, follower).await?.value("remuda_raft_leader_last_contact_seconds")?;
+            Ok((silence > 3.0).then_some(()))
+        })
+        .await?;
         write_until_log_is_trimmed(cluster, &client, leader).await?;
         client.write(v1::DeletePoolRequest { name: "pools/pr-1".into(), ..Default::default() }).await?;
         write_until_log_is_trimmed(cluster, &client, leader).await?;
