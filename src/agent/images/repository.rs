@@ -68,8 +68,8 @@ impl Repository {
         Ok(self.fetched.insert(fetched).digest.clone())
     }
 
-    /// Reads the manifests and the configuration of the image for which the registry has reported this digest. The result
-    /// has the digest of the manifest that was really served.
+    /// Reads the manifests and the configuration of the image for which the registry has reported this digest.
+    /// The result has the digest of the manifest that was really served.
     pub(super) async fn resolve(&mut self, reported_digest: String) -> Result<ResolvedImage, PullError> {
         let FetchedManifest { json, digest, .. } = self.fetch_top_manifest(&reported_digest).await?;
         let manifest = self.find_manifest_for_host(Manifest::parse(&json)?).await?;

@@ -63,7 +63,12 @@ impl Executions {
         });
     }
 
-    #[tracing::instrument(name = "detached", level = "error", skip_all, fields(worker = lease.roots().worker(), job = job))]
+    #[tracing::instrument(
+        name = "detached",
+        level = "error",
+        skip_all,
+        fields(worker = lease.roots().worker(), job = job)
+    )]
     async fn hold_lease(&self, lease: &LeasePaths, DetachedJob { job, secret, results }: DetachedJob) {
         let worker = lease.roots().worker().to_owned();
         let epoch = lease.epoch();
