@@ -52,7 +52,7 @@ macro_rules! log_transition {
             epoch = moved.epoch.map(|epoch| epoch.0),
             run = moved.run.map(|run| run.0),
             attempt = moved.attempt,
-            job = moved.job.as_ref().map(tracing::field::display),
+            job = moved.job.as_ref().map(|job| job_field(job.as_str())),
             actor = moved.actor.as_deref(),
             revision = $revision.0,
             ordinal = $ordinal,
@@ -139,6 +139,11 @@ impl Publisher {
             }
         }
     }
+}
+
+/// Returns the log field for a job id. An id that could be mistaken for other fields is quoted in the text format.
+fn job_field(job: &str) -> Box<dyn tracing::Value + '_> {
+    if job.contains([' ', '=', '"']) { Box::new(job) } else { Box::new(tracing::field::display(job)) }
 }
 
 /// Logs an entry's events, at info level if `led` says that this replica was the leader of the entry's term, and
