@@ -35,7 +35,10 @@ const COMMAND_LOG_FILTER: &str = "error,remuda_client::limits=warn";
 fn is_daemon(command: &Command) -> bool {
     match command {
         Command::Runners(runners) => matches!(**runners, RunnersCommand::Serve(_)),
-        Command::Server(_) | Command::Agent(_) | Command::Traces(_) | Command::Hosts(crate::args::HostsCommand::Serve(_)) => true,
+        Command::Server(_)
+        | Command::Agent(_)
+        | Command::Traces(_)
+        | Command::Hosts(crate::args::HostsCommand::Serve(_)) => true,
         _ => false,
     }
 }

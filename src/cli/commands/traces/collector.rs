@@ -157,7 +157,7 @@ fn http_client(url: &Url) -> Result<Client, String> {
 }
 
 fn root_cause(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |source| root_cause(source))
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 /// Returns the name of the variable for an exporter setting, preferring the one for traces if that is set.
