@@ -240,11 +240,12 @@ bench-returns: deps
 	cargo build --release --workspace --bins
 	"$(TARGET)/release/remuda-demo" figures $(FIGURES)
 
-## Measure up to a million workers and 10,000 hosts (GROWTH='--most 100000' FLEET='--earlier deefe304')
+## Measure a million workers, 10,000 hosts and a noisy neighbor (GROWTH='--most 100000' FLEET= NEIGHBOR='--earlier bf958dff')
 bench-growth: deps
 	cargo build --release --workspace --bins
 	"$(TARGET)/release/remuda-bench" growth $(GROWTH)
 	"$(TARGET)/release/remuda-bench" fleet $(FLEET)
+	"$(TARGET)/release/remuda-bench" neighbor $(NEIGHBOR)
 
 ## Measure the cost of a million finished jobs; as root
 bench-jobs: deps
