@@ -1,0 +1,65 @@
+"""Upgrades the packages of earlier releases, with nobody to respond to questions."""
+
+import re
+import shutil
+from contextlib import ExitStack
+
+import pytest
+
+from containers import USER, Container, find_package
+from deployment import AGENT, INSTALLATION, Deployment, maintenance
+
+RELEASES = ["0.2.0", "0.3.0"]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_upgrade_and_rollback_keep_settings_and_jobs(cleanup: ExitStack, release: str) -> None:
+    cluster = Deployment(cleanup, release=release)
+    # The earlier releases lack the flags that make the installation repeatable.
+    cluster.set_up(re.sub(r" --(if-missing|replace)", "", INSTALLATION))
+    cluster.wait_until_healthy()
+    edited = cluster.replicas[1]
+    edited.run("cd /etc/remuda; echo '# Edited.' >>server.toml; chgrp remuda server.toml; chmod 640 server.toml")
+
+    def settings() -> list[str]:
+        return [container.run("cd /etc/remuda; stat -c '%n %U %G %a' *; cksum *") for container, _ in cluster.services]
+
+    def running_version(container: Container, unit: str) -> str:
+        return container.run(f"/proc/{container.show(unit, 'MainPID')}/exe --version")
+
+    before = settings()
+    cluster.laptop.install()
+    new_version = cluster.run("remuda --version")
+    shutil.copy(find_package(), cluster.laptop.path(f"/home/{USER}"))
+
+    with cluster.load("upgrade"):
+        print(cluster.run("exec 2>&1\n" + maintenance("## Upgrade")))
+        assert {running_version(*service) for service in cluster.services} == {new_version}
+        assert settings() == before
+
+        for container, unit in cluster.services[2:]:
+            shutil.copy(find_package(release), container.path(f"/home/{USER}/remuda_OLD.deb"))
+            container.run(maintenance("### Roll back"), USER)
+            cluster.wait_for("remuda cluster status --check")
+            assert release in running_version(container, unit)
+            container.install()
+
+        cluster.wait_for("remuda cluster status --check")
+        cluster.run("remuda cluster finish-upgrade")
+    assert settings() == before
+    cluster.wait_until_healthy()
+
+    # The current page works on the upgraded cluster, and `join` replaces a template that the earlier release installed.
+    cluster.set_up()
+    cluster.run("ssh 10.0.0.1 sudo remuda join - <hosts.invite")
+    cluster.wait_until_healthy(workers=5)
+
+    edited.run("apt-get purge --yes remuda")
+    assert not edited.path("/etc/remuda").exists()
+
+
+def test_upgrade_completes_although_a_service_cannot_start(small_cluster: Deployment) -> None:
+    host = small_cluster.host
+    host.run("sed -i '1i misspelled = 1' /etc/remuda/agent.toml")
+    assert f"{AGENT}.service failed" in host.install()
+    assert host.run("dpkg-query --show --showformat '${db:Status-Status}' remuda") == "installed"
