@@ -56,6 +56,7 @@ def prepare() -> None:
         chroot . runuser -u {USER} -- sh -ec '
             mkdir ~/.ssh; cd ~/.ssh
             ssh-keygen -q -t ed25519 -N "" -f id_ed25519
+            echo KexAlgorithms curve25519-sha256 >config  # The default takes much more CPU time.
             cp id_ed25519.pub authorized_keys
             echo "* $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >known_hosts'
     """)

@@ -112,3 +112,7 @@ def test_join_on_one_machine_with_a_strict_umask(debian: Container) -> None:
     assert refused.returncode != 0
     assert "cannot listen on 127.0.0.1:7400" in refused.stderr
     assert run("cat /etc/remuda/agent.toml") == settings
+
+    # Purging the package deletes the keys that `join` installed.
+    run("apt-get purge --yes remuda")
+    assert not debian.path("/etc/remuda").exists()

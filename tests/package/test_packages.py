@@ -3,7 +3,7 @@
 import shutil
 
 from containers import Container, find_package
-from deployment import AGENT, SERVER, Deployment
+from deployment import AGENT, SERVER
 from remuda_testbed import until
 
 CONFIGURE_REPLICA = """sed -i 's/^#cluster = .*/cluster = ["1=127.0.0.1:7401,7400"]/' /etc/remuda/server.toml"""
@@ -54,12 +54,6 @@ def test_removal_ends_jobs_and_keeps_data(debian: Container) -> None:
 
     debian.run("apt-get purge --yes remuda")
     assert leftovers() == set()
-
-
-def test_purge_deletes_the_keys_that_join_installed(small_cluster: Deployment) -> None:
-    for container, _ in small_cluster.services:
-        container.run("apt-get purge --yes remuda")
-        assert not container.path("/etc/remuda").exists()
 
 
 def test_archive_can_be_installed_twice(debian: Container) -> None:
