@@ -9,6 +9,7 @@ fn main() -> std::io::Result<()> {
     for directory in &directories {
         println!("cargo::rerun-if-changed={}", directory.display());
     }
+
     let mut sources = Vec::new();
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory)? {
@@ -21,6 +22,7 @@ fn main() -> std::io::Result<()> {
         }
     }
     sources.sort();
+
     let mut hasher = DefaultHasher::new();
     std::env::var_os("PROFILE").hash(&mut hasher);
     for source in sources {

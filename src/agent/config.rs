@@ -158,8 +158,8 @@ remuda_daemon::settings! {
         /// Directory for the agent's state and its workers' files. It must not be shared with another agent.
         #[serde(default)]
         state_dir: PathBuf = Form::Path, Unset::Refused;
-        /// Whether lease holders can run commands and copy files on this host. Set it to false for workers that stand for
-        /// something else, such as databases or devices. Hooks and probes still run.
+        /// Whether lease holders can run commands and copy files on this host. Set it to false for workers that stand
+        /// for something else, such as databases or devices. Hooks and probes still run.
         commands: bool = Form::Flag, Unset::Default("true");
         /// Address of the gRPC service through which clients start jobs on this agent's workers and read their output.
         /// Port 0 picks a free port.
@@ -211,17 +211,17 @@ remuda_daemon::settings! {
         /// job's largest process and other jobs are unaffected. If unset, a job can use all of the host's memory.
         #[serde(skip_serializing_if = "Option::is_none")]
         job_memory_bytes: Option<u64> = MEMORY_LIMIT_RANGE, Unset::Allowed;
-        /// Number of CPUs for each worker. The agent divides its CPUs among the workers in order, and a job runs only on
-        /// those of its worker. If unset, jobs run on all CPUs.
+        /// Number of CPUs for each worker. The agent divides its CPUs among the workers in order, and a job runs only
+        /// on those of its worker. If unset, jobs run on all CPUs.
         #[serde(skip_serializing_if = "Option::is_none")]
         job_cpus: Option<u32> = CPU_COUNT_RANGE, Unset::Allowed;
         /// Environment variables for all jobs, such as HTTPS_PROXY = "http://proxy:3128". Variables set by the client
         /// that starts a job take precedence.
         #[serde(default)]
         env: BTreeMap<String, String> = Form::Table, Unset::Allowed;
-        /// Directories that jobs see read-only at the same paths, even if they are inside a private directory or the job
-        /// has a fresh root. Jobs keep the parts of the agent's PATH that are inside them. Jobs in a container image do
-        /// not get them.
+        /// Directories that jobs see read-only at the same paths, even if they are inside a private directory or the
+        /// job has a fresh root. Jobs keep the parts of the agent's PATH that are inside them. Jobs in a container
+        /// image do not get them.
         #[serde(default)]
         tools: Vec<String> = TOOLS_VALUE_FORMAT, Unset::Allowed;
         /// Maximum unpacked size of a container image, in bytes. When all stored images together exceed it, those that

@@ -133,17 +133,20 @@ impl Agent {
             duplicates::warn_about_identical_annotations(&workers);
         }
         let config = &AgentConfig { workers, ..config.clone() };
+
         let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
         let stop = CancellationToken::new();
         let closing = CancellationToken::new();
         let tasks = TaskTracker::new();
+
         let records =
             config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
         let records = records.collect::<anyhow::Result<Vec<_>>>()?;
         let labels = worker_configs_by_full_name(config, &records, &host);
         let removed = finish::removed_workers(&state_dir, &records)?;
+
         let active = records.iter().filter(|(_, record)| record.facts.retired.is_none());
         let slots = CleaningSlots::new(config.max_parallel_cleans as usize, active.map(|(_, it)| it.pool.as_str()));
         let context = Arc::new(AgentContext {
@@ -159,16 +162,19 @@ impl Agent {
             stop: stop.clone(),
             folder: state_dir,
         });
+
         let listener = TcpListener::bind(config.listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {} (setting `listen`)", config.listen))?;
         let (acceptor, certificate) =
             build_connection_acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
         let endpoint = config.execution_address(listener.local_addr()?);
+
         if let Some(templates) = context.cleaner.templates() {
             let active = records.iter().filter(|(_, record)| record.facts.retired.is_none());
             templates.resume(active.map(|(name, record)| format!("pools/{}/workers/{name}", record.pool)));
         }
         let workers = Workers::start(records, context);
+
         let status = watch::Sender::default();
         let leaving = CancellationToken::new();
         let ready = readiness_check(&workers, status.subscribe(), leaving.clone());
@@ -176,6 +182,7 @@ impl Agent {
             tokio::spawn(readiness_file::publish(config.state_dir.clone(), ready.clone(), stop.clone()));
         }
         serve_admin_pages(config, workers.context(), ready).await?;
+
         let executions = Executions {
             workers: Arc::clone(&workers),
             host: Arc::clone(&host),
@@ -187,6 +194,7 @@ impl Agent {
         };
         executions.resume().await;
         let serving = serve_grpc_services(listener, acceptor, executions, status.subscribe(), stop.clone())?;
+
         let capabilities = host.capabilities();
         let mut missing_capabilities = capabilities.missing();
         if host.lacks_cpuset() {
@@ -196,6 +204,7 @@ impl Agent {
             missing_capabilities.push(COMMANDS_CAPABILITY.to_owned());
         }
         missing_capabilities.sort();
+
         let description = HostDescription {
             machine_id: machine,
             boot_id: boot_id.clone(),
@@ -207,6 +216,7 @@ impl Agent {
         let agent = &identity.id;
         let endpoint = &description.execution_endpoint;
         tracing::info!(agent, endpoint, missing = ?description.missing_capabilities, "agent started");
+
         let describe_workers = describe_workers(Arc::clone(&workers), Arc::clone(&host), labels, boot_id);
         let sessions = SessionManager {
             identity,
@@ -239,6 +249,7 @@ impl Agent {
             self.retire_removed_workers().await;
             std::future::pending().await
         };
+
         let ended = tokio::select! {
             never = reap_orphans => never,
             never = retire_removed_workers => never,
@@ -247,6 +258,7 @@ impl Agent {
             }
             () = self.wait_for_shutdown(shutdown, orphaned, drain) => Ok(()),
         };
+
         self.stop_tasks().await;
         for roots in self.host.other_workers("").unwrap_or_default() {
             if let Err(error) = crate::rootfs::lease::discard_unused_roots(&roots) {
@@ -257,6 +269,7 @@ impl Agent {
                 );
             }
         }
+
         // This removes only empty cgroups, so those of running jobs remain.
         self.host.dissolve();
         tracing::info!("agent stopped");
@@ -287,6 +300,7 @@ impl Agent {
     async fn end_jobs(&self) {
         // Wait for starts that are in progress. No new ones can begin (see `Executions::start`).
         drop(join_all(self.workers.handles().map(|worker| worker.gate())).await);
+
         let mut ending = tokio::task::JoinSet::new();
         for handle in self.workers.handles() {
             let grace = handle.status().borrow().last.as_ref().map(|lease| Duration::from_millis(lease.stop_grace));
@@ -303,6 +317,7 @@ impl Agent {
                     continue;
                 }
             };
+
             // Skip roots that were prepared in advance and have no lease yet. They are discarded when the agent exits.
             let is_lease = |lease: &LeasePaths| crate::supervisor::has_prepared_execution(lease).unwrap_or(true);
             for lease in epochs.into_iter().map(|epoch| roots.lease(epoch)).filter(is_lease) {
@@ -311,6 +326,7 @@ impl Agent {
                 if let Err(error) = crate::supervisor::mark_running_commands_interrupted(&lease) {
                     tracing::warn!(worker, %error, "cannot record that the shutdown interrupts a job");
                 }
+
                 let last = handle.status().borrow().last.clone();
                 let job = last.filter(|last| last.epoch == lease.epoch()).map(|last| last.job_id);
                 ending.spawn(async move {
@@ -322,6 +338,7 @@ impl Agent {
                 });
             }
         }
+
         ending.join_all().await;
     }
 
@@ -355,7 +372,7 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
 }
 
 /// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
-/// there. A worker that an earlier agent process gave up returns.
+/// there. If an earlier agent process gave the worker up, it is put back into service.
 fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
     let record = match state_dir.worker(&worker.name)? {
@@ -377,6 +394,7 @@ fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow:
         }
         Some(_) | None => fresh,
     };
+
     // Save the record before registering the worker, so that its pool is still known after a crash.
     state_dir.save_worker(&worker.name, &record)?;
     Ok(record)
@@ -421,6 +439,7 @@ fn describe_workers(
                     v1::session_worker::Job::Alive
                 }
             };
+
             let known = settings.get(&handle.name);
             let labels = known.map(|known| known.labels.clone().into_iter().collect()).unwrap_or_default();
             let annotations = known.map(|known| known.annotations.clone().into_iter().collect()).unwrap_or_default();
@@ -502,6 +521,7 @@ fn serve_grpc_services(
             .with_service_name("remuda.agent.v1.ExecutionService")
             .with_service_name("grpc.health.v1.Health")
     };
+
     let serving = tonic::transport::Server::builder()
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .http2_keepalive_interval(Some(Duration::from_secs(30)))
@@ -514,6 +534,7 @@ fn serve_grpc_services(
         .add_service(OutputServiceServer::new(executions.clone()))
         .add_service(ExecutionServiceServer::new(executions))
         .serve_with_incoming_shutdown(remuda_transport::incoming(listener, acceptor), stop.clone().cancelled_owned());
+
     tokio::spawn(async move {
         loop {
             // Without a session, running executions continue, but the agent is not ready to accept new ones.
@@ -529,6 +550,7 @@ fn serve_grpc_services(
             }
         }
     });
+
     Ok(tokio::spawn(async move {
         if let Err(error) = serving.await {
             tracing::error!(

@@ -74,6 +74,7 @@ impl Metrics {
             heartbeat_at: Mutex::new(None),
             log_lines_lost: Counter::default(),
         };
+
         {
             let mut registry = metrics.registry.lock();
             registry.register(
@@ -209,6 +210,7 @@ pub async fn serve(
 ) -> std::io::Result<SocketAddr> {
     let listener = tokio::net::TcpListener::bind(address).await?;
     let bound = listener.local_addr()?;
+
     tokio::spawn(async move {
         loop {
             let accepted = tokio::select! {
@@ -220,6 +222,7 @@ pub async fn serve(
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
+
             let acceptor = acceptor.clone();
             let metrics = Arc::clone(&metrics);
             let ready = ready.clone();
@@ -236,6 +239,7 @@ pub async fn serve(
                 // Ignore errors, which only mean that the client disconnected.
                 let _ = serving.await;
             };
+
             tokio::spawn(async move {
                 tokio::select! {
                     () = serving => {}

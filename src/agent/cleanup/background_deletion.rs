@@ -51,6 +51,7 @@ pub(crate) async fn delete_job_files_in_background(host: Arc<Host>, wakeup: Arc<
                 }
             }));
         }
+
         let host = Arc::clone(&host);
         let control = StepControl::new(Duration::MAX, &stop);
         let deleted = tokio::task::spawn_blocking(move || {
@@ -68,6 +69,7 @@ pub(crate) async fn delete_job_files_in_background(host: Arc<Host>, wakeup: Arc<
             }
             Ok::<_, StepError>(())
         });
+
         let deleted = deleted.await;
         match deleted {
             Ok(Ok(()) | Err(StepError::Cancelled)) => {}
@@ -76,6 +78,7 @@ pub(crate) async fn delete_job_files_in_background(host: Arc<Host>, wakeup: Arc<
                 tracing::error!(%error, "deleting the files of ended jobs failed because of a bug in the agent")
             }
         }
+
         tokio::select! {
             () = wakeup.notified() => {}
             () = tokio::time::sleep(RETENTION_CHECK_INTERVAL) => {}
@@ -132,6 +135,7 @@ pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: 
     if !is_disk_space_low(&state) && !is_short() {
         return Ok(());
     }
+
     // Some file systems report deleted files as free space only after a sync.
     let is_short_after_sync = || {
         if is_short() || is_disk_space_low(&state) {
@@ -148,9 +152,10 @@ pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: 
             min_free.is_violated(1, &state) && !min_free.is_violated_after_freeing(host.archive().usage(), 1, &state);
         Ok(if archive_is_the_cause { DiskSpaceLevel::Critical } else { DiskSpaceLevel::Low })
     };
+
     let deleted = delete_set_aside_directories(host, control, |walker| walker).and_then(|()| {
         wait_for_freed_space(&state, min_free, control)?;
-        // A layer only frees space once it is deleted, and any worker's directory will do until then.
+        // An evicted layer frees space only once it is deleted. Until then, it can be kept in any worker's directory.
         while is_short_after_sync()?
             && let Some(worker) = host.other_workers("")?.first()
             && images::store::evict_oldest_layer(worker)?.is_some()
@@ -164,6 +169,7 @@ pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: 
         }
         Ok(())
     });
+
     match deleted {
         Err(StepError::TimedOut) => Ok(is_short_after_sync().map(drop)?),
         deleted => deleted,

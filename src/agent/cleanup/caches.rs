@@ -67,6 +67,7 @@ pub(super) fn store_and_trim_caches(worker_paths: &WorkerPaths, run_token: u64, 
                 "with this `containment` setting jobs could read each other's caches".to_owned(),
             );
         }
+
         // Caches built on a worker that was declared broken cannot be trusted.
         if max_bytes == 0
             || is_unprotected
@@ -74,6 +75,7 @@ pub(super) fn store_and_trim_caches(worker_paths: &WorkerPaths, run_token: u64, 
         {
             return if store.exists() { caches::discard_all_caches(worker_paths) } else { Ok(()) };
         }
+
         for epoch in worker_paths.epochs()?.into_iter().filter(|epoch| *epoch <= run_token) {
             if let Some(name) = caches::return_cache_to_store(&worker_paths.lease(epoch))? {
                 tally.evidence.note("cache-kept", name);
@@ -81,6 +83,7 @@ pub(super) fn store_and_trim_caches(worker_paths: &WorkerPaths, run_token: u64, 
         }
         trim_cache_store(&store, max_bytes)
     };
+
     if let Err(error) = keep_and_trim() {
         tally.evidence.note("cache-not-kept", error.to_string());
     }
@@ -92,11 +95,13 @@ fn trim_cache_store(store: &Path, max_bytes: u64) -> io::Result<()> {
     let mut kept: Vec<_> =
         caches::list_caches(store).into_iter().map(|cache| (caches::read_cache_record(&cache), cache)).collect();
     kept.sort_by_key(|(record, _)| std::cmp::Reverse(record.as_ref().map(|record| record.used)));
+
     let mut remaining_bytes = max_bytes;
     for (number, (record, cache)) in kept.into_iter().enumerate() {
         let mut pieces = caches::read_cache_sizes(&cache).pieces;
         pieces.retain(|piece| cache.join(&piece.path).symlink_metadata().is_ok());
         pieces.sort_by_key(|piece| std::cmp::Reverse(piece.used));
+
         let is_budget_used = remaining_bytes == 0;
         for piece in pieces {
             if piece.bytes <= remaining_bytes {
@@ -113,6 +118,7 @@ fn trim_cache_store(store: &Path, max_bytes: u64) -> io::Result<()> {
             // Evict all older pieces too, unless this piece exceeds the limit on its own.
             remaining_bytes = if piece.bytes > max_bytes { remaining_bytes } else { 0 };
         }
+
         if is_budget_used || record.is_none() || number >= limits::MAX_CACHES {
             caches::move_to_trash(store, &cache)?;
         }
@@ -129,6 +135,7 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
     if caches::read_cache_sizes(&fd_path).epoch == epoch {
         return Ok(());
     }
+
     // Open all subdirectories first, because the next job moves them.
     let parts = entry_names(directory.as_fd())?
         .into_iter()
@@ -145,12 +152,14 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
             }
             false => vec![(path, entries)],
         };
+
         for (path, entries) in groups {
             let mut piece = CacheEvictionUnit { path, bytes: 0, used: 0 };
             entries.iter().try_for_each(|name| add_tree_disk_usage(&mut piece, part.as_fd(), name, 0, control))?;
             pieces.push(piece);
         }
     }
+
     rustix::fs::syncfs(&directory).map_err(io::Error::from)?;
     Ok(record::write(&fd_path.join(CACHE_SIZES_FILE), &CacheSizes { epoch, pieces })?)
 }
@@ -175,6 +184,7 @@ fn add_tree_disk_usage(
         piece.used = piece.used.max(stat.st_atime).max(stat.st_ctime);
         return Ok(());
     }
+
     control.check()?;
     piece.bytes = piece.bytes.saturating_add(bytes);
     match caches::open_directory(parent, name).and_then(|directory| Ok((entry_names(directory.as_fd())?, directory))) {
@@ -276,6 +286,7 @@ fn measure_and_trim_caches(
         }
         Err(error) => tracing::warn!(%error, "cannot list the workers; the caches of removed workers stay for now"),
     }
+
     for (store, max_bytes) in pending_limits {
         for cache in caches::list_caches(&store).into_iter().filter(|_| max_bytes > 0) {
             match measure_cache(&cache, control) {
@@ -285,6 +296,7 @@ fn measure_and_trim_caches(
                 measured => measured?,
             }
         }
+
         log_and_continue(
             trim_cache_store(&store, max_bytes).map_err(StepError::from),
             "trim a worker's caches",

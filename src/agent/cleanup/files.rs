@@ -4,13 +4,13 @@
 //! nothing there. The contents of `aside`, including leftovers of interrupted runs, are then deleted by `walk`.
 //! Anything else in the worker's directory that the agent did not create is removed in the same way.
 //!
-//! The next job does not wait for large trees to be deleted. Directories that no job can access (see `directories::aside`)
-//! are deleted in the background by `later`. If jobs run as the agent's user, no directory is inaccessible to them, so
-//! everything is deleted here.
+//! The next job does not wait for large trees to be deleted. Directories that no job can access (see
+//! `directories::aside`) are deleted in the background by `later`. If jobs run as the agent's user, no directory is
+//! inaccessible to them, so everything is deleted here.
 //!
 //! ```text
 //! workers/<w>/{leases/<epoch>, tmp/<epoch>, <anything else>} ──rename──> aside/<run>-<n> ──walk──> gone
-//!                                                                                           └─ too many ──> closed, for `later`
+//!                                                         closed, for `later` <── too many ─┘
 //! ```
 //!
 //! # Invariants
@@ -126,12 +126,14 @@ fn empty_directory(
         tally.evidence.note("mount-over", mounts::shown(directory));
         return Ok(());
     }
+
     let restore = |tally: &mut StepTally| match original {
         Some(original) => attributes::restore_attributes(directory, original, openat2, &mut tally.evidence)
             .map_err(|error| add_path_to_error(directory, error)),
         None => Ok(()),
     };
     restore(tally)?;
+
     let open_top = || open::open_directory(directory, openat2).map_err(|error| add_path_to_error(directory, error));
     let Some(top) = open_top()? else { return Ok(()) };
     let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory);
@@ -141,6 +143,7 @@ fn empty_directory(
     let left_inside = walker.left;
     add_deletions_to_tally(walker, tally);
     walked?;
+
     // Some attributes can be restored only when the directory is empty.
     restore(tally)?;
     if let Some(top) = open_top()? {
@@ -268,11 +271,13 @@ impl<'a> LeaseFileRemoval<'a> {
         let found = entry_names(top.as_fd())?;
         aside::make_inaccessible(host, &self.roots.aside(), top.as_fd(), &found)?;
         let can_defer = found.iter().all(|name| aside::is_inaccessible(host, top.as_fd(), name));
+
         let time = match if can_defer && !is_disk_space_low(&top) { self.wait } else { DeletionWait::ForAll } {
             DeletionWait::ForAll => self.control.time_left(),
             DeletionWait::Briefly => limits::BRIEF_DELETION_TIMEOUT.min(self.control.time_left()),
             DeletionWait::ForNone => Duration::ZERO,
         };
+
         let control = StepControl::new(time, self.control.token());
         let mut walker = TreeDeleter::new(&control, self.openat2);
         let walked = walker.empty_directory(top);
@@ -281,11 +286,13 @@ impl<'a> LeaseFileRemoval<'a> {
         if !is_deferred {
             walked?;
         }
+
         let fresh = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
         let (later, left): (Vec<_>, Vec<_>) = entry_names(fresh.as_fd())?
             .into_iter()
             .partition(|name| is_deferred && aside::is_inaccessible(host, fresh.as_fd(), name));
         tally.evidence.count("deleted-later", later.len() as u64);
+
         let mut left = left.len();
         left += entry_names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
         if let Some(name) = name {

@@ -40,10 +40,12 @@ pub(super) fn remove_ipc_leftovers(
         tally.evidence.note("nothing-to-look-for", ENDED_WITH_NAMESPACES_MESSAGE);
         return Ok(());
     }
+
     let Some(queues) = MessageQueues::open()? else {
         tally.evidence.count("queues-unseen", 1);
         return Ok(());
     };
+
     let list_owned = || queues.list().map(|all| all.into_iter().filter(|queue| queue.owner == uid).collect::<Vec<_>>());
     let found = list_owned()?;
     for queue in &found {
@@ -64,6 +66,7 @@ pub(super) fn remove_sysv_objects(uid: u32, control: &StepControl, tally: &mut S
             let all = ipc_objects::list_sysv_objects(kind)?.into_iter();
             Ok::<_, io::Error>(all.filter(|object| object.belongs_to(uid)).collect::<Vec<_>>())
         };
+
         let found = list_owned()?;
         if let (false, Some(remover)) = (found.is_empty(), capability::find_ipcrm()) {
             for object in &found {
@@ -74,6 +77,7 @@ pub(super) fn remove_sysv_objects(uid: u32, control: &StepControl, tally: &mut S
                 let run = |command: &mut Command| {
                     orphans::spawn_tracked_child(|| command.spawn(), |child| Some(child.id()))?.wait()
                 };
+
                 // Without CAP_SYS_ADMIN, as in a container, only the object's owner may remove it. The outcome of that
                 // attempt is ignored, because the objects are listed again afterwards.
                 if !run(&mut command)?.success() {
@@ -81,6 +85,7 @@ pub(super) fn remove_sysv_objects(uid: u32, control: &StepControl, tally: &mut S
                 }
             }
         }
+
         add_to_tally(kind, found.len(), list_owned()?.len(), tally);
     }
     Ok(())

@@ -11,7 +11,8 @@
 //!
 //! # Invariants
 //!
-//! * Anything other than a regular file is opened only with `O_PATH`. At most [`limits::MAX_MARKER_BYTES`] bytes are read.
+//! * Anything other than a regular file is opened only with `O_PATH`. At most [`limits::MAX_MARKER_BYTES`] bytes are
+//!   read.
 //! * An invalid claim never fails a step.
 
 use std::fs;
@@ -49,7 +50,11 @@ impl UnfitDeclaration {
     pub(super) fn save(&self, worker_paths: &WorkerPaths) -> bool {
         let written = record::write(&saved_declaration_path(worker_paths), self);
         if let Err(error) = &written {
-            tracing::warn!(worker = worker_paths.worker(), %error, "cannot save a job's report that its worker is broken or must not be reused");
+            tracing::warn!(
+                worker = worker_paths.worker(),
+                %error,
+                "cannot save a job's report that its worker is broken or must not be reused"
+            );
         }
         written.is_ok()
     }
@@ -68,7 +73,11 @@ pub(super) fn save_declaration_before_removal(worker_paths: &WorkerPaths, run_to
     if read_saved_declaration(worker_paths).is_some_and(|saved| has_later_lease(&saved))
         && let Err(error) = fs::remove_file(saved_declaration_path(worker_paths))
     {
-        tracing::warn!(worker = worker_paths.worker(), %error, "cannot remove an earlier job's report that its worker is broken or must not be reused");
+        tracing::warn!(
+            worker = worker_paths.worker(),
+            %error,
+            "cannot remove an earlier job's report that its worker is broken or must not be reused"
+        );
     }
     None
 }

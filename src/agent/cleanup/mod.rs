@@ -7,8 +7,11 @@
 //! harm and prove nothing. A run can be interrupted at any point and restarted from the beginning.
 //!
 //! ```text
-//! stop ──> strays ──> mounts ──> {files ──> temp, ipc, sockets} ──> root ──> baseline ──> probes ──> final comparison ──> receipt
-//!                                └─ or a reset instead            hooks where the plan has them       measurements ──┘
+//! stop ──> strays ──> mounts ──> {files ──> temp, ipc, sockets} ──> root ──> baseline ──┐
+//!                                └─ or a reset instead                                  │
+//! ┌─────────────────────────────────────────────────────────────────────────────────────┘
+//! └──> probes ──> final comparison ──> receipt          (hooks run where the plan has them)
+//!                       measurements ──┘
 //! ```
 //!
 //! The registry, not the agent, decides whether a receipt is acceptable.
@@ -125,8 +128,8 @@ pub(crate) async fn run_plan_with_templates(
     })
 }
 
-/// Returns the epochs of the worker's leases. A job that runs as the agent's user can lock the agent out of the worker's
-/// directories, so this reopens them if necessary. The `files` step restores their exact modes.
+/// Returns the epochs of the worker's leases. A job that runs as the agent's user can lock the agent out of the
+/// worker's directories, so this reopens them if necessary. The `files` step restores their exact modes.
 fn list_leases(worker: &WorkerPaths) -> std::io::Result<Vec<u64>> {
     match worker.epochs() {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -165,12 +168,14 @@ async fn run_plan_blocking(
             return Err(CleaningError::Unreadable);
         }
     }
+
     let deadline = started + duration_or(plan.timeout.as_ref(), limits::DEFAULT_RUN_TIMEOUT);
     let (mut steps, mut shared) = run_steps(plan, templates, target, deadline, cancel).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
         free_disk_space(plan, target, deadline, cancel).await;
     }
+
     let check = health::Check::begin(plan, target);
     let probes = match failed.clone() {
         None => check.probes(cancel).await,
@@ -180,6 +185,7 @@ async fn run_plan_blocking(
         return Err(CleaningError::Cancelled);
     }
     failpoint::hit("agent.clean.after_probes");
+
     // Compare after the probes, because probes run commands that can leave things behind.
     if failed.is_none() {
         shared |= compare_with_baseline(plan, target, &mut steps, cancel);
@@ -188,6 +194,7 @@ async fn run_plan_blocking(
         }
         check_devices(plan, target, &mut steps);
     }
+
     // Report missing measurements as `None`, because the registry would treat zeros as real values.
     let measures = check.measures().await;
     failpoint::hit("agent.clean.before_receipt");
@@ -233,6 +240,7 @@ async fn run_steps(
     // threads.
     let has_little_work =
         HostWriteAccess::widest_since_last_clean(&target.roots).is_ok_and(|reach| reach == HostWriteAccess::Nothing);
+
     for stage in stages::split_into_stages(&plan.steps) {
         let concurrent = stage.len() > 1 && !has_little_work;
         let lanes = stage.into_iter().map(async |lane| {
@@ -251,10 +259,12 @@ async fn run_steps(
             }
             ended
         });
+
         let ended = futures_util::future::join_all(lanes).await;
         if cancel.is_cancelled() {
             return Err(CleaningError::Cancelled);
         }
+
         for (index, step) in ended.into_iter().flatten() {
             if step.result.outcome() != Outcome::Done {
                 failed = failed.or(Some(&plan.steps[index].name));
@@ -263,6 +273,7 @@ async fn run_steps(
             results[index] = Some(step.result);
         }
     }
+
     Ok((results.into_iter().flatten().collect(), shared))
 }
 
@@ -292,6 +303,7 @@ fn compare_with_baseline(
     let configured = extra_directories(plan, target);
     let coverage = baseline::PlanCoverage::by(plan);
     let scope = SnapshotScope::from_plan(plan);
+
     let control = StepControl::new(limits::DEFAULT_STEP_TIMEOUT, cancel);
     let find_residue = || {
         // If a path cannot be resolved, an earlier step has already reported it.
@@ -306,6 +318,7 @@ fn compare_with_baseline(
         }
         Ok::<_, StepError>(residue)
     };
+
     let (text, shared) = match find_residue() {
         Ok(residue) if residue.count == 0 => return residue.shared,
         Ok(residue) => {

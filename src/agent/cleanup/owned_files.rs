@@ -71,6 +71,7 @@ struct OwnedFileSweep<'a> {
 impl OwnedFileSweep<'_> {
     fn remove_owned_files_in(&self, location: &Path, tally: &mut StepTally) -> Result<(), StepError> {
         let Some(top) = open::open_directory(location, self.openat2)? else { return Ok(()) };
+
         // Queue paths relative to the top, because one descriptor per pending directory could exceed the descriptor
         // limit.
         let mut pending: Vec<Vec<CString>> = vec![Vec::new()];
@@ -83,6 +84,7 @@ impl OwnedFileSweep<'_> {
                     Err(Errno::NOENT) => continue,
                     Err(error) => return Err(io::Error::from(error).into()),
                 };
+
                 let parts = components.iter().chain([&name]).map(|part| OsStr::from_bytes(part.to_bytes()));
                 let path = parts.fold(location.to_path_buf(), |path, part| path.join(part));
                 let contains_kept = self.kept.iter().any(|kept| kept.starts_with(&path));
@@ -90,6 +92,7 @@ impl OwnedFileSweep<'_> {
                 if self.kept.contains(&path.as_path()) {
                     continue;
                 }
+
                 if status.st_uid == self.uid && !contains_kept {
                     self.remove(directory.as_fd(), &name, &path, tally)?;
                 } else if is_directory && (contains_kept || status.st_mode & 0o001 != 0) {

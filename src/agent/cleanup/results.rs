@@ -50,7 +50,11 @@ pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &Cancel
         match processes::end_job_processes(&lease, grace, &control, &mut tally, || records.exists()) {
             Ok(()) | Err(StepError::Cancelled) => {}
             Err(error) => {
-                tracing::warn!(worker = lease.roots().worker(), %error, "cannot end a job before collecting its results");
+                tracing::warn!(
+                    worker = lease.roots().worker(),
+                    %error,
+                    "cannot end a job before collecting its results"
+                );
             }
         }
         tally
@@ -61,8 +65,8 @@ pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &Cancel
 /// Ends a detached job and collects its result files, if the client requested any. Returns what was done to its
 /// processes.
 ///
-/// Collecting may take half of the time that is left until `deadline` once the processes have ended. The caller must make sure that no
-/// other command is being started under the lease, and must stop the lease afterwards.
+/// Collecting may take half of the time that is left until `deadline` once the processes have ended. The caller must
+/// make sure that no other command is being started under the lease, and must stop the lease afterwards.
 pub(crate) async fn end_job_and_collect_results(
     lease: &LeasePaths,
     grace: Duration,
@@ -89,6 +93,7 @@ async fn run_results_command(lease: &LeasePaths, job: DetachedJob, control: &Ste
         // The job never started.
         return Ok(());
     }
+
     let execution = lease.execution(Some(RESULTS_EXECUTION_ID));
     if supervisor::start_result_if_decided(&execution)?.is_none() {
         let spec = JobSpec {
@@ -102,6 +107,7 @@ async fn run_results_command(lease: &LeasePaths, job: DetachedJob, control: &Ste
             .await
             .map_err(io::Error::other)?;
     }
+
     while matches!(supervisor::execution_state(&execution)?, ExecutionState::Running { .. }) {
         control.check()?;
         tokio::time::sleep(POLL_INTERVAL).await;

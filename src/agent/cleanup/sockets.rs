@@ -41,12 +41,14 @@ pub(super) fn close_listening_sockets(
             tally.evidence.count("closed", tally.removed);
             return Ok(());
         }
+
         let holders = listeners::socket_holders(&found.iter().map(|listener| listener.inode).collect())?;
         for holder in holders.values().flatten() {
             if process::has_user(holder.id.pid, uid)? {
                 kill(scope, holder, "user", &mut tally.evidence)?;
             }
         }
+
         if !should_retry()? {
             for listener in &found {
                 let held = holders.get(&listener.inode).into_iter().flatten();

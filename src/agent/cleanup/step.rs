@@ -173,6 +173,7 @@ async fn attempt_step(
             if reset.is_err() || tally.left > 0 {
                 return (reset, tally);
             }
+
             let (wiped, rest) = BlockingStep::new(Kind::Reset, plan, target, control).execute(concurrent).await;
             failpoint::hit("agent.clean.after_reset");
             tally.evidence.merge(rest.evidence);
@@ -236,17 +237,20 @@ impl BlockingStep {
         let run = self.target.run;
         let scope = ProcessSearchScope { roots: roots.clone(), tokens: 0..=run };
         self.control.check()?;
+
         // The `ipc` and `sockets` steps do not use the worker's directories, and may run concurrently with a step that
         // does.
         if !matches!(self.kind, Kind::Ipc | Kind::Sockets) {
             unmount::unmount_covering_mounts(roots, &self.control, tally)?;
         }
+
         // Validate the directories before any step acts on them. A plan that lists `/` must fail before it unmounts
         // anything.
         let directories = match self.kind {
             Kind::Stop | Kind::Strays | Kind::Ipc | Kind::Sockets => Vec::new(),
             _ => directories::resolve_extra_directories(&self.folders, roots)?,
         };
+
         match self.kind {
             Kind::Stop => {
                 failpoint::hit("agent.clean.before_stop");

@@ -88,6 +88,7 @@ fn unmount_all(
         if found.is_empty() {
             return Ok(());
         }
+
         for mount in &found {
             let shown = mounts::shown(&mount.point);
             match rustix::mount::unmount(&mount.point, unmount_flags(since.elapsed())) {
@@ -101,6 +102,7 @@ fn unmount_all(
                 Err(error) => return Err(unmount_error(&shown, error).into()),
             }
         }
+
         backoff.wait(control)?;
     }
 }

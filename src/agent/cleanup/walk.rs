@@ -7,8 +7,8 @@
 //! through `..` and verified by their identity.
 //!
 //! ```text
-//! pass over a directory: read and sort a batch ─> unlink or descend ─> ... ─> end ─> repeat, until a pass finds nothing (done)
-//!                                                        or removes nothing while nothing is being refilled (left)
+//! pass over a directory: read and sort a batch ─> unlink or descend ─> ... ─> end
+//! repeat until a pass finds nothing (done), or removes nothing while nothing is being refilled (left)
 //! ```
 //!
 //! # Invariants
@@ -141,6 +141,7 @@ impl<'a> TreeDeleter<'a> {
         let identity = device_and_inode(top.as_fd())?;
         let mount = if self.openat2 { 0 } else { mount_id(top.as_fd())? };
         let mut stack = vec![DirectoryFrame::new(CString::default(), top, identity)];
+
         while let Some(frame) = stack.last_mut() {
             self.control.check()?;
             match self.next_entry(frame)? {
@@ -190,6 +191,7 @@ impl<'a> TreeDeleter<'a> {
                 }
                 return Ok(Some((name, kind)));
             }
+
             let directory = frame.directory.as_ref().expect("the innermost directory must be open").as_fd();
             if !frame.pass.ended {
                 while !frame.pass.ended && frame.batch.len() < limits::SORT_BATCH_ENTRIES {
@@ -200,12 +202,14 @@ impl<'a> TreeDeleter<'a> {
                 frame.batch.sort_unstable_by_key(|(inode, ..)| std::cmp::Reverse(*inode));
                 continue;
             }
+
             if (frame.pass.removed == 0 && !frame.pass.refilled) || frame.passes >= limits::MAX_DELETION_PASSES {
                 return Ok(None);
             }
             if frame.pass.removed == 0 {
                 self.control.pause(limits::REFILLED_DIRECTORY_RETRY_DELAY)?;
             }
+
             self.control.check()?;
             rustix::fs::seek(directory, SeekFrom::Start(0)).map_err(io::Error::from)?;
             frame.pass = DirectoryPass::default();
@@ -332,8 +336,8 @@ impl<'a> TreeDeleter<'a> {
         self.open(directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC)
     }
 
-    /// Works like [`Self::open_path_handle`], but fails unless the entry is a directory. A directory can be replaced at any
-    /// moment by a hard link to a file outside the tree, whose mode must not change.
+    /// Works like [`Self::open_path_handle`], but fails unless the entry is a directory. A directory can be replaced at
+    /// any moment by a hard link to a file outside the tree, whose mode must not change.
     fn open_directory_handle(&self, parent: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
         self.open(parent, name, OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC)
     }
@@ -352,6 +356,7 @@ impl<'a> TreeDeleter<'a> {
             EntryRemovalOutcome::Stuck(reason) => reason,
             EntryRemovalOutcome::Enter => String::new(),
         };
+
         if reason.is_empty() {
             let mount = if self.openat2 { 0 } else { mount_id(directory)? };
             match self.enter_directory(directory, name, mount) {
@@ -369,6 +374,7 @@ impl<'a> TreeDeleter<'a> {
                 Err(why) => reason = why,
             }
         }
+
         self.left += 1;
         self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
         Ok(())
@@ -390,16 +396,19 @@ impl<'a> TreeDeleter<'a> {
                 }
             }
         }
+
         let name = std::mem::take(&mut done.name);
         let left_inside = done.remaining_entries();
         let keeps = !done.kept.is_empty();
         self.report_unremovable_entries(done);
+
         let parent = stack.last_mut().expect("the top directory must stay on the stack");
         if keeps {
             parent.kept.insert(name);
             parent.left_in_skipped += left_inside;
             return Ok(());
         }
+
         let directory = parent.directory.as_ref().expect("the parent directory was reopened above").as_fd();
         let reason = match self.remove(directory, &name, FileType::Directory) {
             EntryRemovalOutcome::Gone => {
@@ -415,6 +424,7 @@ impl<'a> TreeDeleter<'a> {
             }
             EntryRemovalOutcome::Stuck(reason) => reason,
         };
+
         if must_reopen {
             self.evidence.note(&reason, name.to_bytes().escape_ascii().to_string());
             parent.skipped.insert(name);

@@ -132,6 +132,7 @@ impl CrashScenario {
             memory.session.filter(|_| !memory.heartbeats.is_empty())
         })
         .await;
+
         let epoch = self.rig.registry.lease(WORKER_NAME, SECRET);
         let request = self.job_request(epoch);
         let begun = self.poll_until("the job to start", async |case| case.execute(request.clone()).await).await;
@@ -146,6 +147,7 @@ impl CrashScenario {
             .await;
             self.assert_contained(may_have_ended);
         }
+
         let first = self.rig.registry.assign(WORKER_NAME);
         let receipt = self
             .poll_until("an accepted report", async |case| {
@@ -157,11 +159,13 @@ impl CrashScenario {
             .await;
         receipt.check(place);
         assert_eq!(receipt.steps.len(), self.steps, "{place}: {receipt:?}");
+
         // A failpoint after the report's response fires only now.
         self.poll_until("the mark", async |case| (!case.agent.marks().is_empty()).then_some(())).await;
         if !place.starts_with("agent.supervisor.") {
             self.poll_until("the death", async |case| (case.crashes == 1).then_some(())).await;
         }
+
         self.assert_clean().await;
         assert_eq!(self.agent.marks(), [format!("{place} abort")]);
         let Self { agent, rig, .. } = self;
@@ -177,6 +181,7 @@ impl CrashScenario {
         if lacks("own-uid") || lacks("namespaces") {
             skip("jobs cannot be contained here");
         }
+
         let me = rustix::process::geteuid().as_raw();
         let space = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/pid")).ok();
         let mut seen = 0;
@@ -197,6 +202,7 @@ impl CrashScenario {
                 seen += 1;
             }
         }
+
         assert!(seen > 0 || may_have_ended, "{}: no process of the job was found", self.place);
     }
 
@@ -283,6 +289,7 @@ fn plan_with_all_steps(extra_directory: &Path) -> v1::CleaningPlan {
     let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
     let kinds = [Kind::Stop, Kind::Strays, Kind::Mounts, Kind::Files, Kind::Temp, Kind::Ipc, Kind::Sockets];
     let kinds = kinds.into_iter().chain([Kind::Reset, Kind::Hook, Kind::Baseline]);
+
     // Allow changes that other tests on this host can cause, which an unprivileged agent cannot attribute.
     let subjects = ["ipc", "queues", "memory", "temporary", "timers", "users"].map(str::to_owned);
     let rules = v1::BaselineRules { allowed: subjects.to_vec(), ..Default::default() };
@@ -294,6 +301,7 @@ fn plan_with_all_steps(extra_directory: &Path) -> v1::CleaningPlan {
         baseline: (kind == Kind::Baseline).then(|| rules.clone()),
         ..Default::default()
     };
+
     let action = v1::probe::Action::Exec(v1::ExecProbe { command: vec!["true".into()], plugin: false });
     let probe = v1::Probe { name: "true".into(), action: Some(action), timeout: seconds(5), ..Default::default() };
     v1::CleaningPlan {
@@ -401,12 +409,14 @@ async fn independent_steps_run_concurrently() {
     std::fs::create_dir(&extra_directory).unwrap();
     rig.registry.change(|memory| memory.plan = Some(plan_with_all_steps(&extra_directory)));
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
+
     let agent = AgentProcess::start(&rig, &places.join(";"));
     rig.registry.until("a session", |memory| !memory.heartbeats.is_empty()).await;
     // Pretend that a job had access to the host. Otherwise the steps have too little work to get their own threads.
     for worker in std::fs::read_dir(rig.home.path().join("state/workers")).unwrap().flatten() {
         std::fs::write(worker.path().join("kept/reached"), "\"Everything\"").unwrap();
     }
+
     let run = rig.registry.assign(WORKER_NAME);
     rig.registry.until("its report", |memory| memory.accepted.contains(&run)).await;
     let memory = rig.registry.memory.lock();
@@ -414,6 +424,7 @@ async fn independent_steps_run_concurrently() {
         memory.reports.iter().find(|report| report.run == run).and_then(|report| report.receipt.clone()).unwrap();
     drop(memory);
     receipt.check("no place");
+
     let took = |took: Option<prost_types::Duration>| Duration::try_from(took.unwrap()).unwrap();
     let sum_of_steps: Duration = receipt.steps.iter().map(|step| took(step.took)).sum();
     assert!(sum_of_steps >= Duration::from_secs(6), "each has slept: {receipt:#?}");

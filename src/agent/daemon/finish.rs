@@ -128,6 +128,7 @@ impl Agent {
     async fn retire(&self, worker: &WorkerHandle, end_lease_now: bool) {
         let mut status = worker.status();
         let mut sessions = self.sessions.status.subscribe();
+
         // A new session registers the worker again, so the request is repeated in each one.
         while status.borrow().facts.retired.is_none() {
             let current = sessions.borrow_and_update().clone();
@@ -145,6 +146,7 @@ impl Agent {
                 SessionStatus::Failed(_) if status.borrow().facts.epoch == 0 => return,
                 SessionStatus::Failed(_) | SessionStatus::Connecting => {}
             }
+
             tokio::select! {
                 _ = status.wait_for(|status| status.facts.retired.is_some() || status.postponed) => return,
                 _ = sessions.changed() => {}
@@ -168,6 +170,7 @@ impl Agent {
                 }
                 drop(sessions.changed().await);
             };
+
             // Any other refusal means that the worker is retired, gone or owned by another agent.
             tracing::info!(worker, retired = result.is_ok(), "gave up a worker that is no longer configured");
             let state_dir = Arc::clone(&self.workers.context().folder);

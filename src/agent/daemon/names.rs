@@ -33,8 +33,10 @@ pub(super) fn expand_workers(
     // A generated name that was copied into the settings now belongs to that table.
     generated.values_mut().for_each(|names| names.retain(|name| !taken.contains(name)));
     taken.extend(saved.values().flatten().cloned());
+
     let prefix = name_prefix(host, agent_id);
     let mut unused = (1..).map(|number: u32| format!("{prefix}-{number}")).filter(|name| !taken.contains(name));
+
     let mut tables_per_pool = BTreeMap::<&str, usize>::new();
     let mut workers = Vec::new();
     for table in tables {
@@ -53,6 +55,7 @@ pub(super) fn expand_workers(
             workers.push(WorkerConfig { name, count: None, devices: table.devices_of(index), ..table.clone() });
         }
     }
+
     if generated != saved {
         state_dir.save_generated_names(generated)?;
     }

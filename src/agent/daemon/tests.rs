@@ -205,6 +205,7 @@ async fn metrics_are_served_and_count_runs_and_heartbeats() {
         metrics::serve(any, Acceptor::default(), Arc::clone(&metrics), || Err("session none".into()), stop.clone())
             .await
             .unwrap();
+
     metrics.heartbeat_answered();
     metrics.run_began();
     let step = v1::Step { name: "stop".into(), kind: v1::step::Kind::Stop.into(), ..Default::default() };
@@ -219,6 +220,7 @@ async fn metrics_are_served_and_count_runs_and_heartbeats() {
     let failed = v1::ProbeResult { name: "port".into(), ..Default::default() };
     let receipt = v1::CleaningReceipt { steps: vec![result], probes: vec![failed], ..Default::default() };
     metrics.run_ended(&plan, Some(&receipt));
+
     let text = get(bound, "/metrics").await;
     for line in [
         "remuda_agent_runs_total{result=\"observed\"} 1",
@@ -229,9 +231,11 @@ async fn metrics_are_served_and_count_runs_and_heartbeats() {
     ] {
         assert!(text.contains(line), "{line} in {text}");
     }
+
     assert!(get(bound, "/livez").await.starts_with("HTTP/1.1 200"));
     assert!(get(bound, "/readyz").await.starts_with("HTTP/1.1 503"));
     assert!(get(bound, "/other").await.starts_with("HTTP/1.1 404"));
+
     stop.cancel();
     drop(rig);
 }

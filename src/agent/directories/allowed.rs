@@ -27,16 +27,19 @@ pub(crate) fn resolve_extra_directories(
     if configured_paths.is_empty() {
         return Ok(Vec::new());
     }
+
     let own = |worker_paths: &WorkerPaths| {
         configured_paths.iter().map(|name| worker_paths.extra_directory(name)).collect::<Vec<_>>()
     };
     let names = own(worker_paths);
     names.iter().try_for_each(|name| check_absolute(name))?;
     let directories = links::resolve_real_paths(&names, worker_paths)?;
+
     let system = SystemDirectories::for_root(Path::new("/")).with_protected(worker_paths.host().state());
     for (name, directory) in names.iter().zip(&directories) {
         check_no_system_overlap(name, directory, &system)?;
     }
+
     for other in worker_paths.host().other_workers(worker_paths.worker())? {
         let mut theirs = if other.pool() == worker_paths.pool() { own(&other) } else { Vec::new() };
         // If the other worker's paths cannot be resolved, its own cleaning steps report that.
@@ -44,6 +47,7 @@ pub(crate) fn resolve_extra_directories(
         for epoch in other.epochs().unwrap_or_default() {
             theirs.extend(supervisor::extra_directories(&other.lease(epoch)));
         }
+
         for directory in &directories {
             if let Some(shared) =
                 theirs.iter().find(|theirs| theirs.starts_with(directory) || directory.starts_with(theirs))
@@ -57,6 +61,7 @@ pub(crate) fn resolve_extra_directories(
             }
         }
     }
+
     Ok(directories)
 }
 
@@ -107,10 +112,12 @@ mod tests {
             "",
             "/tmp/../etc",
         ];
+
         let system = SystemDirectories::for_root(Path::new("/")).with_protected(state);
         let check = |directory: &Path| {
             check_absolute(directory).and_then(|()| check_no_system_overlap(directory, directory, &system))
         };
+
         let own = ["", "workers", "workers/ci.w-1/tmp", "workers/ci.w-2", "uids"].map(|part| state.join(part));
         let above = state.parent().unwrap();
         for directory in wrong.iter().map(Path::new).chain(own.iter().map(PathBuf::as_path)).chain([above]) {

@@ -106,6 +106,7 @@ pub(crate) fn restore_attributes(
         }
         Err(error) => return Err(error.into()),
     };
+
     let path = CString::new(open::proc_path(handle.as_fd()))?;
     let before = read_metadata(&handle)?;
     // Clearing flags requires opening the directory, which may first need its permissions restored. Flags can make the
@@ -113,6 +114,7 @@ pub(crate) fn restore_attributes(
     if before.mode & 0o700 != 0o700 {
         let _ = rustix::fs::chmod(&path, Mode::RWXU);
     }
+
     let reopened = open::reopen(handle.as_fd(), OFlags::DIRECTORY);
     let flags = |file| rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
     let is_accessible = before.mode & 0o700 == 0o700
@@ -120,6 +122,7 @@ pub(crate) fn restore_attributes(
     if is_accessible && before.matches_recorded(recorded) {
         return Ok(());
     }
+
     let mut changed = false;
     if let Ok(file) = &reopened
         && flags(file).intersects(WRITE_PROTECTION_FLAGS)
@@ -127,6 +130,7 @@ pub(crate) fn restore_attributes(
         rustix::fs::ioctl_setflags(file, flags(file) - WRITE_PROTECTION_FLAGS)?;
         changed = true;
     }
+
     if let Some(recorded) = &recorded.attributes {
         restore_xattrs(&path, recorded)?;
     }
@@ -134,10 +138,12 @@ pub(crate) fn restore_attributes(
     if (current.owner, current.group) != (recorded.owner, recorded.group) {
         rustix::fs::chown(&path, Some(Uid::from_raw(recorded.owner)), Some(Gid::from_raw(recorded.group)))?;
     }
+
     // Set the mode last, because changing the owner or the ACLs also changes it.
     if read_metadata(&handle)?.mode != recorded.mode {
         rustix::fs::chmod(&path, Mode::from_raw_mode(recorded.mode))?;
     }
+
     if let (Ok(file), Some(recorded)) = (&reopened, recorded.flags)
         && flags(file).intersection(USER_SETTABLE_INODE_FLAGS).bits() != recorded
     {
@@ -150,6 +156,7 @@ pub(crate) fn restore_attributes(
             Err(error) => return Err(error.into()),
         }
     }
+
     if changed || !before.matches_recorded(recorded) {
         evidence.note("set-right", shown());
     }

@@ -138,6 +138,7 @@ pub(crate) fn move_cache_to_lease(
     let boot_id = process::boot_id()?;
     let kept = stored_cache_path(roots, name);
     fs::create_dir_all(lease.home())?;
+
     if !leased_cache.try_exists()? {
         let is_intact =
             |record: &CacheRecord| record.boot_id == boot_id || read_cache_sizes(&kept).epoch == record.epoch;
@@ -154,6 +155,7 @@ pub(crate) fn move_cache_to_lease(
         }
     }
     failpoint::hit("agent.cache.after_taken");
+
     let record = CacheRecord { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now() };
     record::write_unsynced(&leased_cache.join(RECORD_FILE), &record)?;
     for path in CACHED_HOME_DIRECTORIES
@@ -168,6 +170,7 @@ pub(crate) fn move_cache_to_lease(
         fs::rename(leased_cache.join(cached_directory_name(path)), lease.home().join(path))?;
         failpoint::hit("agent.cache.after_part_taken");
     }
+
     // A job without a project starts in an empty directory.
     if has_project {
         ignore_not_found(fs::rename(leased_cache.join(CACHED_WORK_DIRECTORY), lease.work()))
@@ -182,8 +185,7 @@ pub(crate) fn record_project_uploaded(lease: &LeasePaths) -> io::Result<()> {
     ignore_not_found(record::create_private_file(&leased_cache_path(lease).join(PROJECT_UPLOADED_MARKER)).map(drop))
 }
 
-/// Moves a lease's cache back to the worker's cache store and returns its name, or `None` if the lease has no cache.
-/// Safe to retry after a failure or crash.
+/// Moves a lease's cache back to the worker's cache store and returns its name. Safe to retry after a failure or crash.
 ///
 /// Returns `None` if the lease has no cache, or if the host rebooted during the job.
 pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<String>> {
@@ -193,12 +195,14 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
     let record =
         read_cache_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
     let Some(record) = record.filter(|_| supports_caches(roots)) else { return Ok(None) };
+
     let cache = open_directory(rustix::fs::CWD, &leased_cache)?;
     for path in CACHED_HOME_DIRECTORIES.map(Path::new) {
         // A part that is inaccessible or not a directory is deleted with the lease.
         let _ = move_into_cache(&lease.home(), path, &cache, &cached_directory_name(path));
         failpoint::hit("agent.cache.after_part_kept");
     }
+
     if leased_cache.join(PROJECT_UPLOADED_MARKER).exists() && lease.work().exists() {
         ignore_not_found(fs::rename(leased_cache.join(CACHED_WORK_DIRECTORY), lease.folder().join("earlier-work")))?;
         if let Ok(work) =
@@ -209,8 +213,10 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
         }
     }
     ignore_not_found(fs::remove_file(leased_cache.join(PROJECT_UPLOADED_MARKER)))?;
+
     let record = CacheRecord { used: SystemTime::now(), ..record };
     record::write(&leased_cache.join(RECORD_FILE), &record)?;
+
     let store = cache_store_path(&roots.folder());
     let kept = stored_cache_path(roots, &record.name);
     DirBuilder::new().recursive(true).mode(0o700).create(&store)?;

@@ -39,6 +39,7 @@ pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &WorkerPa
     if configured.is_empty() {
         return Ok(Vec::new());
     }
+
     let recorded = record::read::<RealPaths>(&record_path(worker_paths))?;
     // Computed only when a link belongs to another user, because an agent resolves the paths of each of its many
     // workers.
@@ -50,6 +51,7 @@ pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &WorkerPa
         Ok(job_users) => Ok(job_users.contains(&user)),
         Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
     };
+
     let real = |directory: &PathBuf| -> io::Result<PathBuf> {
         let previous = match &recorded {
             Some(recorded) => recorded.get(directory).cloned(),
@@ -133,6 +135,7 @@ fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
 fn resolve_links(configured_path: &Path, is_job_user: impl Fn(u32) -> io::Result<bool>) -> io::Result<PathBuf> {
     let me = rustix::process::geteuid().as_raw();
     let is_ours = |user: u32| user == 0 || user == me;
+
     let mut remaining = reversed_components(configured_path);
     let mut real = PathBuf::from("/");
     let mut links = 0;
@@ -141,6 +144,7 @@ fn resolve_links(configured_path: &Path, is_job_user: impl Fn(u32) -> io::Result
             real.pop();
             continue;
         }
+
         let next = real.join(part);
         let refused = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
         match fs::symlink_metadata(&next) {
@@ -154,6 +158,7 @@ fn resolve_links(configured_path: &Path, is_job_user: impl Fn(u32) -> io::Result
                     let owner = found.uid();
                     return Err(refused(format!("{link} is a symlink owned by user {owner}; not followed")));
                 }
+
                 let target = fs::read_link(&next)?;
                 if target.is_absolute() {
                     real = PathBuf::from("/");

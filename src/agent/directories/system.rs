@@ -73,6 +73,7 @@ mod tests {
         {
             fs::create_dir_all(root.join(directory)).unwrap();
         }
+
         let links = [
             ("bin", "usr/bin"),
             ("lib", "usr/lib"),
@@ -83,6 +84,7 @@ mod tests {
         for (link, target) in links {
             symlink(target, root.join(link)).unwrap();
         }
+
         let system = SystemDirectories::for_root(root);
         let wrong =
             ["", "bin", "usr/bin", "usr/lib", "usr/lib/x", "etc/ssh", "data", "data/home", "var/lib/dpkg", "run"];

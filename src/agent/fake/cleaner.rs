@@ -65,6 +65,7 @@ impl Cleaner for FakeCleaner {
         let log = Arc::clone(&self.log);
         let entry = (worker.to_owned(), assigned.run);
         let plan = Arc::clone(&assigned.plan);
+
         Box::pin(async move {
             {
                 let mut log = log.lock();
@@ -72,6 +73,7 @@ impl Cleaner for FakeCleaner {
                 log.in_progress.push(entry.clone());
                 log.peak = log.peak.max(log.in_progress.len());
             }
+
             let done = tokio::select! {
                 () = async { drop(hold.wait_for(|hold| !hold).await) } => true,
                 () = cancel.cancelled() => {
@@ -80,11 +82,13 @@ impl Cleaner for FakeCleaner {
                     false
                 }
             };
+
             let mut log = log.lock();
             log.in_progress.retain(|other| *other != entry);
             if !done {
                 return None;
             }
+
             log.finished.push(entry);
             let result =
                 |step: &v1::Step| v1::StepResult { name: step.name.clone(), observed: true, ..Default::default() };

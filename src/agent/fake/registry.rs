@@ -194,6 +194,7 @@ impl ClusterState {
 
     pub(crate) fn assign(&mut self, worker: &str, cause: &str) -> u64 {
         self.token += 1;
+
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let kinds =
             [("stop", v1::step::Kind::Stop), ("strays", v1::step::Kind::Strays), ("files", v1::step::Kind::Files)];
@@ -211,6 +212,7 @@ impl ClusterState {
             ..Default::default()
         };
         let plan = self.plan.clone().unwrap_or(plan);
+
         let cause = cause.to_owned();
         let run = v1::RunAssignment { run: self.token, attempt: 1, cause, plan: Some(plan), ..Default::default() };
         let state = v1::worker::State::Cleaning.into();
@@ -284,10 +286,12 @@ impl Service {
                     ..Default::default()
                 })
             };
+
             let Some(message) = message else {
                 let _ = stream.send(Err(session_ended_error())).await;
                 return;
             };
+
             if at >= min && !self.faults.silent.load(Ordering::SeqCst) {
                 whole = false;
                 if stream.send(Ok(message)).await.is_err() {
@@ -322,6 +326,7 @@ impl AgentService for Service {
                     session
                 }
             };
+
             let workers = asked.workers.iter().map(|worker| v1::SessionWorkerResult {
                 name: worker.name.clone(),
                 refused: if memory.refuses.contains(&worker.name) { memory.refusal.into() } else { String::new() },
@@ -337,6 +342,7 @@ impl AgentService for Service {
                 departures: true,
             })
         })?;
+
         if decrement_if_positive(&self.faults.lose_opens) {
             return Err(Status::unavailable("the answer was lost"));
         }
@@ -381,6 +387,7 @@ impl AgentService for Service {
         if self.faults.lags_with_report.swap(false, Ordering::SeqCst) {
             self.faults.lags.store(true, Ordering::SeqCst);
         }
+
         let revision = self.registry.change(|memory| {
             memory.reports.push(asked.clone());
             if memory.session.is_none_or(|(_, session)| session != asked.session) {
@@ -396,6 +403,7 @@ impl AgentService for Service {
             }
             Ok(memory.revision)
         })?;
+
         if decrement_if_positive(&self.faults.lose_reports) {
             return Err(Status::unavailable("the answer was lost"));
         }
@@ -415,6 +423,7 @@ impl AgentService for Service {
         if self.faults.lacks_report_streams.load(Ordering::SeqCst) {
             return Err(Status::unimplemented("no streams"));
         }
+
         let service = self.clone();
         let mut reports = request.into_inner();
         let (sender, stream) = mpsc::channel(1);
@@ -433,6 +442,7 @@ impl AgentService for Service {
                     };
                     answers.push(v1::ReportAnswer { tag, answer: Some(answer) });
                 }
+
                 if sender.send(Ok(v1::StreamReportsResponse { header: header(1), answers })).await.is_err() {
                     return;
                 }

@@ -73,6 +73,7 @@ impl Rig {
         let identity = directory.identity().unwrap();
         let endpoints: Vec<_> = self.replicas.iter().map(|replica| replica.endpoint.clone()).collect();
         let stop = CancellationToken::new();
+
         let record = |name: &&str| {
             let known = directory.worker(name).unwrap();
             ((*name).to_owned(), known.unwrap_or_else(|| WorkerRecord::new("ci", Facts::default())))
@@ -92,6 +93,7 @@ impl Rig {
             folder: directory,
         };
         let workers = Workers::start(records, Arc::new(context));
+
         let description = HostDescription {
             machine_id: "machine".into(),
             boot_id: "boot".into(),
@@ -100,6 +102,7 @@ impl Rig {
             capabilities: Vec::new(),
             missing_capabilities: Vec::new(),
         };
+
         let served = Arc::clone(&workers);
         let describe_workers = Arc::new(move || {
             let described = |handle: &crate::worker::WorkerHandle| v1::SessionWorker {
@@ -109,6 +112,7 @@ impl Rig {
             };
             served.handles().map(described).collect()
         });
+
         let status = watch::Sender::default();
         let served = Arc::clone(&workers);
         let joining = self.joining.clone();

@@ -102,6 +102,7 @@ impl<'a> Check<'a> {
         let worker = roots.worker().to_owned();
         let distance = roots.host().distance();
         distance.first(limits::FIRST_HEARTBEAT_TIMEOUT.min(self.time_left())).await;
+
         let directory = roots.folder();
         // This only reads, so it is safe to abandon the thread if it hangs in an unresponsive file system.
         let measuring = spawn_blocking_in_span(move || {
@@ -113,6 +114,7 @@ impl<'a> Check<'a> {
             let kills = oom::kills(&roots).inspect_err(failed).unwrap_or_default();
             Ok::<_, std::io::Error>(Measures { oom_kills_host: kills.host, oom_kills_worker: kills.worker, ..measures })
         });
+
         let measured = tokio::time::timeout(self.time_left().max(limits::MIN_MEASURE_TIMEOUT), measuring).await;
         let measures = match measured {
             Ok(measured) => measured.map_err(std::io::Error::other).flatten(),

@@ -52,6 +52,7 @@ pub(crate) fn format_request(method: &str, host: &str, path: &str, headers: &str
 /// Sends a request and returns the head of the response.
 pub(crate) async fn send_request(mut stream: TcpStream, request: &str) -> io::Result<ResponseHead> {
     stream.write_all(request.as_bytes()).await?;
+
     let mut response = BufReader::new(stream).take(limits::MAX_RESPONSE_HEAD_BYTES);
     loop {
         let line = loop {
@@ -60,6 +61,7 @@ pub(crate) async fn send_request(mut stream: TcpStream, request: &str) -> io::Re
                 line => break String::from_utf8_lossy(&line.unwrap_or_default()).into_owned(),
             }
         };
+
         let code = line.strip_prefix("HTTP/1.").and_then(|rest| rest.split(' ').nth(1));
         match code.and_then(|code| code.parse::<u16>().ok()) {
             // This is an informational response. Skip its headers and read the next one.
@@ -227,6 +229,7 @@ mod tests {
             let result = probe_server(response, closes).await;
             assert!(result.as_ref().is_ok_and(|line| line.starts_with("HTTP/1.")), "{what}: {result:?}");
         }
+
         let refused: [(&str, &[u8]); 3] =
             [("no HTTP", b"200 OK\r\n"), ("nothing", b""), ("bad news", b"HTTP/1.0 500\n")];
         for (what, response) in refused {
@@ -258,6 +261,7 @@ mod tests {
         let to = |location: &str| {
             here.resolve_redirect(location).map(|url| format!("{}:{}{}", url.host, url.port, url.path))
         };
+
         let cases = [
             ("/error", "app:8080/error"),
             ("ready?x=a:b", "app:8080/health/ready?x=a:b"),
@@ -269,9 +273,11 @@ mod tests {
         for (location, expected) in cases {
             assert_eq!(to(location).as_deref(), Some(expected), "{location}");
         }
+
         for elsewhere in ["http://other/", "https://app/", "//other", "ftp://app/", "/a b", "http://app.other/"] {
             assert_eq!(to(elsewhere), None, "{elsewhere}");
         }
+
         let local = Url { host: String::new(), port: 80, path: "/".to_owned() };
         assert!(
             local.resolve_redirect("http://127.0.0.1:81/").is_some()

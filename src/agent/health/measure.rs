@@ -28,15 +28,18 @@ pub fn measure(directory: &Path) -> io::Result<Measures> {
     let disk = rustix::fs::statvfs(directory)?;
     let (runnable, cpus) =
         parse_runnable_and_cpus(&kernel::read_text("/proc/stat")?).ok_or_else(|| format_error("/proc/stat"))?;
+
     let meminfo = kernel::read_text("/proc/meminfo")?;
     let memory =
         meminfo_field_kib(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
+
     let load = kernel::read_text("/proc/loadavg")?;
     let load = load
         .split(' ')
         .next()
         .and_then(|load| parse_fixed_point(load, 3))
         .ok_or_else(|| format_error("/proc/loadavg"))?;
+
     Ok(Measures {
         disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
         disk_free_permille: permille(disk.f_bavail, disk.f_blocks),

@@ -175,10 +175,12 @@ async fn attempt_probe(
             None => Err(ProbeFailure::Failed("this agent does not know this kind of probe".to_owned())),
         }
     };
+
     if matches!(&probe.action, Some(Action::Exec(_))) {
         // An exec probe enforces its own timeout, because it must kill its processes and wait for them.
         return tried.await;
     }
+
     tokio::select! {
         result = tried => result,
         () = tokio::time::sleep(timeout) => Err(hung()),

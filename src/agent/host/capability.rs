@@ -273,6 +273,7 @@ mod tests {
             ([false, false, true], (false, true)),
             ([false, false, false], (false, false)),
         ];
+
         for ([both, user, spaces], expected) in cases {
             let tried = |own_uid, namespaces| {
                 let works = match (own_uid, namespaces) {
@@ -284,6 +285,7 @@ mod tests {
             };
             assert_eq!(strongest_containment(true, true, &tried), expected);
         }
+
         assert_eq!(
             strongest_containment(false, true, &|own_uid, _| if own_uid { refused() } else { Ok(()) }),
             (false, true)

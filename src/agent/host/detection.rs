@@ -65,6 +65,7 @@ impl DetectedCapabilities {
                 None
             }
         };
+
         let users_unknown = temporary_error.is_some();
         let temporary_error = RefCell::new(temporary_error);
         let contain = |own_uid: bool, namespaces: bool| {
@@ -74,12 +75,14 @@ impl DetectedCapabilities {
                 (true, Some(users)) => Some(users.unassigned_uid()),
                 (false, _) => None,
             };
+
             if own_uid && !namespaces {
                 // Without namespaces, jobs reach their directories through the host's paths, so these must be
                 // accessible to them.
                 sandbox::make_traversable(state)?;
                 sandbox::make_traversable(&state.join("workers"))?;
             }
+
             let Err(error) = trial::try_containment(launcher, state, uid, namespaces) else { return Ok(()) };
             let error_to_retry = match () {
                 () if is_disk_full(state) => {
@@ -95,6 +98,7 @@ impl DetectedCapabilities {
             *temporary_error.borrow_mut() = Some(error_to_retry);
             Ok(())
         };
+
         let capabilities = Capabilities::detect(switches, base, &contain);
         let users = users.filter(|_| capabilities.own_uid);
         Ok(Self { capabilities, users, users_unknown, temporary_error: temporary_error.into_inner() })
@@ -131,11 +135,13 @@ impl Host {
         if self.detection().temporary_error.is_none() {
             return Ok(());
         }
+
         // Run one detection at a time, because the containment test uses a fixed directory.
         let _guard = super::covering_mounts::lock_ignoring_poison(&self.served_workers);
         if self.detection().temporary_error.is_none() {
             return Ok(());
         }
+
         let base = self.record.groups.as_deref().and_then(Path::parent);
         let mut detection = DetectedCapabilities::detect_host_capabilities(
             &self.state,
@@ -147,6 +153,7 @@ impl Host {
         if let Some(temporary_error) = detection.temporary_error.take() {
             return Err(temporary_error);
         }
+
         // Keep the cgroup directory that was chosen at startup.
         detection.capabilities.cgroup.clone_from(&self.detection.capabilities.cgroup);
         detection.capabilities.cgroup_kill = self.detection.capabilities.cgroup_kill;

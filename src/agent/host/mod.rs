@@ -13,8 +13,10 @@
 //! <state>/images/                            the layers of container images (see `images`)
 //! <state>/jobs/                              commands and output of ended jobs (see `archive`)
 //! <state>/mounted.json                       mounts on the workers' directories that existed before their first job
-//! <state>/workers/<pool.worker>/leases/<epoch>/{work, home, run, private, ...records}      tmp/<epoch>      aside/<being removed>
+//! <state>/workers/<pool.worker>/leases/<epoch>/{work, home, run, private, ...records}
 //!                                              executions/<id>/{...records}
+//!                               tmp/<epoch>
+//!                               aside/<being removed>
 //!                               kept/        state that must survive cleaning; everything else here belongs to a lease
 //! ```
 //!
@@ -113,10 +115,12 @@ impl Host {
     pub fn open(state: &Path, switches: &Switches, launcher: Launcher) -> io::Result<Arc<Self>> {
         fs::create_dir_all(state.join("workers"))?;
         let state = fs::canonicalize(state)?;
+
         let file = state.join("host.json");
         let before = record::read::<HostRecord>(&file)?;
         let fresh = || HostRecord { instance: uuid::Uuid::new_v4().simple().to_string(), groups: None };
         let mut record = before.clone().unwrap_or_else(fresh);
+
         let preferred = record.groups.as_deref().and_then(Path::parent);
         let detection =
             DetectedCapabilities::detect_host_capabilities(&state, &record.instance, preferred, switches, &launcher)?;
@@ -126,14 +130,17 @@ impl Host {
             cgroup::enable_memory_accounting_below(&groups);
             record.groups = Some(groups);
         }
+
         let cgroup_dir = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
         let shares = &switches.job_defaults().shares;
         let enforcement = Enforcement::prepare(shares, &detection.capabilities, cgroup_dir, &record.instance)?;
+
         // Write only if something changed. The agent must be able to start on a full disk, so that its cleaning can
         // free space.
         if before.as_ref() != Some(&record) {
             record::write(&file, &record)?;
         }
+
         let state_fd = covering_mounts::open_directory(&state)?;
         let operator_mounts = Mutex::new(record::read(&state.join("mounted.json"))?.unwrap_or_default());
         let served_workers = Mutex::default();
@@ -238,7 +245,8 @@ impl Host {
         self.switches.allows("own-uid")
     }
 
-    /// Returns `true` if workers have their own CPUs, but jobs can leave them because the `cpuset` controller is missing.
+    /// Returns `true` if workers have their own CPUs, but jobs can leave them because the `cpuset` controller is
+    /// missing.
     pub(crate) fn lacks_cpuset(&self) -> bool {
         self.enforcement.lacks_cpuset
     }

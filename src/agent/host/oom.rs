@@ -14,7 +14,8 @@
 //! worker has been available since.
 //!
 //! ```text
-//! <state>/oom/<pool.worker>.json    the boot ID, the accepted host count, and the kills in cgroups that may have been removed
+//! <state>/oom/<pool.worker>.json    the boot ID, the accepted host count, and the kills in cgroups that may have been
+//!                                   removed
 //! ```
 //!
 //! # Invariants
@@ -232,8 +233,8 @@ fn read_kill_count_and_log() -> io::Result<(u64, Vec<OomKill>)> {
     Err(io::Error::other("the kernel's out-of-memory kill count keeps changing"))
 }
 
-/// Returns the user IDs of the processes that were killed since the host's kill count was `earlier_count`, as far as the
-/// kernel log still lists them.
+/// Returns the user IDs of the processes that were killed since the host's kill count was `earlier_count`, as far as
+/// the kernel log still lists them.
 pub(crate) fn users_killed_since(earlier_count: u64) -> io::Result<Vec<u32>> {
     let (count, log) = read_kill_count_and_log()?;
     let new_kills = usize::try_from(count.saturating_sub(earlier_count)).unwrap_or(usize::MAX);
@@ -359,10 +360,12 @@ mod tests {
         let kills = |host, worker| OomKills { host: Some(host), worker: Some(worker) };
         oom_record.record_cgroup_kills([(7, 0), (8, 3)].into_iter(), Some(12), false);
         assert_eq!(oom_record.unacknowledged_oom_kills(Some(12)), kills(2, 3));
+
         // The cgroup is gone and the run is retried. No kill may be lost or counted twice.
         oom_record.record_cgroup_kills([].into_iter(), Some(13), false);
         oom_record.record_cgroup_kills([(8, 3)].into_iter(), Some(13), false);
         assert_eq!(oom_record.unacknowledged_oom_kills(Some(13)), kills(3, 3));
+
         for again in ["accepted", "the same answer again"] {
             oom_record.accept(9, kills(2, 3));
             assert_eq!(
@@ -371,10 +374,12 @@ mod tests {
                 "{again}: what was killed after the receipt counts"
             );
         }
+
         oom_record.record_cgroup_kills([(10, 1)].into_iter(), Some(13), false);
         let rebooted = oom_record.clone().for_boot("b".to_owned());
         assert_eq!(rebooted.unacknowledged_oom_kills(Some(4)), kills(4, 1), "the host counts from zero");
         assert_eq!(oom_record.clone().for_boot("a".to_owned()), oom_record);
+
         oom_record.record_cgroup_kills([(11, 5)].into_iter(), Some(13), true);
         assert_eq!(oom_record.unacknowledged_oom_kills(Some(13)), kills(0, 0), "an operator has looked at it");
         assert_eq!(oom_record.unacknowledged_oom_kills(None).host, None, "a kernel that does not count");

@@ -6,8 +6,8 @@
 //! kernel log works on every host, and names the user and cgroup of each killed process.
 //!
 //! ```text
-//!   oom-kill:..,task_memcg=/system.slice/x.service,task=cc1,pid=7,uid=1000     rate-limited to ten within a few seconds
-//!   Out of memory: Killed process 7 (cc1) total-vm:9kB, .. UID:1000 ..         one for every counted kill
+//!   oom-kill:..,task_memcg=/system.slice/x.service,task=cc1,pid=7,uid=1000   rate-limited to ten within a few seconds
+//!   Out of memory: Killed process 7 (cc1) total-vm:9kB, .. UID:1000 ..       one for every counted kill
 //! ```
 //!
 //! New records overwrite the oldest ones. The caller detects this by comparing the log with the kernel's kill count.

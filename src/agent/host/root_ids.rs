@@ -5,7 +5,8 @@
 //! owned by those IDs.
 //!
 //! ```text
-//! <claims>/root-<first>       the path of the worker's record; shares a directory and lock with the claims of `user_ids`
+//! <claims>/root-<first>       the path of the worker's record; shares a directory and lock with the claims of
+//!                             `user_ids`
 //! workers/<w>/kept/root-ids   the worker's record, which holds the first ID
 //! ```
 //!

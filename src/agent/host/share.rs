@@ -21,8 +21,8 @@ pub(super) struct Enforcement {
 }
 
 impl Enforcement {
-    /// Enables the controllers that the shares need in `groups`, the directory of the agent's cgroups. Fails if the host
-    /// cannot limit memory or hide devices although the settings ask for it.
+    /// Enables the controllers that the shares need in `groups`, the directory of the agent's cgroups. Fails if the
+    /// host cannot limit memory or hide devices although the settings ask for it.
     pub(super) fn prepare(
         shares: &Shares,
         capabilities: &Capabilities,
@@ -32,12 +32,14 @@ impl Enforcement {
         let unsupported = |message| io::Error::new(io::ErrorKind::Unsupported, message);
         let has_controller = |name| groups.is_some_and(|groups| cgroup::has_controller(groups, name));
         let mut enforcement = Self::default();
+
         if shares.any(|share| !share.devices.is_empty()) && !(capabilities.own_uid && capabilities.namespaces) {
             return Err(unsupported(
-                "`devices` needs an agent that runs as root with containment = \"strongest\", because jobs without their \
-                 own user and namespaces could open the devices of other workers",
+                "`devices` needs an agent that runs as root with containment = \"strongest\", because jobs without \
+                 their own user and namespaces could open the devices of other workers",
             ));
         }
+
         if shares.any(|share| share.memory_bytes.is_some()) && !has_controller("memory") {
             let own = memory_limit::own_v1_memory_cgroup().filter(|_| capabilities.root);
             let message =
@@ -45,6 +47,7 @@ impl Enforcement {
             enforcement.memory_groups =
                 Some(own.ok_or_else(|| unsupported(message))?.join(format!("remuda-{instance}")));
         }
+
         if shares.any(|share| !share.cpus.is_empty()) {
             if let Some(groups) = groups {
                 // With `cpu`, jobs that share a CPU get equal time, however many threads they run.

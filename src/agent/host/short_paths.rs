@@ -4,7 +4,8 @@
 //! `XDG_RUNTIME_DIR`. These paths therefore must not contain pool and worker names.
 //!
 //! ```text
-//! /run/remuda/{work, home, run, tmp}                       fixed paths, for jobs whose paths need not be valid on the host
+//! /run/remuda/{work, home, run, tmp}                       fixed paths, for jobs whose paths need not be valid on the
+//!                                                          host
 //! <state>/l/<tag>  ──> workers/<pool.worker>/leases        HOME=<state>/l/<tag>/<epoch>/home
 //! <state>/t/<tag>  ──> workers/<pool.worker>/tmp           TMPDIR=<state>/t/<tag>/<epoch>
 //! leases/c-<cache> ──> <epoch>                             HOME=<state>/l/<tag>/c-<cache>/home, if the job has a cache
@@ -20,8 +21,8 @@
 //! directory.
 //!
 //! Build directories and virtual environments record their own path, so a cache must come back where it was. A job with
-//! a cache therefore gets paths that are named after the cache instead of the epoch. They differ between caches, so that
-//! a container that one team has left behind cannot restart into another team's job. Cleaning removes this link.
+//! a cache therefore gets paths that are named after the cache instead of the epoch. They differ between caches, so
+//! that a container that one team has left behind cannot restart into another team's job. Cleaning removes this link.
 //!
 //! # Invariants
 //!
@@ -86,6 +87,7 @@ impl LeasePaths {
                 }),
             }
         }
+
         match (self.create_short_link("l", "leases"), self.create_short_link("t", "tmp")) {
             (Ok(leases), Ok(temporaries)) => {
                 let epoch = self.epoch.to_string();
@@ -108,8 +110,8 @@ impl LeasePaths {
         ShortPaths::from_links(links, self)
     }
 
-    /// Returns the paths of a job that uses the cache with this name. Its working directory and home are the same for all
-    /// of the cache's jobs on this worker, provided that jobs have their own namespaces.
+    /// Returns the paths of a job that uses the cache with this name. Its working directory and home are the same for
+    /// all of the cache's jobs on this worker, provided that jobs have their own namespaces.
     pub(crate) fn short_paths_for_cache(&self, cache: &str) -> ShortPaths {
         let paths = self.short_paths();
         if cache.is_empty() || !self.roots.host.capabilities().namespaces || paths.work != self.work() {
@@ -164,6 +166,8 @@ impl LeasePaths {
         if self.roots.uid.is_some() {
             sandbox::make_traversable(&directory)?;
         }
+
+        // Workers' hashes can share a prefix, so try a longer name if the link belongs to another worker.
         let hash = blake3::hash(self.roots.name.as_bytes()).to_hex();
         for length in LINK_NAME_LENGTHS {
             let link = directory.join(&hash[..length]);
@@ -175,6 +179,7 @@ impl LeasePaths {
                 return Ok(link);
             }
         }
+
         Err(io::Error::other(format!(
             "cannot create a short link in {}: all candidate names are taken",
             directory.display()

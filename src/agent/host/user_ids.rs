@@ -5,7 +5,8 @@
 //! is not running, because its jobs may have left files behind.
 //!
 //! ```text
-//! /var/lib/remuda/uids/lock, <first>    the claim on the range that starts at <first>: an agent's instance ID and directory
+//! /var/lib/remuda/uids/lock, <first>    the claim on the range that starts at <first>: an agent's instance ID and
+//!                                       directory
 //! <state>/uids/                         used instead if the shared directory is not writable
 //! <state>/users.json                    the agent's range and the ID of each worker
 //! ```
@@ -107,6 +108,7 @@ impl UserIds {
         let free = |range: &Range<u64>| {
             id_space.is_free(range) && others.iter().all(|other| id_ranges::are_disjoint(other, range))
         };
+
         let mut candidates: Vec<IdRange> = match configured {
             Some(first) => vec![IdRange::from(first)],
             None => before.iter().map(|record| record.span).chain(id_space.candidate_ranges(instance)).collect(),
@@ -114,6 +116,7 @@ impl UserIds {
         // The sort is stable, so the agent's current range comes first among equally good ones.
         candidates.sort_by_key(|span| (!id_space.is_unreserved(&span.range()), !span.fits_in_ustar()));
         candidates.retain(|span| span.range().end <= 1 << 31);
+
         let no_free_range = || {
             let message = match configured {
                 Some(first) => format!(
@@ -125,11 +128,13 @@ impl UserIds {
             io::Error::new(io::ErrorKind::AddrInUse, message)
         };
         let span = candidates.into_iter().find(|span| free(&span.range())).ok_or_else(no_free_range)?;
+
         let claim = IdRangeClaim { instance: instance.to_owned(), state: state.to_path_buf(), count: span.count };
         let claim_path = claims.join(span.first.to_string());
         if record::read::<IdRangeClaim>(&claim_path).ok().flatten().as_ref() != Some(&claim) {
             record::write(&claim_path, &claim)?;
         }
+
         let mut updated = match before.clone() {
             Some(before) if before.span == span => before,
             Some(before) => before.with_range(span),
@@ -140,6 +145,7 @@ impl UserIds {
         if before.as_ref() != Some(&updated) {
             record::write(&file, &updated)?;
         }
+
         Ok(Self {
             file,
             record: Mutex::new(updated),

@@ -1,9 +1,9 @@
 //! The *downloader*: the helper process that talks to an image's registry.
 //!
-//! The agent controls the downloader through a socket that serves as standard input. It sends a [`DownloaderSetup`] followed by
-//! [`Request`]s, and receives [`DownloaderReply`]s. Each message is one line of JSON. The downloader writes layers to standard
-//! output, where the unpacker reads them. It runs under the first user ID of the worker's fresh roots, so that the
-//! host's firewall rules for jobs apply to it.
+//! The agent controls the downloader through a socket that serves as standard input. It sends a [`DownloaderSetup`]
+//! followed by [`Request`]s, and receives [`DownloaderReply`]s. Each message is one line of JSON. The downloader writes
+//! layers to standard output, where the unpacker reads them. It runs under the first user ID of the worker's fresh
+//! roots, so that the host's firewall rules for jobs apply to it.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -90,12 +90,14 @@ fn serve(socket: &File) -> Result<(), PullError> {
         serde_json::from_str(&lines.next().transpose()?.unwrap_or_default()).map_err(io::Error::from)?;
     Cgroup::at(setup.cgroup.clone()).enter()?;
     super::limit_memory(limits::MEMORY_BYTES)?;
+
     // Load the trusted certificates first, since only root may be able to read them. No other thread exists yet.
     let trusted = rustls_native_certs::load_native_certs().certs;
     let registry = Registry::new(&setup.registry, &setup.repository, setup.login, trusted)?;
     let mut repository = Repository::new(registry, setup.reference, RetryPolicy::standard());
     privileges::become_user(setup.uid, &[])?;
     rustix::thread::set_no_new_privs(true).map_err(io::Error::from)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     for line in lines {
@@ -114,7 +116,8 @@ fn serve(socket: &File) -> Result<(), PullError> {
     Ok(())
 }
 
-/// Carries out a request. `fallback_policy` applies to a check that has a fallback, and `write` receives a blob's chunks.
+/// Carries out a request. `fallback_policy` applies to a check that has a fallback, and `write` receives a blob's
+/// chunks.
 pub(super) async fn execute(
     repository: &mut Repository,
     request: &Request,

@@ -2,8 +2,8 @@
 //!
 //! This runs only inside the unpacker, whose `/` is the image, so it follows symlinks like any other program.
 //!
-//! Owners, modes, times, links, holes, FIFOs, file capabilities and `user.*` attributes are kept. Device nodes are skipped, and
-//! owners that a fresh root does not have become `nobody`.
+//! Owners, modes, times, links, holes, FIFOs, file capabilities and `user.*` attributes are kept. Device nodes are
+//! skipped, and owners that a fresh root does not have become `nobody`.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -165,6 +165,7 @@ impl Extractor {
         let name = sparse.as_ref().map_or(name, |sparse| &sparse.name);
         let path = absolute_path(name)?;
         let kind = entry.header().entry_type();
+
         let (Some(parent), Some(file_name)) = (path.parent(), path.file_name()) else { return Ok(()) };
         if kind == EntryType::XGlobalHeader {
             return Ok(());
@@ -172,11 +173,13 @@ impl Extractor {
         if let Some(deleted) = file_name.as_bytes().strip_prefix(WHITEOUT_PREFIX) {
             return self.apply_whiteout(parent, deleted);
         }
+
         let path = self.create_parent(parent)?.join(file_name);
         let link = PathBuf::from(OsStr::from_bytes(&entry.link_name_bytes().unwrap_or_default()));
         // Old archives mark a directory only by a trailing slash.
         let has_slash = kind == EntryType::Regular && name.as_os_str().as_bytes().ends_with(b"/");
         let kind = if has_slash { EntryType::Directory } else { kind };
+
         self.own_paths.insert(self.hasher.hash_one(&path));
         match kind {
             EntryType::Directory if is_directory(&path) => {}
@@ -262,6 +265,7 @@ impl Extractor {
         if kind != EntryType::Symlink {
             fs::set_permissions(&path, fs::Permissions::from_mode(header.mode()? & 0o7777))?;
         }
+
         let mut time = Timespec { tv_sec: header.mtime().unwrap_or(0).cast_signed(), tv_nsec: 0 };
         for extension in entry.pax_extensions()?.into_iter().flatten() {
             // The tar crate cannot parse a value that contains a newline, as some file capabilities do.
@@ -282,6 +286,7 @@ impl Extractor {
                 }
             }
         }
+
         if kind == EntryType::Directory {
             self.directory_times.push((path, time));
             return Ok(());

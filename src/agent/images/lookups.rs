@@ -79,6 +79,7 @@ impl TagLookupCache {
         {
             return Ok((image.clone(), None));
         }
+
         let asked_at = Instant::now();
         let has_fallback = last.as_ref().is_some_and(|last| last.image.is_some());
         let request = Request::Check { has_fallback, challenge: last.as_ref().and_then(|last| last.challenge.clone()) };
@@ -95,6 +96,8 @@ impl TagLookupCache {
                 return self.last_image(key).map(|image| (image, Some(error.clone()))).ok_or(error);
             }
         };
+
+        // Record the digest before resolving it, so that no job falls back to the old image once the tag has moved.
         let image = last.filter(|last| last.digest == digest).and_then(|last| last.image);
         self.insert(
             key,
@@ -103,6 +106,7 @@ impl TagLookupCache {
         if let Some(image) = image {
             return Ok((image, None));
         }
+
         let image = match downloader.ask(&Request::Resolve { digest: digest.clone() }).await? {
             DownloaderReply::Resolved(image) => image,
             reply => return Err(unexpected_reply_error(&reply)),

@@ -7,8 +7,8 @@
 //!          └──> `store`: renames the finished layer into place, pins it and later evicts it
 //! ```
 //!
-//! `lookups` remembers which image each name referred to. In the downloader, `repository` fetches and verifies manifests
-//! and blobs, `manifest` parses them, and `registry` sends the HTTP requests.
+//! `lookups` remembers which image each name referred to. In the downloader, `repository` fetches and verifies
+//! manifests and blobs, `manifest` parses them, and `registry` sends the HTTP requests.
 //!
 //! # Invariants
 //!

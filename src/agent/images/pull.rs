@@ -150,12 +150,14 @@ impl ImagePuller {
         };
         let directory = create_pull_directory(lease)?;
         let mut pull = Pull { puller: self, lease, directory, cgroup, setup, downloader: None, progress };
+
         let resolved = pull.resolve(key, name).await?;
         let mut pulled = pull.fetch_layers(name, &resolved).await;
         if pulled.as_ref().is_err_and(|error| error.kind == DiskFull) && self.make_room(lease).await? {
             pull.downloader = None;
             pulled = pull.fetch_layers(name, &resolved).await;
         }
+
         if progress.borrow().total_bytes > 0 {
             self.maintenance.notify_one();
         }
@@ -333,6 +335,8 @@ impl Pull<'_> {
                 }
                 return Ok(bytes);
             }
+
+            // After taking the lock, check the store once more: its previous holder may just have added the layer.
             if lock.is_some() {
                 break;
             }
@@ -341,6 +345,7 @@ impl Pull<'_> {
                 tokio::time::sleep(limits::POLL_INTERVAL).await;
             }
         }
+
         let (reserved_bytes, reserved_inodes) = self.puller.disk_reserve(&self.directory)?;
         let spec = UnpackSpec {
             cgroup: self.setup.cgroup.clone(),
@@ -348,6 +353,7 @@ impl Pull<'_> {
             parents: parents.iter().map(|parent| parent.0.clone()).collect(),
             limits: ExtractLimits { blob_bytes: blob.size, max_bytes, reserved_bytes, reserved_inodes },
         };
+
         let staging = self.directory.join(uuid::Uuid::new_v4().simple().to_string());
         let inserted =
             self.download_and_unpack(blob, &spec, &staging).await.and_then(|ExtractedLayer { bytes, warning }| {
@@ -357,6 +363,7 @@ impl Pull<'_> {
                 File::create(marker)?;
                 Ok(bytes)
             });
+
         // If this fails, the directory is removed with the lease.
         let _ = aside::set_aside_for_deletion(&staging, self.lease.roots());
         inserted
@@ -372,6 +379,7 @@ impl Pull<'_> {
         DirBuilder::new().mode(0o700).create(staging)?;
         fs::create_dir(staging.join(unpack::LAYER_DIRECTORY))?;
         record::write_unsynced(&staging.join(unpack::SPEC_FILE), spec)?;
+
         let task = HelperTask::UnpackLayer { directory: staging.to_owned() };
         let mut command = self.lease.roots().host().launcher().command(&task)?;
         command.stdin(self.downloader().await?.output.try_clone()?).stdout(Stdio::piped());
@@ -381,6 +389,7 @@ impl Pull<'_> {
             let crashed = |_| Invalid.because("the unpacker was killed or ran out of memory on one of its layers");
             serde_json::from_slice::<UnpackResult>(&output).map_err(crashed)?
         };
+
         let request = Request::Download(blob.clone());
         let mut downloaded = std::pin::pin!(self.ask(&request));
         let mut unpacked = std::pin::pin!(unpacked);

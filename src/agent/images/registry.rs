@@ -1,10 +1,10 @@
-//! The HTTP client for a container registry. Every request passes through [`Registry::send`], which follows redirects and
-//! authentication challenges, and renews tokens.
+//! The HTTP client for a container registry. Every request passes through [`Registry::send`], which follows redirects
+//! and authentication challenges, and renews tokens.
 //!
 //! # Invariants
 //!
-//! * A login goes only to the registry, or to the token service that the registry itself has named. A token goes only to
-//!   the registry. Neither follows a redirect to another scheme, host or port.
+//! * A login goes only to the registry, or to the token service that the registry itself has named. A token goes only
+//!   to the registry. Neither follows a redirect to another scheme, host or port.
 //! * A login leaves the host only over TLS.
 //! * Another registry to which a request is redirected gets only the anonymous token that it has asked for.
 //! * Only a request for a digest, whose response can be verified, follows a redirect from TLS to plain HTTP.
@@ -79,6 +79,7 @@ impl Registry {
         let host = if host == DOCKER_HUB { DOCKER_HUB_HOST } else { host };
         let api = Url::parse(&format!("{scheme}://{host}/v2/"));
         let api = api.map_err(|error| Failed.because(format_args!("its registry's address is invalid: {error}")))?;
+
         let tls = tls::client_config(trusted).map_err(|error| Failed.because(error))?;
         let builder = || {
             Client::builder()
@@ -87,6 +88,7 @@ impl Registry {
                 .connect_timeout(limits::CONNECT_TIMEOUT)
                 .tls_backend_preconfigured(tls.clone())
         };
+
         Ok(Self {
             client: builder().build().map_err(|error| Failed.because(error))?,
             direct_client: builder().no_proxy().build().map_err(|error| Failed.because(error))?,
@@ -162,6 +164,7 @@ impl Registry {
         if failure::is_temporary(response.status()) {
             return Ok(None);
         }
+
         // Registries reject an expired token with various statuses. Renewing it then needs no clock.
         if let Some(challenge) = self.challenge_in(response, peer).or_else(|| self.challenge.clone()) {
             return Ok(Some(challenge));
@@ -169,6 +172,7 @@ impl Registry {
         if self.has_probed {
             return Ok(None);
         }
+
         // Some registries send their challenge only here, and respond to other anonymous requests with 403 or 404.
         let request = (&Method::GET, &self.api);
         let (response, peer) = self

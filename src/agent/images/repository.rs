@@ -153,6 +153,7 @@ impl Repository {
         mut write: impl FnMut(&[u8], u64) -> io::Result<()>,
     ) -> Result<(), PullError> {
         check_digest(&blob.digest)?;
+
         let mut hash = Sha256::new();
         let mut received = 0;
         let mut backoff = Backoff::new(self.policy);
@@ -171,6 +172,7 @@ impl Repository {
                 Err(failure) => backoff.wait(failure).await?,
             }
         }
+
         (blob.digest == format_digest(hash)).then_some(()).ok_or_else(|| corrupt_blob_error(blob))
     }
 
@@ -188,6 +190,7 @@ impl Repository {
             }
             opened => opened?,
         };
+
         let timeout = self.policy.timeout;
         while position < blob.size {
             let chunk = tokio::time::timeout(timeout, response.chunk()).await.map_err(|_| {
@@ -195,6 +198,7 @@ impl Repository {
             })?;
             let chunk = chunk.map_err(Failure::broken)?;
             let chunk = chunk.ok_or_else(|| Failure::temporary("the download broke: the response ended early"))?;
+
             // A registry that ignores the range sends the beginning again.
             let repeated = usize::try_from(offset.saturating_sub(position)).unwrap_or(usize::MAX).min(chunk.len());
             position += chunk.len() as u64;

@@ -39,6 +39,7 @@ impl SparseFile {
         if entry.header().entry_type().is_pax_global_extensions() {
             return Ok(None);
         }
+
         let mut records = Vec::new();
         let mut has_unreadable_record = false;
         for record in entry.pax_extensions()?.into_iter().flatten() {
@@ -50,6 +51,7 @@ impl SparseFile {
                 Err(_) => has_unreadable_record = true,
             }
         }
+
         // The tar crate cannot parse a record that contains a newline, and may lose those after it.
         let has_placeholder = || name.iter().any(|part| part.as_bytes().starts_with(PLACEHOLDER_DIRECTORY));
         if has_unreadable_record && (!records.is_empty() || has_placeholder()) {
@@ -58,6 +60,7 @@ impl SparseFile {
         if records.is_empty() {
             return Ok(None);
         }
+
         let stored_bytes = entry.size();
         Self::from_records(name, &records, entry.take(stored_bytes)).map(Some)
     }

@@ -103,8 +103,8 @@ pub(crate) fn has_controller(groups: &Path, name: &str) -> bool {
         .is_ok_and(|names| names.split_whitespace().any(|it| it == name))
 }
 
-/// Returns the CPU time of every process that was ever in a cgroup or its descendants. The kernel counts it even without
-/// a controller.
+/// Returns the CPU time of every process that was ever in a cgroup or its descendants. The kernel counts it even
+/// without a controller.
 pub(crate) fn cpu_time(group: &Path) -> Option<Duration> {
     let stat = kernel::read_text(group.join("cpu.stat")).ok()?;
     stat.lines().find_map(|line| line.strip_prefix("usage_usec "))?.trim().parse().ok().map(Duration::from_micros)
@@ -267,6 +267,7 @@ impl Cgroup {
             Ok(directory) => directory,
             Err(error) => return ignore_removed_cgroup(Err(error.into())),
         };
+
         // The path to the current cgroup, with each level's busy children. Walk by descriptor and keep only the
         // innermost one open, because deeply nested paths would exceed the kernel's length limit.
         let mut stack: Vec<(CString, HashSet<CString>)> = vec![(CString::default(), HashSet::new())];
@@ -286,6 +287,8 @@ impl Cgroup {
             if stack.len() == 1 {
                 break;
             }
+
+            // No removable child is left, so go up one level and remove this cgroup.
             let name = name.clone();
             stack.pop();
             current = open(&current, c"..")?;
@@ -298,6 +301,7 @@ impl Cgroup {
                 }
             }
         }
+
         drop(current);
         match last_error {
             None => ignore_removed_cgroup(fs::remove_dir(&self.path)),
@@ -311,6 +315,7 @@ impl Cgroup {
         if !self.exists() {
             return Ok(groups);
         }
+
         groups.push(self.path.clone());
         let mut next = 0;
         while next < groups.len() && groups.len() < limits::MAX_LISTED_GROUPS {
@@ -322,6 +327,7 @@ impl Cgroup {
                 }
                 Err(error) => return Err(error),
             };
+
             for entry in entries.flatten() {
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                     groups.push(entry.path());
@@ -440,14 +446,17 @@ mod tests {
             eprintln!("skipped: no usable cgroup v2");
             return;
         };
+
         let group = Cgroup::at(base.join(format!("remuda-deep-{}", std::process::id())));
         group.create().unwrap();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut current = rustix::fs::open(group.path(), flags, Mode::empty()).unwrap();
+
         // Create more cgroups than one listing returns.
         for number in 0..limits::MAX_LISTED_GROUPS + 10 {
             rustix::fs::mkdirat(&current, format!("beside-{number}"), Mode::RWXU).unwrap();
         }
+
         // The full path is ten times the length limit. Long names keep the depth low, because each level slows the
         // kernel down.
         let name = "d".repeat(200);
@@ -456,6 +465,7 @@ mod tests {
             current = rustix::fs::openat(&current, &name, flags, Mode::empty()).unwrap();
         }
         drop(current);
+
         group.remove().unwrap();
         assert!(!group.exists());
     }

@@ -125,7 +125,10 @@ impl InotifyQueue {
                 }
                 Err(Errno::INTR) => {}
                 Err(error) => {
-                    tracing::error!(%error, "cannot read inotify events; attached clients will receive job output late");
+                    tracing::error!(
+                        %error,
+                        "cannot read inotify events; attached clients will receive job output late"
+                    );
                     return;
                 }
             }

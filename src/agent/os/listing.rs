@@ -64,11 +64,13 @@ pub(crate) fn list_processes_since(start_time: u64) -> io::Result<Listing> {
                 continue;
             }
             found_new = true;
+
             let known = cached_process(pid, entry.ino());
             if let Some(known) = known.filter(|known| known.kernel || known.id.start < start_time) {
                 found.older.extend((!known.kernel).then_some(known.id));
                 continue;
             }
+
             let Some(process) = process::read(pid)? else { continue };
             let id = process.id;
             let kernel = process.kernel;
@@ -78,11 +80,13 @@ pub(crate) fn list_processes_since(start_time: u64) -> io::Result<Listing> {
             }
             if id.start < start_time { found.older.push(id) } else { found.processes.push(process) }
         }
+
         found.settled = !found_new;
         if found.settled {
             break;
         }
     }
+
     KNOWN_PROCESSES.lock().retain(|pid, _| seen.contains(pid));
     Ok(found)
 }

@@ -539,6 +539,7 @@ mod tests {
     fn reads_environment_ancestry_and_open_files() {
         let mut child = Command::new("sleep").arg("60").env("REMUDA_TEST_MARK", "here/1").spawn().unwrap();
         let pid = child.id().try_into().unwrap();
+
         // The child only has the new environment once it has called exec.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while environment_entry(pid, b"REMUDA_TEST_MARK=here/").unwrap().as_deref() != Some(b"1") {
@@ -546,11 +547,13 @@ mod tests {
             std::thread::yield_now();
         }
         assert_eq!(environment_entry(pid, b"REMUDA_TEST_MARK=there").unwrap(), None);
+
         let all = all().unwrap().processes;
         let line = ancestors_in(&all);
         assert!(line.contains(&own().unwrap().pid) && !line.contains(&pid));
         assert!(descendants(&all, &[own().unwrap()]).iter().any(|id| id.pid == pid));
         assert!(all.iter().all(|process| !process.kernel));
+
         let temp_dir = tempfile::tempdir().unwrap();
         let path = fs::canonicalize(temp_dir.path()).unwrap().join("held");
         let own = own().unwrap().pid;
@@ -559,6 +562,7 @@ mod tests {
         drop(writer);
         let _reader = fs::File::open(&path).unwrap();
         assert!(!holds(own).contains(&path), "who reads only looks in");
+
         child.kill().unwrap();
         child.wait().unwrap();
     }

@@ -30,6 +30,7 @@ fn wait_with_pidfd_opener(
 ) -> io::Result<bool> {
     let deadline = Instant::now() + timeout;
     let remaining = || deadline.saturating_duration_since(Instant::now());
+
     for id in ids {
         let Some(pid) = Pid::from_raw(id.pid) else { continue };
         let handle = match open(pid) {
@@ -44,6 +45,7 @@ fn wait_with_pidfd_opener(
             }
             Err(error) => return Err(error.into()),
         };
+
         loop {
             let remaining = Timespec::try_from(remaining()).map_err(io::Error::other)?;
             match rustix::event::poll(&mut [PollFd::new(&handle, PollFlags::IN)], Some(&remaining)) {

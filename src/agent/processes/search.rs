@@ -300,6 +300,7 @@ impl<'a> ProcessSearch<'a> {
         if groups.is_empty() {
             return Ok(());
         }
+
         let by_pid: HashMap<process::Pid, Process> =
             self.all.iter().map(|process| (process.id.pid, process.clone())).collect();
         for group in groups {
@@ -336,6 +337,7 @@ impl<'a> ProcessSearch<'a> {
         let me = process::own().ok();
         let mut ours = false;
         let mut unknown_orphans = Vec::new();
+
         // A cgroup or a dedicated user already identifies all of a job's processes, and in namespaces none outlives the
         // supervisor.
         let by_descent = |record: &&SupervisorRecord| !record.grouped && record.init.is_none() && roots.uid().is_none();
@@ -349,6 +351,7 @@ impl<'a> ProcessSearch<'a> {
             }
         }
         self.found.unknown_orphans = unknown_orphans;
+
         let mark = format!("{MARK}=").into_bytes();
         let own_mark = roots.process_marker_prefix();
         for orphan in orphans::adopted_orphans(&self.all).filter(|_| ours).unwrap_or_default() {
@@ -395,6 +398,7 @@ impl<'a> ProcessSearch<'a> {
         let any_mark = format!("{MARK}=").into_bytes();
         // Trust marks only on processes of the worker's user or the agent's, which runs supervisors and hooks.
         let trusted_users = roots.uid().map(|uid| [uid, rustix::process::geteuid().as_raw()]);
+
         for process in self.all.clone() {
             let pid = process.id.pid;
             if trusted_users.is_some_and(|trusted_users| {
@@ -402,6 +406,7 @@ impl<'a> ProcessSearch<'a> {
             }) {
                 continue;
             }
+
             match process::Environment::of(pid) {
                 Ok(environment) => match environment.entry(&prefix) {
                     Some(token) => {
@@ -450,6 +455,7 @@ impl<'a> ProcessSearch<'a> {
         // A lease's age is that of its first execution.
         records.sort_unstable_by_key(|record| (record.epoch, record.supervisor.start));
         records.dedup_by_key(|record| record.epoch);
+
         for record in records {
             let lease = self.scope.roots.lease(record.epoch);
             let directories: [PathBuf; 3] = [lease.work(), lease.home(), lease.tmp()];
@@ -457,6 +463,7 @@ impl<'a> ProcessSearch<'a> {
                 |id: &&Id| !self.own_ancestors.contains(&id.pid) && process::has_cwd_below(id.pid, &directories);
             let older = self.older.iter().filter(|_| list_bystanders).filter(is_bystander);
             self.found.bystanders.extend(older.filter_map(|id| process::read(id.pid).ok().flatten()));
+
             for process in self.all.clone() {
                 let younger = process.id.start >= record.supervisor.start;
                 let is_candidate =
@@ -472,6 +479,7 @@ impl<'a> ProcessSearch<'a> {
                     }
                     continue;
                 }
+
                 match process::ties(process.id.pid, &directories) {
                     Ok(Some(tie)) => self.add_match(process, tie),
                     Ok(None) => {}

@@ -112,8 +112,8 @@ pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &Can
 /// running, so that one more command can be started there. It does not verify that the processes are gone, so `stop`
 /// must still follow.
 ///
-/// Returns early once `has_next_command` is `true`. That is checked between each scan and its signals, so the next command is never
-/// signaled.
+/// Returns early once `has_next_command` is `true`. That is checked between each scan and its signals, so the next
+/// command is never signaled.
 pub(crate) fn end_job_processes(
     lease: &LeasePaths,
     grace: Duration,
@@ -126,11 +126,13 @@ pub(crate) fn end_job_processes(
     let kill_at = Instant::now() + grace;
     let mut backoff = Backoff::new();
     let mut has_woken_job = false;
+
     loop {
         let process_scan = termination.scan()?;
         if (process_scan.sure && process_scan.processes.is_empty()) || has_next_command() {
             return Ok(());
         }
+
         if !std::mem::replace(&mut has_woken_job, true) {
             termination.thaw_cgroups_and_hang_up_terminals()?;
         }
@@ -370,6 +372,7 @@ impl<'a> JobTermination<'a> {
         let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
         let mut backoff = Backoff::new();
         let mut empty_scans = 0;
+
         loop {
             let mut empty = process_scan.proves_no_processes_left();
             for group in self.scope.groups()? {
@@ -381,6 +384,7 @@ impl<'a> JobTermination<'a> {
                     empty = false;
                 }
             }
+
             empty_scans = match empty {
                 // No process has the job's user, inside or outside the cgroups, so none can have been missed.
                 true if process_scan.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
@@ -390,6 +394,7 @@ impl<'a> JobTermination<'a> {
             if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
                 return Ok(());
             }
+
             backoff.wait(self.control)?;
             process_scan = self.scan()?;
         }

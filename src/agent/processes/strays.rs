@@ -40,6 +40,7 @@ pub(crate) fn kill_stray_processes(
     let mut empty_scans = 0;
     let mut is_first_scan = true;
     let mut user_to_sweep = None;
+
     loop {
         control.check()?;
         let found = match user_to_sweep {
@@ -49,6 +50,7 @@ pub(crate) fn kill_stray_processes(
             }
             Some(_) | None => scope.scan_by_all_methods()?,
         };
+
         // If processes churn too fast for a conclusive scan, kill all of the job user's processes before each further
         // scan.
         user_to_sweep = user_to_sweep.or(found.user.filter(|_| !found.sure));
@@ -58,6 +60,7 @@ pub(crate) fn kill_stray_processes(
                 tally.evidence.note("bystander", process.shown());
             }
         }
+
         for (process, proof) in &found.processes {
             if seen.insert(process.id) {
                 tally.evidence.note(&format!("stray-by-{proof}"), process.shown());
@@ -71,6 +74,7 @@ pub(crate) fn kill_stray_processes(
             }
             send_signal(scope, *id, Signal::KILL, &mut tally.evidence)?;
         }
+
         tally.left = found.processes.len() as u64 + found.supervisors.len() as u64;
         tally.removed = (seen.len() as u64).saturating_sub(tally.left);
         empty_scans = match found.proves_no_processes_left() {
@@ -78,6 +82,7 @@ pub(crate) fn kill_stray_processes(
             true => empty_scans + 1,
             false => 0,
         };
+
         if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
             scope.remember_unrelated_processes(&found);
             tally.evidence.count("unreadable", unreadable);
@@ -87,6 +92,7 @@ pub(crate) fn kill_stray_processes(
             }
             return Ok(());
         }
+
         if !found.sure && tally.left == 0 {
             // A process may have exited before we could inspect it, so count one as left until two scans show
             // otherwise.

@@ -79,10 +79,12 @@ fn attribute_with_activity(
     if doubtful.is_empty() {
         return Ok(ChangeAttribution { residue, ..ChangeAttribution::default() });
     }
+
     let in_use = items_in_use(&doubtful)?;
     let busy_workers = busy_workers(worker_paths, baseline_of)?;
     let activity = LazyCell::new(activity);
     let others_were_active = LazyCell::new(|| activity.has_any_unit_exited() || has_programs(&activity));
+
     let mut unattributed = Vec::new();
     let mut others = BTreeSet::new();
     for difference in doubtful.into_iter().filter(|difference| !in_use.contains(&difference.thing)) {
@@ -96,6 +98,7 @@ fn attribute_with_activity(
             | snapshot::OTHER_SCHEDULES_CATEGORY => activity.automatic_updates(),
             _ => Vec::new(),
         };
+
         let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_caused(&difference))
             || difference.subject == snapshot::ACTIVE_USERS_CATEGORY
             || (difference.subject == snapshot::TEMP_FILES_CATEGORY && *others_were_active)
@@ -103,6 +106,7 @@ fn attribute_with_activity(
         others.extend(suspects);
         if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
     }
+
     let left = residue
         .iter()
         .chain(&unattributed)
@@ -139,15 +143,18 @@ fn items_in_use(found: &[SnapshotDifference]) -> io::Result<HashSet<String>> {
         let chosen = found.iter().filter(|difference| subjects.contains(&difference.subject.as_str()));
         chosen.map(|difference| difference.thing.clone()).collect::<Vec<_>>()
     };
+
     let mut in_use = HashSet::new();
     if !items_of(&[snapshot::SYSV_IPC_CATEGORY]).is_empty() {
         let attached = ipc_objects::list_sysv_objects("shm")?.into_iter().filter(|object| object.attached);
         in_use.extend(attached.map(|object| object.description()));
     }
+
     let files = items_of(&[snapshot::SHARED_MEMORY_CATEGORY, snapshot::TEMP_FILES_CATEGORY]);
     if files.is_empty() {
         return Ok(in_use);
     }
+
     let files: Vec<(PathBuf, String)> =
         files.into_iter().map(|thing| (shared_directories::real_path(&thing), thing)).collect();
     let mut mark_in_use = |target: &Path| {
@@ -159,6 +166,7 @@ fn items_in_use(found: &[SnapshotDifference]) -> io::Result<HashSet<String>> {
         let inside = files.iter().filter(|(path, thing)| covers(path, thing));
         in_use.extend(inside.map(|(_, thing)| thing.clone()));
     };
+
     for listener in listeners::list_listeners()? {
         if let Some(path) = listener.shown.strip_prefix("unix /") {
             mark_in_use(&Path::new("/").join(path));

@@ -129,8 +129,10 @@ impl Baseline {
         // own search.
         let found = if coverage.processes { scope.confirm_empty_scan() } else { scope.scan_by_all_methods() }?;
         let processes = found.processes.iter().map(|(process, proof)| format!("{} by {proof}", process.shown()));
+
         let mut mounted = mounts::at_or_below(directories)?;
         mounted.extend(mounts::below(&[worker_paths.folder()])?);
+
         let mut listed = BTreeMap::new();
         for part in COMPARED_DIRECTORIES {
             listed.insert(part.to_owned(), entry_names(&worker_paths.folder().join(part))?);
@@ -145,6 +147,7 @@ impl Baseline {
         for directory in directories {
             listed.insert(mounts::shown(directory), entry_names(directory)?);
         }
+
         let covered = directories.iter().map(|directory| mounts::shown(directory)).collect();
         Ok(Self {
             processes: processes.collect(),
@@ -170,6 +173,7 @@ impl Baseline {
                 self.mounted.iter().filter(|(point, count)| **count > given(point)).map(|(point, _)| point),
             );
         }
+
         if coverage.temporaries {
             // Only directories whose metadata was recorded earlier are compared.
             let changed = before
@@ -180,6 +184,7 @@ impl Baseline {
                 |name: &String| self.covered.contains(name) || WORKER_OWNED_DIRECTORIES.contains(&name.as_str());
             residue.add("folder itself", changed.map(|(name, _)| name).filter(|name| is_inspected(name)));
         }
+
         let none = BTreeSet::new();
         for (directory, names) in &self.folders {
             let is_covered = match directory.as_str() {
@@ -350,8 +355,8 @@ pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &WorkerPaths) -> 
 
 /// Compares the worker and the `scope` parts of the host with the recorded clean state, and returns the leftovers.
 ///
-/// If there is none, the current state becomes the baseline. The host's part is updated after any plan, but the
-/// worker's only after a plan with full coverage.
+/// If there are no leftovers, the current state becomes the baseline. The host's part is updated after any plan, but
+/// the worker's only after a plan with full coverage.
 pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(
     worker_paths: &WorkerPaths,
     run_token: u64,
@@ -365,8 +370,10 @@ pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(
     let mut before = stored.clone().unwrap_or_else(pristine_baseline);
     before.mounted = operator_mounts(worker_paths, directories)?;
     before.folders.entry(String::new()).or_default().extend(AGENT_CREATED_ENTRIES.map(str::to_owned));
+
     let mut now = Baseline::take(worker_paths, run_token, directories, coverage)?;
     let mut residue = now.beyond(&before, coverage);
+
     let around =
         if scope.is_empty() { None } else { Some(host_differences_after_retries(worker_paths, scope, should_retry)?) };
     if let Some((found, _)) = &around {
@@ -375,6 +382,7 @@ pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(
             residue.add(&difference.subject, std::iter::once(&difference.thing));
         }
     }
+
     now.around = around.map(|(_, now)| now);
     if let Some(around) = &mut now.around {
         around.inherit_disk_usage(before.around.as_ref());
@@ -382,6 +390,7 @@ pub(crate) fn compare_and_update_baseline<E: From<io::Error>>(
     if !coverage.is_complete() {
         now = Baseline { around: now.around, ..stored.clone().unwrap_or_else(pristine_baseline) };
     }
+
     if residue.count == 0 && (coverage.is_complete() || now.around.is_some()) && stored.as_ref() != Some(&now) {
         record::write(&file, &now)?;
     }

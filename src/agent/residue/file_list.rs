@@ -79,6 +79,7 @@ pub(super) fn collect_files(
         }
         Err(error) => return Err(error),
     };
+
     if status.is_file() {
         let content_hash = match content_hash(path) {
             Ok(content_hash) => content_hash,
@@ -97,6 +98,7 @@ pub(super) fn collect_files(
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(error),
         };
+
         for entry in entries.take(limits::MAX_FILES_PER_DIRECTORY) {
             let entry = entry?;
             if name_filter(entry.file_name().as_encoded_bytes()) {

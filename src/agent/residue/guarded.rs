@@ -69,6 +69,7 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
+
             entries += 1;
             if entries > limits::MAX_COUNTED_ENTRIES {
                 return Ok(format!("folder of more than {} entries", limits::MAX_COUNTED_ENTRIES));
@@ -80,6 +81,7 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
             }
         }
     }
+
     Ok(format!("folder of {entries} entries, {bytes} bytes"))
 }
 
@@ -100,6 +102,7 @@ mod tests {
         let directory = temp_dir.path().join("folder");
         fs::create_dir(&directory).unwrap();
         let mut seen = vec![summarize_path(&file).unwrap(), summarize_path(&directory).unwrap()];
+
         fs::write(&file, "precious").unwrap();
         seen.push(summarize_path(&file).unwrap());
         fs::write(&file, "precioua").unwrap();
@@ -109,12 +112,14 @@ mod tests {
         fs::remove_file(&file).unwrap();
         symlink(&directory, &file).unwrap();
         seen.push(summarize_path(&file).unwrap());
+
         fs::create_dir(directory.join("d")).unwrap();
         seen.push(summarize_path(&directory).unwrap());
         fs::write(directory.join("d/f"), "x").unwrap();
         seen.push(summarize_path(&directory).unwrap());
         fs::write(directory.join("d/f"), "xy").unwrap();
         seen.push(summarize_path(&directory).unwrap());
+
         let different: std::collections::BTreeSet<_> = seen.iter().collect();
         assert_eq!(different.len(), seen.len(), "{seen:#?}");
         assert_eq!(summarize_path(&directory).unwrap(), *seen.last().unwrap(), "what did not change looks alike");

@@ -115,6 +115,7 @@ mod tests {
             fs::write(system.path().join("etc/passwd"), users).unwrap();
             PackagesAndUsers::read_packages_and_users(system.path(), None)
         };
+
         let there = "install ok installed";
         let gone = "deinstall ok config-files";
         let before =
@@ -123,6 +124,7 @@ mod tests {
             &[("curl", there, "8"), ("jq", there, "1"), ("make", there, "4"), ("vim", gone, "9")],
             "root:x\njoe:x\n",
         );
+
         let evidence_text = |had_automatic_update| {
             let mut evidence = StepEvidence::default();
             now.report_changes(&before, had_automatic_update, &mut evidence);

@@ -139,6 +139,7 @@ mod tests {
         ];
         let ipv6 = TcpListener::bind("[::1]:0").ok();
         wanted.extend(ipv6.iter().map(|ipv6| format!("tcp {}", ipv6.local_addr().unwrap())));
+
         let found = list_listeners().unwrap();
         let me = rustix::process::geteuid().as_raw();
         for shown in wanted {
@@ -149,6 +150,7 @@ mod tests {
             let own = process::own().unwrap();
             assert!(holders[&listener.inode].iter().any(|holder| holder.id == own), "{shown}: {holders:?}");
         }
+
         let connection = std::net::TcpStream::connect(tcp.local_addr().unwrap()).unwrap();
         let here = format!("tcp {}", connection.local_addr().unwrap());
         assert!(list_listeners().unwrap().iter().all(|listener| listener.shown != here), "a connection does not wait");

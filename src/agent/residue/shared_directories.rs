@@ -35,6 +35,7 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(add_path_to_error(directory, &error)),
         };
+
         for (number, entry) in entries.enumerate() {
             let entry = entry?;
             if number >= limits::MAX_COMPARED_ENTRIES {
@@ -42,6 +43,7 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
                 found.push(format!("{directory} has too many entries to be checked for leftovers"));
                 break;
             }
+
             let name = entry.file_name();
             if SERVICE_PRIVATE_PREFIXES.iter().any(|own| name.as_encoded_bytes().starts_with(own.as_bytes())) {
                 continue;

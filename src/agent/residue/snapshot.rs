@@ -164,6 +164,7 @@ impl HostSnapshot {
         let me = rustix::process::geteuid();
         let own = worker_paths.uid();
         let user = worker_paths.uid().unwrap_or(me.as_raw());
+
         if job_access == HostWriteAccess::Everything {
             snapshot.add_ipc_objects(scope, user)?;
             // Sockets and processes of the agent's user belong to other programs, because none of the worker's job
@@ -172,6 +173,7 @@ impl HostSnapshot {
             if own.is_some() || !worker_paths.host().capabilities().subreaper {
                 snapshot.add_sockets_and_orphans(scope, worker_paths)?;
             }
+
             if scope.everything {
                 let mut directories: Vec<PathBuf> =
                     scope.folders.iter().map(|directory| worker_paths.extra_directory(directory)).collect();
@@ -180,6 +182,7 @@ impl HostSnapshot {
                 let is_pool_directory = |thing: &str| {
                     shown.iter().any(|directory| directory.starts_with(shared_directories::strip_owner_uid(thing)))
                 };
+
                 for (category, shared) in [
                     (SHARED_MEMORY_CATEGORY, &shared_directories::SHARED_MEMORY_DIRECTORIES[..]),
                     (TEMP_FILES_CATEGORY, &shared_directories::TEMP_DIRECTORIES[..]),
@@ -190,6 +193,7 @@ impl HostSnapshot {
                 snapshot.add(ACTIVE_USERS_CATEGORY, shared_directories::active_user_entries(own)?);
             }
         }
+
         if scope.everything && daemons::can_use_daemon(worker_paths) {
             // Skip units that the worker's jobs could not have started.
             let activity = HostActivity::since_job_start(worker_paths)?;
@@ -197,6 +201,7 @@ impl HostSnapshot {
                 activity.job_startable_units().filter(|unit| daemons::job_could_have_started_unit(worker_paths, unit));
             snapshot.add(SYSTEMD_UNITS_CATEGORY, ordered.cloned());
         }
+
         if scope.everything && job_access != HostWriteAccess::Nothing {
             // A job running as root can write any user's files.
             let is_writable_by_job = |owner: u32| owner == user || (own.is_none() && me.is_root());
@@ -212,10 +217,12 @@ impl HostSnapshot {
                 );
             }
         }
+
         if scope.everything {
             for path in &scope.guarded {
                 snapshot.guarded.insert(mounts::shown(path), guarded::summarize_path(path)?);
             }
+
             // The holder of a lease-only worker does not use the agent's disk.
             let limits_growth = scope.growth.has_any_limit() && !worker_paths.host().job_defaults().lease_only;
             // Files awaiting deletion are not growth, but their size is unknown, so skip the measurement.
@@ -320,6 +327,7 @@ impl HostSnapshot {
             };
             let more = items.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
             found.extend(more.map(|(thing, _)| SnapshotDifference::new(category, thing)));
+
             // Report removals too: an operator's deleted timer will not run, and a service without its link will not
             // start.
             let reports_removals =
@@ -328,11 +336,13 @@ impl HostSnapshot {
             let gone = known.keys().filter(|thing| reports_removals && is_gone(thing));
             found.extend(gone.map(|thing| SnapshotDifference::new(category, format!("{thing}{REMOVED_ITEM_SUFFIX}"))));
         }
+
         for (path, is) in &self.guarded {
             if let Some(was) = before.and_then(|before| before.guarded.get(path)).filter(|was| *was != is) {
                 found.push(SnapshotDifference::new(GUARDED_PATHS_CATEGORY, format!("{path} is {is}; was {was}")));
             }
         }
+
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
             found.extend(
                 now.exceeded_limits(then, scope.growth)
@@ -340,6 +350,7 @@ impl HostSnapshot {
                     .map(|description| SnapshotDifference::new(DISK_USAGE_CATEGORY, description)),
             );
         }
+
         found.retain(|difference| {
             let description = format!("{} {}", difference.subject, difference.thing);
             !scope.allowed.iter().any(|allowed| description.starts_with(allowed.trim()))

@@ -133,6 +133,7 @@ mod tests {
         }
         file(root, "run/systemd/generator.late/old.service");
         file(root, "run/systemd/transient/dbus-:1.3-org.x@0.service");
+
         let before = UNIX_EPOCH;
         let after = SystemTime::now() + Duration::from_secs(60);
         let installed = |since| {
@@ -142,8 +143,10 @@ mod tests {
                 .filter(is_installed)
                 .collect()
         };
+
         let none: Vec<&str> = installed(before);
         assert_eq!(none, [""; 0], "this host has no systemd");
+
         fs::create_dir_all(root.join("run/systemd/system")).unwrap();
         let all: Vec<&str> = installed(before);
         let some: Vec<&str> = installed(after);

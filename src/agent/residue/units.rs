@@ -106,6 +106,7 @@ impl UnitPaths {
                 Err(_) if depth > 0 => continue,
                 Err(error) => return Err(error),
             };
+
             for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
                 let Ok(name) = entry.file_name().into_string() else { continue };
                 let group = group.join(&name);
@@ -113,6 +114,7 @@ impl UnitPaths {
                 if seen > limits::MAX_CGROUPS || name.starts_with("kubepods") || name.starts_with("remuda-") {
                     continue;
                 }
+
                 let contains_agent = self.own.as_ref().is_some_and(|own| own.starts_with(&group));
                 let own_manager = name == format!("user@{}.service", self.uid);
                 match self.kind(&name) {
@@ -205,12 +207,14 @@ mod tests {
             &format!("kubepods.slice/cri-containerd-{id}.scope"),
             "system.slice/dbus-:1.3-org.x@0.service",
         ];
+
         for group in populated.iter().copied().chain(["system.slice/empty.service"]) {
             fs::create_dir_all(groups.join(group)).unwrap();
             let events = format!("populated {}\nfrozen 0\n", u8::from(group != "system.slice/empty.service"));
             fs::write(groups.join(group).join("cgroup.events"), events).unwrap();
             fs::write(groups.join(group).join("cpu.stat"), "usage_usec 12\nuser_usec 3\n").unwrap();
         }
+
         for file in [
             "systemd/transient/run-u7.service",
             "systemd/transient/dbus-:1.3-org.x@0.service",
@@ -219,6 +223,7 @@ mod tests {
             fs::create_dir_all(run.join(file).parent().unwrap()).unwrap();
             fs::write(run.join(file), "[Unit]").unwrap();
         }
+
         let paths = UnitPaths::for_test(&groups, &run, "system.slice/remuda-agent.service");
         let found = paths.units().unwrap();
         let of =

@@ -200,11 +200,14 @@ impl TemplateBuilder {
         let job = JobSpec { job: "prepare".to_owned(), command, merge_output: true, ..JobSpec::default() };
         supervisor::start(&lease, &job, Vec::new(), Some(place)).await.map_err(io::Error::other)?;
         failpoint::hit("agent.template.in_prepare");
+
         let log = self.roots.kept().join("prepare.log");
         let mut output = Reader::new(&lease, Stream::Stdout, 0);
         let mut logged = record::create_private_file(&log)?;
         let mut output_tail = Vec::new();
+
         let failure = loop {
+            // Read the state before the output, so that the output is complete if the command has ended.
             let state = supervisor::execution_state(&lease)?;
             while let Some(chunk) = output.next(1 << 16)? {
                 if chunk.offset < limits::MAX_LOG_BYTES {
@@ -213,6 +216,7 @@ impl TemplateBuilder {
                 output_tail.extend(chunk.data);
                 output_tail.drain(..output_tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES));
             }
+
             match state {
                 ExecutionState::Ended(exit) if (exit.code, exit.signal) == (0, 0) => {
                     processes::stop_lease(&lease, limits::STOP_GRACE_PERIOD, &self.cancel)
@@ -232,6 +236,7 @@ impl TemplateBuilder {
                 },
             }
         };
+
         let output_tail = String::from_utf8_lossy(&output_tail);
         Err(io::Error::other(format!("root.prepare {failure}: {} (see {})", output_tail.trim(), log.display())).into())
     }

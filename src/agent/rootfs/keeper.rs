@@ -2,12 +2,13 @@
 //! pool.
 //!
 //! ```text
-//!   a round: test the template from before the agent started ──> is the newest one stale? ──> build ──> test ──> current
+//!   a round: test the template from before the agent started ──> is the newest one stale?
+//!            ──> build ──> test ──> current
 //! ```
 //!
-//! A round runs when the agent starts, when the settings change, when a return finds that the source's packages have changed, and every few
-//! minutes. The registry learns the result through receipts: a free worker whose last receipt is out of date asks to be
-//! checked again.
+//! A round runs when the agent starts, when the settings change, when a return finds that the source's packages have
+//! changed, and every few minutes. The registry learns the result through receipts: a free worker whose last receipt is
+//! out of date asks to be checked again.
 //!
 //! # Invariants
 //!
@@ -163,16 +164,19 @@ impl TemplateManager {
             return;
         }
         known.generation = generation;
+
         // The first time we see a pool without a root, continue anyway, since an earlier agent may have left a
         // template.
         if is_same && !(is_new && self.host.state().join(store::TEMPLATES_DIRECTORY).exists()) {
             return;
         }
+
         known.keeper.take().inspect(|keeper| keeper.cancel.cancel());
         known.status.send_modify(|status| {
             status.current.take_if(|_| settings.is_none());
             (status.is_building, status.failure, status.failed_check) = (true, None, None);
         });
+
         let refresh_requested = Arc::new(Notify::new());
         let cancel = self.stop.child_token();
         known.keeper = settings.map(|it| TemplateRefreshTask {
@@ -180,6 +184,7 @@ impl TemplateManager {
             refresh_requested: Arc::clone(&refresh_requested),
             cancel: cancel.clone(),
         });
+
         let this = Arc::clone(self);
         let pool = pool.to_owned();
         let settings = settings.cloned();
@@ -243,6 +248,7 @@ impl TemplateManager {
             else {
                 return Ok(Ok("none: the pool has changed".to_owned()));
             };
+
             let now = pool.status.borrow().clone();
             if !now.is_building
                 && (now.current.is_none()
@@ -251,15 +257,18 @@ impl TemplateManager {
                 pool.status.send_modify(|status| status.is_building |= status.current.is_none());
                 keeper.refresh_requested.notify_one();
             }
+
             let is_changed =
                 !pool.reported.get(worker_paths.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
             (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
         };
+
         if is_changed {
             let _ =
                 tokio::time::timeout(limits::SETTINGS_CHANGE_TIMEOUT, status.wait_for(|status| !status.is_building))
                     .await;
         }
+
         // A worker whose root was broken waits for a template that is being built, since that may be the repair.
         let needs_trial = self.waiting.needs_trial(worker_paths.worker());
         let settled = status.wait_for(|status| (status.current.is_some() && !needs_trial) || !status.is_building);
@@ -269,11 +278,13 @@ impl TemplateManager {
             Some(Err(_)) => return Err(StepError::TimedOut),
             Some(Ok(Ok(status))) => status.clone(),
         };
+
         let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
         // Report now, before a job arrives, if the host has no user IDs left for this worker.
         if let Err(error) = worker_paths.claim_fresh_root_uid_range() {
             return Ok(Err(error.to_string()));
         }
+
         if let Some(current) = status.current.filter(|_| needs_trial) {
             let tried = try_root(plan, target, &current, control).await;
             self.deletion_trigger.notify_one();
@@ -282,6 +293,7 @@ impl TemplateManager {
             }
             self.waiting.record_passed_trial(worker_paths.worker());
         }
+
         self.note_reported(worker_paths, &description);
         Ok(Ok(description))
     }
@@ -354,6 +366,7 @@ impl TemplateManager {
         status.send_modify(|status| {
             status.source_change_indicator = TemplateSource::source_change_indicator(&settings.from)
         });
+
         let renewed = async {
             let builder =
                 TemplateBuilder { roots: builder::template_builder_paths(&self.host, pool)?, cancel: cancel.clone() };
@@ -363,6 +376,7 @@ impl TemplateManager {
             // Remove what the pull of an image has left, even if it failed or no template was built.
             if settings.image.is_empty() { rebuilt } else { builder.clear().await.and(rebuilt) }
         };
+
         let failure = match renewed.await {
             _ if cancel.is_cancelled() => return,
             Ok(()) => None,
@@ -385,6 +399,7 @@ impl TemplateManager {
             let has_root = |pool: &str| {
                 pool_without_template.as_deref() != Some(pool) && workers.iter().any(|it| it.pool() == pool)
             };
+
             for directory in fs::read_dir(host.state().join("workers"))?.flatten() {
                 let name = directory.file_name().to_string_lossy().into_owned();
                 let pool = name.strip_suffix(builder::BUILDER_WORKER_NAME).and_then(|pool| pool.strip_suffix('.'));
@@ -398,6 +413,7 @@ impl TemplateManager {
             }
             Ok::<_, StepError>(())
         };
+
         if let Err(error) = released.await {
             tracing::warn!(%error, "cannot delete the templates that nothing uses");
         }
@@ -446,6 +462,7 @@ async fn current_image(
     if settings.image.is_empty() {
         return Ok(None);
     }
+
     let name: ImageName = settings.image.parse().map_err(io::Error::other)?;
     let (progress, mut observed) = watch::channel(PullProgress::default());
     let report_download = async {
@@ -457,6 +474,7 @@ async fn current_image(
         pulled = builder.pull_image(&name, settings, puller, &progress) => pulled?,
         never = report_download => never,
     };
+
     let previous = newest.and_then(|newest| newest.image.as_ref());
     let previous = previous.filter(|image| puller.last_digest(&name).is_none_or(|digest| digest == image.digest));
     let (image, outage) = match (pulled, previous) {
@@ -469,6 +487,7 @@ async fn current_image(
             return Err(io::Error::other(format!("root.image: cannot pull {}: {error}", settings.image)).into());
         }
     };
+
     // An image that is named by its digest cannot be outdated.
     let failed_check = outage.filter(|_| name.digest().is_none()).map(|error| as_one_line(&error));
     status.send_modify(|status| status.failed_check = failed_check);
@@ -485,6 +504,8 @@ async fn rebuild_if_outdated(
     let host = Arc::clone(builder.roots.host());
     host.retry_inconclusive_detection()?;
     lease::check_host_supports_fresh_roots(&builder.roots)?;
+
+    // Jobs can use the template of an earlier agent process while a newer one is being built.
     let mut failed_test = None;
     if status.borrow().current.is_none()
         && let Some(stored) = CurrentTemplate::load(&builder.roots)
@@ -497,6 +518,7 @@ async fn rebuild_if_outdated(
             Err(error) => failed_test = Some((stored, error)),
         }
     }
+
     let directory = store::templates_directory(&host)?;
     let key = store::template_name_prefix(settings);
     let control = StepControl::new(Duration::MAX, &builder.cancel);
@@ -507,6 +529,7 @@ async fn rebuild_if_outdated(
         }
         tokio::time::sleep(limits::LOCK_RETRY_INTERVAL).await;
     };
+
     let newest = store::newest_template(&directory, &key);
     let image = current_image(builder, settings, puller, status, newest.as_ref()).await?;
     // If the source has disappeared, keep its template, unless the source can be fetched again.
@@ -520,6 +543,7 @@ async fn rebuild_if_outdated(
         (Some(_), Err(_)) => settings.fetch.is_empty(),
         (None, _) => false,
     };
+
     let template = match newest {
         Some(newest) if is_fresh => newest,
         newest => {
@@ -533,6 +557,7 @@ async fn rebuild_if_outdated(
             template
         }
     };
+
     let wanted = CurrentTemplate { settings: settings.clone(), template };
     if status.borrow().current.as_deref() != Some(&wanted) {
         match failed_test {

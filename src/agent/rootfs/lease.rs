@@ -83,6 +83,7 @@ fn build_common_spec(
     check_host_supports_fresh_roots(worker_paths)?;
     let host = worker_paths.host();
     let worker = worker_paths.worker();
+
     let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
     for directory in &show {
         let with_context =
@@ -93,12 +94,15 @@ fn build_common_spec(
             host,
         )?;
     }
+
     // The host's tools would hide those of an image, and may need the host's libraries.
     let tools = if image.is_some() { Vec::new() } else { host.job_defaults().tools() };
     let tools = tools.into_iter().filter(|tool| !show.iter().any(|it| tool.starts_with(it)));
     let show = [show.clone(), tools.collect()].concat();
+
     // The builder's name starts with an underscore, which is not valid in a host name.
     let host_name = worker.rsplit('/').next().unwrap_or(worker).trim_start_matches('_').to_owned();
+
     let mut path: Vec<String> = Vec::new();
     let own = supervisor::accessible_search_path(&std::env::var("PATH").unwrap_or_default(), &show);
     // On another system, only the directories that are mounted from the host have the host's programs.
@@ -108,6 +112,7 @@ fn build_common_spec(
             path.push(directory.to_owned());
         }
     }
+
     let defaults = [
         ("PATH", path.join(":").as_str()),
         ("HOME", HOME_DIRECTORY),
@@ -120,10 +125,12 @@ fn build_common_spec(
         ("REMUDA_WORKER", worker),
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
+
     let given = supervisor::configured_environment(worker_paths, image.as_ref());
     let given = given.into_iter().filter(|(name, _)| !is_reserved_variable(name));
     let env: BTreeMap<_, _> =
         defaults.into_iter().chain(given).chain(host.job_defaults().metadata_variables(worker)).collect();
+
     Ok(RootSpec {
         image,
         ids: worker_paths.claim_fresh_root_uid_range()?,
@@ -170,6 +177,8 @@ pub(crate) fn assign_root(
 ) -> io::Result<LeaseRootFs> {
     let roots = lease.roots();
     let spec = RootSpec { further: supervisor::chown_extra_directories(roots, directories, Some(spec.ids))?, ..spec };
+
+    // Reuse a root that was prepared in advance if it matches, and discard all others.
     let mut reusable = None;
     for token in roots.epochs()?.into_iter().rev().filter(|token| *token <= lease.epoch()).map(|it| roots.lease(it)) {
         let directory = root_directory(&token);
@@ -182,6 +191,7 @@ pub(crate) fn assign_root(
             discard_unused_root(&token)?;
         }
     }
+
     let token = reusable.map_or_else(|| start_root_creation(lease, &spec).map(|_| lease.clone()), Ok)?;
     let group = token.group().map(|group| group.path().to_owned()).unwrap_or_default();
     let directory = root_directory(&token);
@@ -229,8 +239,8 @@ pub(super) fn check_root_usable(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned. A root that
-/// a job requested does not count, because that job's image or settings may be at fault.
+/// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned. A root
+/// that a job requested does not count, because that job's image or settings may be at fault.
 pub(super) fn has_root_creation_failed(worker_paths: &WorkerPaths) -> bool {
     let failed = |token: &u64| {
         let directory = root_directory(&worker_paths.lease(*token));

@@ -2,7 +2,8 @@
 //! roots created from it for workers.
 //!
 //! ```text
-//!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test ──> `store`: the pool's current template
+//!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test
+//!                                  ──> `store`: the pool's current template
 //!   `lease`:                       current template ──> a root for a free worker, or for a lease that has none
 //!   `requested`:                   a job's own image, or no network ──> a root for that lease
 //!   `waiting`:                     a free worker's root is broken ──> the worker is checked again

@@ -98,8 +98,8 @@ pub(crate) fn unblock_first_command(lease: &LeasePaths) {
 }
 
 impl TemplateManager {
-    /// Pulls the image for a lease's requested root, if it has one, and creates that root. `settings` and `folders` come
-    /// from the lease.
+    /// Pulls the image for a lease's requested root, if it has one, and creates that root. `settings` and `folders`
+    /// come from the lease.
     pub(crate) async fn prepare_requested_root(
         self: &Arc<Self>,
         lease: &LeasePaths,
@@ -111,11 +111,13 @@ impl TemplateManager {
         let worker = lease.roots();
         worker.host().retry_inconclusive_detection()?;
         lease::check_host_supports_fresh_roots(worker)?;
+
         let further = lease::existing_extra_directories(worker, folders)?;
         let as_requested = |spec: RootSpec| {
             let network = if no_network { NetworkConfig::loopback_only(&spec.host_name) } else { spec.network };
             RootSpec { is_requested: true, further: further.clone(), network, ..spec }
         };
+
         let spec = match image {
             Some(name) => {
                 let timeout = processes::duration_or(settings.timeout.as_ref(), DEFAULT_PULL_TIMEOUT);
@@ -124,6 +126,7 @@ impl TemplateManager {
             }
             None => start_root(lease, as_requested(self.root_for_job(worker, settings)?)).await?,
         };
+
         wait_for_root(lease).await??;
         Ok(record::write_unsynced(&lease.folder().join(READY_FILE), &ReadyRoot { boot_id: process::boot_id()?, spec })?)
     }
@@ -144,11 +147,13 @@ impl TemplateManager {
                 tokio::time::timeout_at(deadline, self.images.pull(lease, name, login.clone(), progress)).await;
             pulled.map_err(|_| PullErrorKind::Unavailable.because("it takes longer than root.timeout"))?
         };
+
         // A tag has rarely moved since the last job, so create that image's root while the registry is being asked.
         let mut started = None;
         if let Some(image) = self.images.last_pulled(lease, name, login.as_ref()) {
             started = Some(start_root(lease, spec_of(image)?).await?);
         }
+
         let image = match pull().await {
             Err(error) if error.kind == PullErrorKind::DiskFull && started.take().is_some() => {
                 // The tag has moved, and the previous image can only be evicted once this lease lets go of it.
@@ -158,6 +163,7 @@ impl TemplateManager {
             }
             pulled => pulled?,
         };
+
         let spec = spec_of(image)?;
         Ok(if started.as_ref() == Some(&spec) { spec } else { start_root(lease, spec).await? })
     }

@@ -6,8 +6,8 @@
 //! | Host files | In the snapshot |
 //! |---|---|
 //! | owned by packages outside /etc, /opt, /var and /usr/local | hard-linked, since updates replace them |
-//! | large binaries and archives outside `bin` and `sbin` directories | hard-linked, since copying them can take minutes |
-//! | everything else in /etc, /opt and /usr | copied, since people edit them in place and may later restrict one and add a password |
+//! | large binaries and archives outside `bin` and `sbin` directories | hard-linked, since copying can take minutes |
+//! | the rest of /etc, /opt and /usr | copied, since people edit them in place, and may restrict one and add a secret |
 //! | /var | only directories and the package managers' files |
 //! | /home, /root, /srv, other mounts | empty |
 //!
@@ -168,6 +168,7 @@ impl SnapshotWalk<'_> {
         if !self.is_included(path, kind) || self.system.excluded.contains(&(found.st_dev, found.st_ino)) {
             return Ok(());
         }
+
         match kind {
             FileType::Directory => {
                 self.add_to_fingerprint(path, &found);
@@ -176,6 +177,7 @@ impl SnapshotWalk<'_> {
                     open_directory(to, name)
                 };
                 let to = to.map(made).transpose()?;
+
                 if self.should_descend(path, found.st_dev == device) {
                     let inner = open_directory(from, name)?;
                     if self.is_accessible(rustix::fs::fstat(&inner).map_err(io::Error::from)?.st_mode, 0o005) {
@@ -209,6 +211,7 @@ impl SnapshotWalk<'_> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::openat(from, name, flags, Mode::empty())?);
         let found = rustix::fs::fstat(&file)?;
+
         let is_binary = || {
             let mut first = [0; 4];
             file.read_exact_at(&mut first, 0).is_ok() && BINARY_MAGIC_NUMBERS.contains(&&first)
@@ -222,8 +225,10 @@ impl SnapshotWalk<'_> {
             self.seen.closed.push(path.to_owned());
             return Ok(());
         }
+
         self.add_to_fingerprint(path, &found);
         let Some(to) = to else { return Ok(()) };
+
         // People update single programs by copying over them, which would change a hard link under running jobs.
         let is_command = path.parent().is_some_and(|parent| parent.ends_with("bin") || parent.ends_with("sbin"));
         let is_too_large_to_copy = self.system.host.is_some() && !is_command && found.st_size >= LARGE_FILE_BYTES;
@@ -234,6 +239,7 @@ impl SnapshotWalk<'_> {
                 linked => return Ok(linked?),
             }
         }
+
         // Names that share a file in the source share its copy: a busybox system has hundreds of names for one program.
         let identity = (found.st_dev, found.st_ino);
         if let (Some(snapshot), Some(first)) = (self.snapshot, self.copies.get(&identity))
@@ -371,7 +377,10 @@ pub(super) fn remove_restricted_files(snapshot: &Path, restricted_paths: &[PathB
             Err(_) => Vec::new(),
         };
         for entry in inside {
-            tracing::info!(path = %path.display(), "removed a file from a template because it is no longer world-readable on the host");
+            tracing::info!(
+                path = %path.display(),
+                "removed a file from a template because it is no longer world-readable on the host"
+            );
             if entry.symlink_metadata()?.is_dir() { fs::remove_dir_all(entry) } else { fs::remove_file(entry) }?;
         }
     }

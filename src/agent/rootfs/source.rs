@@ -70,11 +70,13 @@ impl TemplateSource {
             Self::Folder(directory) => directory,
             Self::Host => Path::new("/"),
         };
+
         loop {
             // A snapshot of a half-finished installation would make the job's own installations fail.
             while into.is_some() && packages::is_package_manager_running(top) {
                 control.pause(PACKAGE_POLL_INTERVAL)?;
             }
+
             let before = packages::database_fingerprint(top);
             let system = if *self == Self::Host {
                 SourceTree::host(top, &[host.state(), &templates])
@@ -82,6 +84,7 @@ impl TemplateSource {
                 SourceTree::from_directory(top)
             };
             let seen = system.walk(into, control)?;
+
             // An error in one template must not leave the closed files readable in the others.
             let mut removed = Ok(());
             for template in store::list_templates(&templates).iter().filter(|template| template.is_of_host) {
@@ -89,6 +92,8 @@ impl TemplateSource {
                     removed.and(snapshot::remove_restricted_files(&template.folder.join(BASE_LAYER), &seen.closed));
             }
             removed?;
+
+            // If the packages changed during the walk, the snapshot may be inconsistent, so take it again.
             match into {
                 Some(into)
                     if packages::is_package_manager_running(top) || packages::database_fingerprint(top) != before =>

@@ -172,7 +172,11 @@ pub(crate) fn discard_unused_templates(host: &Arc<Host>) -> io::Result<bool> {
             match set_aside_for_deletion(&template, worker) {
                 Ok(()) => has_discarded = true,
                 Err(error) => {
-                    tracing::warn!(template = %template.display(), %error, "cannot delete an unused root file system template")
+                    tracing::warn!(
+                        template = %template.display(),
+                        %error,
+                        "cannot delete an unused root file system template"
+                    )
                 }
             }
         }

@@ -58,16 +58,22 @@ impl WaitingRoots {
         let known = roots.entry(worker.clone()).or_default();
         known.watch = Some(cancel.clone());
         let delay = Duration::from_secs(2_u64.saturating_pow(known.broken_in_a_row) - 1).min(limits::MAX_CHECK_DELAY);
+
         async move {
             let broken = async {
                 let error = match root {
                     Ok(directory) => wait_until_broken(directory).await?,
                     Err(error) => error,
                 };
-                tracing::warn!(worker, %error, "the fresh root for the next job is unusable; checking the worker again");
+                tracing::warn!(
+                    worker,
+                    %error,
+                    "the fresh root for the next job is unusable; checking the worker again"
+                );
                 tokio::time::sleep(delay).await;
                 Some(())
             };
+
             if cancel.run_until_cancelled(broken).await.flatten().is_some()
                 && let Some(known) = this.0.lock().get_mut(&worker).filter(|_| !cancel.is_cancelled())
             {

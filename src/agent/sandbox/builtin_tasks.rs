@@ -78,6 +78,7 @@ pub(crate) fn wait_and_enter_sandbox() -> io::Result<ProcessSpec> {
     // Redirect stderr first, so that the caller sees any errors from the steps below.
     rustix::stdio::dup2_stderr(&pipes.stderr)?;
     let dev_null = File::open("/dev/null")?;
+
     if let Some((job, _)) = spec.groups() {
         job.enter()?;
     }
@@ -90,6 +91,7 @@ pub(crate) fn wait_and_enter_sandbox() -> io::Result<ProcessSpec> {
     if let Some(uid) = spec.containment.user() {
         privileges::become_user(uid, &spec.containment.groups)?;
     }
+
     std::env::set_current_dir(&spec.work)?;
     match &pipes.stdin {
         Some(stdin) => rustix::stdio::dup2_stdin(stdin)?,

@@ -59,6 +59,7 @@ fn run_init() -> io::Result<()> {
     let socket = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), FIRST_NON_STDIO_FD)?;
     rustix::stdio::dup2_stdin(std::fs::File::open("/dev/null")?)?;
     let (spec, pipes) = channel::receive_process_spec(&socket)?;
+
     let is_first = spec.joins.is_none();
     // Open the file now, before the job's view hides it.
     let shared = spec.shared.as_deref().filter(|_| is_first).map(SharedNamespaces::open).transpose()?;
@@ -66,6 +67,7 @@ fn run_init() -> io::Result<()> {
         // Adopt this job's orphans, which would otherwise go to the first execution's init.
         let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if spec.containment.root.is_some() {
         // In a fresh root, init runs as the job's user. Survive a `kill -TERM -1` from the job, even if that is the
@@ -75,12 +77,14 @@ fn run_init() -> io::Result<()> {
             drop(signal(kind)?);
         }
     }
+
     let job = match set_up_and_start_job(&spec, pipes) {
         Ok(job) => job,
         Err(message) => return channel::send_message(&socket, &message),
     };
     // If the supervisor is gone, we notice when the channel closes, and then kill the job.
     let _ = channel::send_message(&socket, &InitMessage::Started);
+
     runtime.block_on(async {
         let socket = Some(channel::into_stream(socket)?);
         InitProcessState { socket, job: Some(job), shared }.serve().await
@@ -93,14 +97,17 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
         words: error.to_string(),
         passes: trial::is_transient_error(&error),
     };
+
     let containment = &spec.containment;
     let groups = spec.groups();
     containment.memory.iter().try_for_each(|limit| limit.enter()).map_err(uncontained)?;
     containment.root.iter().try_for_each(|root| root.enter_cgroup()).map_err(uncontained)?;
+
     // Start the helper early, because a fresh root may lack its libraries. Terminal jobs need it to start their
     // session.
     let needs_helper = if spec.terminal { containment.root.is_some() } else { spec.is_own };
     let helper = needs_helper.then(|| WaitingHelperProcess::start(spec)).transpose().map_err(uncontained)?;
+
     match (&containment.root, &containment.view, spec.joins) {
         (Some(root), ..) => root.enter(),
         (None, Some(_), Some(first)) => {
@@ -112,6 +119,8 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
         (None, None, _) => privileges::drop_privileges(containment),
     }
     .map_err(uncontained)?;
+
+    // Enter the job's cgroup so that the child inherits it.
     if let Some((job, _)) = &groups {
         job.enter().map_err(uncontained)?;
     }
@@ -123,6 +132,7 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
         // Failing to leave the job's cgroup does not affect the job.
         let _ = own.enter();
     }
+
     let child = child.map_err(|error| match error.raw_os_error() {
         Some(errno) => match spec.explain_missing_interpreter(&error) {
             Some(explanation) => InitMessage::MissingInterpreter { explanation },
@@ -154,6 +164,7 @@ impl InitProcessState {
             if self.may_exit(childless) {
                 return Ok(());
             }
+
             if childless && !has_reported_childless {
                 // Tell the supervisor, so that it need not wait for the other executions.
                 has_reported_childless = true;
@@ -162,6 +173,7 @@ impl InitProcessState {
             if !childless && self.socket.is_none() {
                 kill_job();
             }
+
             tokio::select! {
                 _ = children.recv() => {}
                 () = tokio::time::sleep(POLL_INTERVAL), if childless || self.socket.is_none() => {}

@@ -1,7 +1,8 @@
 //! Explains why `exec` fails with `ENOENT` for a program that exists.
 //!
-//! The kernel reports a missing script interpreter or ELF dynamic loader with the same error as a missing program. The functions here
-//! read the program to find out which it was, so they must run with the job's user and its view of the file system.
+//! The kernel reports a missing script interpreter or ELF dynamic loader with the same error as a missing program. The
+//! functions here read the program to find out which it was, so they must run with the job's user and its view of the
+//! file system.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -28,8 +29,8 @@ const PT_INTERP: u64 = 3;
 /// Explains which interpreter or dynamic loader is missing, if that is the cause of `error`. The text continues a
 /// sentence that starts with the program's name.
 ///
-/// Relative paths start at `directory`. The text has no `: `, because clients take `NOT_FOUND: NAME: ...` for a missing program and
-/// suggest copying it to the worker.
+/// Relative paths start at `directory`. The text has no `: `, because clients take `NOT_FOUND: NAME: ...` for a missing
+/// program and suggest copying it to the worker.
 pub(crate) fn explain_missing_interpreter(
     error: &io::Error,
     program: &OsStr,
@@ -148,7 +149,8 @@ mod tests {
 
     #[test]
     fn follows_a_script_to_the_missing_loader_of_its_interpreter() {
-        let expected = "needs the interpreter perl, which needs the dynamic loader /missing/ld.so, which does not exist on the worker";
+        let expected = "needs the interpreter perl, which needs the dynamic loader /missing/ld.so, \
+            which does not exist on the worker";
         assert_eq!(explained(&[("tool", b"#!perl\n"), ("perl", &elf32())], "./tool").as_deref(), Some(expected));
     }
 

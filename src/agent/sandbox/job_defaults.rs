@@ -72,11 +72,13 @@ impl JobDefaults {
             let own = (worker.env.clone(), groups(&worker.groups)?);
             Ok((worker.name.clone(), own))
         });
+
         let shares = Shares::from_config(config)?;
         let about = config.workers.iter().map(|worker| {
             let WorkerConfig { name, labels, annotations, .. } = shares.annotate(worker);
             (name, WorkerMetadata { labels, annotations })
         });
+
         Ok(Self {
             processes: config.job_processes,
             output_kept: Duration::from_secs(config.keep_output_seconds),

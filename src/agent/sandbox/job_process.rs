@@ -115,7 +115,8 @@ impl JobPipes {
 pub(crate) enum SpawnError {
     /// The job's command could not be executed.
     Command(io::Error),
-    /// The program exists, but its interpreter or dynamic loader does not. The text continues a sentence after the program's name.
+    /// The program exists, but its interpreter or dynamic loader does not. The text continues a sentence after the
+    /// program's name.
     MissingInterpreter(String),
     /// The job's sandbox could not be set up.
     Containment(io::Error),

@@ -92,6 +92,7 @@ impl ProcessSpec {
         if let Some(uid) = uid {
             pipes.set_owner(uid)?;
         }
+
         let mut command = if self.terminal {
             // The helper starts a session, which also creates a process group.
             Launcher::reexecuting_current_process().command_with_terminal(&self.command)?
@@ -103,12 +104,14 @@ impl ProcessSpec {
         command.env_clear().envs(&self.env).current_dir(&self.work);
         command.stdin(pipes.stdin.map_or_else(Stdio::null, Stdio::from));
         command.stdout(Stdio::from(pipes.stdout)).stderr(Stdio::from(pipes.stderr));
+
         let Some(uid) = uid else { return command.spawn() };
         command.uid(uid).gid(uid);
         if self.containment.groups.is_empty() {
             // The standard library clears the supplementary groups when it changes the user.
             return command.spawn();
         }
+
         // Supplementary groups are only kept if the spawning thread already has the job's user. Linux tracks
         // credentials per thread, and children inherit them.
         let spawned = std::thread::scope(|scope| {
@@ -142,12 +145,14 @@ pub(crate) fn start_job_process(spec: &ProcessSpec, pipes: JobPipes) -> Result<S
     if let Some(limit) = &containment.memory {
         limit.set(group.map(|group| Cgroup::at(group.join("job"))).as_ref()).map_err(SpawnError::Containment)?;
     }
+
     if let Some(root) = &containment.root {
         pipes.set_owner(root.spec.ids).and_then(|()| pipes.allow_all_users()).map_err(SpawnError::Containment)?;
     }
     if containment.view.is_some() || containment.root.is_some() {
         return NamespaceInit::start(spec, pipes).map(SpawnedJob::Namespaced);
     }
+
     privileges::drop_privileges(containment).map_err(SpawnError::Containment)?;
     // Enter the job's cgroup so that the child inherits it. This process has no other threads that would move too.
     let groups = spec.groups();
@@ -155,6 +160,7 @@ pub(crate) fn start_job_process(spec: &ProcessSpec, pipes: JobPipes) -> Result<S
         job.enter().map_err(SpawnError::Containment)?;
     }
     containment.memory.iter().try_for_each(|limit| limit.enter()).map_err(SpawnError::Containment)?;
+
     let child = spec.spawn(pipes);
     if let Some(Err(error)) = containment.memory.as_ref().map(|limit| limit.leave()) {
         log::say(&format!("cannot move the supervisor out of the job's memory cgroup: {error}"));
@@ -165,6 +171,7 @@ pub(crate) fn start_job_process(spec: &ProcessSpec, pipes: JobPipes) -> Result<S
         // Failing to leave the job's cgroup does not affect the job.
         log::say(&format!("cannot move the supervisor out of the job's cgroup: {error}"));
     }
+
     child.map(SpawnedJob::Direct).map_err(|error| match error.raw_os_error() {
         Some(_) => {
             spec.explain_missing_interpreter(&error).map_or(SpawnError::Command(error), SpawnError::MissingInterpreter)

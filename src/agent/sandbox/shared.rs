@@ -208,7 +208,8 @@ mod tests {
     fn exiting_first_process_clears_only_its_own_record() {
         let own = process::own().unwrap();
         let left = |recorded: Id| {
-            // Each case has its own file. A child that another test forks may inherit the lock, and hold it until `exec`.
+            // Each case has its own file. A child that another test forks may inherit the lock, and hold it until
+            // `exec`.
             let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
             std::fs::write(&file, serde_json::to_vec(&recorded).unwrap()).unwrap();
             assert!(SharedNamespaces::open(&file).unwrap().close_if_unused());

@@ -1,7 +1,7 @@
 //! Divides the host's CPUs, memory and devices among the workers, as the agent's settings specify.
 //!
-//! Shares are fixed while the agent runs. Devices are looked up again for every job, because their nodes and numbers can
-//! change when a driver is reloaded.
+//! Shares are fixed while the agent runs. Devices are looked up again for every job, because their nodes and numbers
+//! can change when a driver is reloaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};

@@ -168,12 +168,14 @@ async fn a_job_cannot_reach_the_agents_own_files() {
         fs::set_permissions(closed.path(), fs::Permissions::from_mode(0o700)).unwrap();
         TestHost::within(closed.path(), &[])
     });
+
     for bench in [contained(), with_dedicated_user(), elsewhere].into_iter().flatten() {
         let lease = bench.roots.lease(7);
         let directory = lease.folder();
         let state = bench.roots.host().state().to_path_buf();
         let script = format!(
-            "cd {directory}; for f in lease.json exit.json spec.json; do (echo forged > $f); cat $f; done; mv work gone; \
+            "cd {directory}; for f in lease.json exit.json spec.json; do (echo forged > $f); cat $f; done; \
+             mv work gone; \
              (echo x > stranger); (echo x > {state}/stranger); cat {state}/host.json; ls {state}/workers {state}/..; \
              exit 0",
             directory = directory.display(),
@@ -181,6 +183,7 @@ async fn a_job_cannot_reach_the_agents_own_files() {
         );
         bench.start(7, &script).await;
         assert_eq!(wait_for_exit(&lease).await.code, 0);
+
         let printed = output(&lease);
         assert!(!printed.contains("epoch") && !printed.contains("instance"), "{printed}");
         if capabilities(&bench).namespaces {
@@ -199,6 +202,7 @@ async fn job_can_write_to_its_extra_directories() {
         let there = bench.outside.join("there");
         let missing = bench.outside.join("missing");
         fs::create_dir(&there).unwrap();
+
         let lease = bench.roots.lease(7);
         let script = "IFS=:; for f in $REMUDA_FOLDERS; do echo x > $f/file || exit 1; done";
         let command = ["sh", "-c", script].map(str::to_owned).to_vec();
@@ -209,6 +213,7 @@ async fn job_can_write_to_its_extra_directories() {
         for file in [there.join("file"), missing.join("file")] {
             assert_eq!(fs::metadata(file).unwrap().uid(), bench.roots.uid().unwrap());
         }
+
         let receipt = cleanup::clean_with_directories_for_test(&bench.roots, 8, directories).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         for directory in [there, missing] {
@@ -231,6 +236,7 @@ async fn reports_exit_codes_and_signals_accurately() {
         let exit = wait_for_exit(&lease).await;
         assert_eq!((exit.code, exit.signal), (code, signal), "{script}");
     }
+
     // Send signals from outside, both through the lease and directly to the supervisor.
     for (epoch, by_lease) in [(11, true), (12, false)] {
         let lease = bench.start(epoch, "trap 'echo heard; exit 5' HUP; echo begun; while :; do sleep 0.01; done").await;
@@ -244,6 +250,7 @@ async fn reports_exit_codes_and_signals_accurately() {
         assert_eq!(wait_for_exit(&lease).await.code, 5);
         assert_eq!(output(&lease), "begun\nheard\n");
     }
+
     for (epoch, program, code, reason) in [(21, "/nowhere/x", 127, "NOT_FOUND"), (22, "/etc", 126, "NOT_EXECUTABLE")] {
         let lease = bench.roots.lease(epoch);
         let spec = JobSpec { command: vec![program.to_owned()], ..JobSpec::default() };
@@ -272,10 +279,12 @@ async fn job_does_not_run_if_containment_fails() {
         ..Default::default()
     };
     fs::remove_dir(&missing).unwrap();
+
     let uid = bench.roots.uid();
     let containment = super::job_process::Containment { uid, privileges: true, view: Some(view), ..Default::default() };
     let spec = JobSpec { command, ..JobSpec::default() };
     supervisor::start_contained_for_test(&lease, &spec, containment).await.unwrap();
+
     let exit = wait_for_exit(&lease).await;
     assert_eq!(exit.code, 125);
     assert!(exit.failure.starts_with("not contained") && exit.failure.contains("missing"), "{}", exit.failure);
@@ -356,6 +365,7 @@ async fn cleaning_removes_the_job_users_files_from_shared_directories() {
     let lease = bench.start(7, &script).await;
     wait_until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
     assert_eq!(wait_for_exit(&lease).await.code, 0);
+
     let objects = || {
         let list = |kind: &str| fs::read_to_string(format!("/proc/sysvipc/{kind}")).unwrap();
         ["shm", "msg", "sem"].iter().filter(|kind| list(kind).contains(&format!(" {uid} "))).count()
@@ -363,6 +373,7 @@ async fn cleaning_removes_the_job_users_files_from_shared_directories() {
     let others = format!("/tmp/{name}-others");
     fs::write(&others, "another's").unwrap();
     let found = objects();
+
     let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     for place in ["/tmp", "/var/tmp", "/dev/shm"] {
@@ -371,6 +382,7 @@ async fn cleaning_removes_the_job_users_files_from_shared_directories() {
     assert_eq!(fs::read_to_string(&others).unwrap(), "another's");
     fs::remove_file(others).unwrap();
     assert_eq!(objects(), 0);
+
     if found == 0 {
         skip("no ipcmk to make System V objects with");
     }

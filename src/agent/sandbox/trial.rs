@@ -36,6 +36,7 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
         _ => Ok(()),
     };
     clear()?;
+
     let tried = create_scratch_directories(&scratch, uid).and_then(|work| {
         let hidden = state.to_path_buf();
         let shown = vec![work.clone()];
@@ -50,6 +51,7 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
         let containment = Containment { uid, privileges: true, view, ..Containment::default() };
         let command = vec![UNEXECUTABLE_PROGRAM_PATH.to_owned()];
         let spec = ProcessSpec { command, work, containment, ..ProcessSpec::default() };
+
         let mut tried = launcher.command(&HelperTask::Try { spec: Box::new(spec) })?;
         let output = tried.current_dir("/").stdin(Stdio::null()).stdout(Stdio::null()).output()?;
         let message = format!("{} ({})", String::from_utf8_lossy(&output.stderr).trim(), output.status);
@@ -63,6 +65,7 @@ pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32
             Some(_) | None => Err(io::Error::other(message)),
         }
     });
+
     clear().and(tried)
 }
 

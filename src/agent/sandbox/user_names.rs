@@ -38,6 +38,7 @@ pub(super) fn write_user_databases(directory: &Path, uid: u32, home: &Path) -> i
     // A field cannot contain the file's separator characters.
     let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
     let name = user_name(Some(uid));
+
     let mut copies = Vec::new();
     for (table, copy) in USER_DATABASES {
         let line = match copy {
@@ -53,6 +54,7 @@ pub(super) fn write_user_databases(directory: &Path, uid: u32, home: &Path) -> i
             text.push(b'\n');
         }
         text.extend(line.into_bytes());
+
         let copy = directory.join(copy);
         let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&copy)?;
         // Set the mode explicitly, regardless of the agent's umask.

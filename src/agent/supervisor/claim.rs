@@ -51,9 +51,11 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
     if settled {
         return Ok(None);
     }
+
     // Open the FIFO before writing the record, because the agent may send signals and input as soon as it exists.
     let flags = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let control = OpenOptions::new().read(true).write(true).custom_flags(flags).open(directory.join("control"))?;
+
     // If this fails, orphans go to the host's init process, and can still be found by their environment mark.
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
     let grouped = spec.group.as_deref().is_some_and(|path| match set_up_cgroups(path) {
@@ -63,6 +65,7 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
             false
         }
     });
+
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let record = SupervisorRecord {
         worker: spec.worker.clone(),
@@ -79,11 +82,14 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
         uid: spec.containment.uid,
         minds_ends: true,
     };
+
+    // Reserve disk space before the job starts, because it may fill the disk.
     let slot = |name: &str| ReservedRecord::prepare(&directory.join(name));
     for stream in ["out", "err"] {
         spare::reserve_output_space(&directory.join(stream))?;
     }
     let slots = ReservedRecords { lease: slot("lease.json")?, exit: slot("exit.json")? };
+
     record::write_unsynced(&directory.join("lease.json"), &record)?;
     notify_agent();
     failpoint::hit("agent.supervisor.after_record");

@@ -31,6 +31,7 @@ pub(crate) fn close_lease(lease: &LeasePaths) -> io::Result<bool> {
     {
         return Ok(true);
     }
+
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let directory = match rustix::fs::open(lease.folder(), flags, Mode::empty()) {
         Ok(directory) => File::from(directory),
@@ -38,11 +39,13 @@ pub(crate) fn close_lease(lease: &LeasePaths) -> io::Result<bool> {
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::ACCESS) => return Ok(true),
         Err(error) => return Err(error.into()),
     };
+
     match directory.try_lock() {
         Err(TryLockError::WouldBlock) => return Ok(false),
         locked => locked?,
     }
     let directory = LockedFile(directory);
+
     // Rename a file created in advance, since the job may have filled the disk.
     if rustix::fs::renameat(&*directory, "stop.ready", &*directory, "stop").is_ok() {
         return Ok(true);

@@ -125,6 +125,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
         |one: &LeasePaths| fs::metadata(one.records().join("spec.json")).and_then(|spec| spec.modified()).ok();
     // Keep the lease's main command first.
     all[1..].sort_by_cached_key(|one| std::cmp::Reverse(started(one)));
+
     let mut job: Option<JobRecord> = None;
     let mut has_cgroup = false;
     for one in &all {
@@ -132,6 +133,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             continue;
         };
         let Some(command) = command_record(one, &spec)? else { continue };
+
         has_cgroup |= spec.group.is_some();
         let job = job.get_or_insert_with(|| JobRecord {
             usage: Usage::read(&lease.folder(), &spec.containment),
@@ -148,6 +150,7 @@ fn live_job_record(lease: &LeasePaths) -> io::Result<Option<JobRecord>> {
             break;
         }
     }
+
     if let Some(job) = &mut job {
         job.commands.sort_by_key(|command| command.started_unix_ms);
         job.usage.include_exits(job.commands.iter().filter_map(|command| command.exit.as_ref()?.cpu_time), has_cgroup);
@@ -166,12 +169,14 @@ fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Op
         Some(HelperWork::Copy(_)) if is_results => spec.command.clone(),
         Some(HelperWork::Copy(_)) => return Ok(None),
     };
+
     let (running, exit) = match execution_state(execution)? {
         ExecutionState::None => return Ok(None),
         ExecutionState::Running { .. } => (true, None),
         ExecutionState::Ended(exit) => (false, Some(exit)),
         ExecutionState::Lost { .. } => (false, None),
     };
+
     let [stdout, stderr] = OUTPUT_STREAMS.map(|stream| spool::end_offset(&stream.path(execution)));
     let on_disk = [stdout?, stderr?];
     let at_end = exit.as_ref().map_or([0; 2], |exit| [exit.stdout_bytes, exit.stderr_bytes]);
@@ -310,6 +315,7 @@ pub(crate) fn archive_jobs(worker_paths: &WorkerPaths, run_token: u64) {
 
 fn archive_job(lease: &LeasePaths) -> io::Result<()> {
     let Some(mut job) = job_record(lease)? else { return Ok(()) };
+
     let mut moves = Vec::new();
     let mut inodes = 2;
     let mut bytes = 2 * limits::DISK_BLOCK_BYTES;
@@ -331,6 +337,7 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
             (inodes, bytes) = (inodes + 2, bytes + 2 * limits::DISK_BLOCK_BYTES);
         }
     }
+
     let unread = lease.folder().join(DETACHED_JOB_FILE).exists();
     lease.roots().host().archive().add(lease.epoch(), unread, |directory| {
         // If the record exists, an earlier cleaning run wrote it while all the output was still in place.
@@ -340,6 +347,7 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
             job.weight = RetentionInfo { ended: archive::unix_time_secs(), bytes, inodes, failed };
             record::write_unsynced(&directory.join(RECORD_FILE), &job)?;
         }
+
         for (from, to) in moves {
             archive::create_private_directory(to.parent().unwrap_or(directory))?;
             fs::rename(from, to)?;

@@ -100,6 +100,7 @@ mod tests {
         let bytes: Vec<u8> = (0..100).collect();
         let mut consumer = StreamConsumer::new(stream.clone());
         assert_eq!(consumer.available().unwrap(), 0, "nothing yet");
+
         let (mut reader, pipe) = io::pipe().unwrap();
         let mut seen = Vec::new();
         for (round, part) in bytes.chunks(23).enumerate() {
@@ -109,11 +110,13 @@ mod tests {
             } else {
                 assert_eq!(append_segment(&stream, offset_range(&stream).unwrap().end, part), part.len());
             }
+
             loop {
                 let known = consumer.available().unwrap();
                 if known == 0 {
                     break;
                 }
+
                 let ahead = consumer.peek(3).unwrap();
                 let mut moved = vec![0; usize::try_from(consumer.splice(&pipe, known.min(7)).unwrap()).unwrap()];
                 reader.read_exact(&mut moved).unwrap();
@@ -124,9 +127,11 @@ mod tests {
                     seen.push(next);
                 }
             }
+
             let left = offset_range(&stream).unwrap();
             assert!(left.end - left.start <= 23 && left.end == seen.len() as u64, "{left:?}");
         }
+
         assert_eq!((seen, consumer.offset()), (bytes, 100));
     }
 

@@ -134,6 +134,7 @@ impl JobInput {
     pub(super) async fn send_when_ready(&mut self) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.writable().await;
+
         if self.terminal_eof.is_none() {
             match self.stream.splice(pipe, self.ready_bytes) {
                 Ok(moved @ 1..) => {
@@ -148,6 +149,7 @@ impl JobInput {
                 Ok(_) | Err(_) => {}
             }
         }
+
         // Fall back to a write, which also tells the runtime when the pipe is full.
         let ends = self.ready_bytes == 0;
         let piece = if ends { Ok(vec![END_OF_TRANSMISSION]) } else { self.stream.peek(limits::WRITE_CHUNK_BYTES) };
@@ -156,6 +158,7 @@ impl JobInput {
             self.ready_bytes = 0;
             return;
         };
+
         match pipe.try_write(&piece) {
             Ok(_) if ends => self.terminal_eof = Some(TerminalEof::Sent),
             Ok(count) => {

@@ -386,9 +386,11 @@ fn recorded_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
         Ok(exit_in_slot()?
             .map_or_else(|| ExecutionState::Lost { why: "the host was restarted".to_owned() }, ExecutionState::Ended))
     };
+
     if let Some(exit) = read_exit_status(&directory)? {
         return Ok(ExecutionState::Ended(exit));
     }
+
     // Records are written atomically. Only a power cut can leave an unsynced one incomplete or missing.
     let is_incomplete = |error: &io::Error| error.kind() == io::ErrorKind::InvalidData;
     let record = match supervisor_record(lease) {
@@ -403,6 +405,7 @@ fn recorded_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
             Ok(Some(_)) | Err(_) => rebooted(),
         };
     };
+
     if record.boot_id != boot {
         return rebooted();
     }
@@ -411,6 +414,7 @@ fn recorded_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
             since: SystemTime::UNIX_EPOCH + Duration::from_millis(record.since_unix_ms),
         });
     }
+
     // The job may have ended between the two checks, in which case its exit record now exists.
     Ok(match read_exit_status(&directory)? {
         Some(exit) => ExecutionState::Ended(exit),

@@ -1,8 +1,8 @@
 //! Finds out whether the kernel killed any of a job's processes for lack of memory while one of its commands ran.
 //!
-//! The kills are counted by the job's memory cgroup if it has one. Otherwise they are looked up in the kernel log, which
-//! identifies a job only if it has its own user. The commands of a lease share their cgroup and user, so a kill is
-//! reported for every command that was running at the time.
+//! The kills are counted by the job's memory cgroup if it has one. Otherwise they are looked up in the kernel log,
+//! which identifies a job only if it has its own user. The commands of a lease share their cgroup and user, so a kill
+//! is reported for every command that was running at the time.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

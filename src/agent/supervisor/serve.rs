@@ -127,6 +127,7 @@ impl Supervisor {
             exited: false,
             is_host_stopping: Arc::default(),
         };
+
         let prepare = || {
             let root = spec.containment.root.as_ref().map(|root| root.wait_until_ready()).transpose()?;
             let ends = match spec.terminal {
@@ -137,6 +138,7 @@ impl Supervisor {
         };
         let prepared = prepare();
         this.oom_watch = prepared.is_ok().then(|| OomWatch::start(spec));
+
         let started = prepared
             .map_err(SpawnError::Containment)
             .and_then(|(spec, (theirs, ours))| Ok((sandbox::start_job_process(&spec, theirs)?, ours)));
@@ -198,11 +200,13 @@ impl Supervisor {
         let mut control = pipe::Receiver::from_owned_fd(control.into())?;
         signal_hook::flag::register(signal_hook::consts::SIGTERM, Arc::clone(&self.is_host_stopping))?;
         let mut signals = SignalListener::listen()?;
+
         let mut poll_timer = tokio::time::interval(limits::INPUT_POLL_INTERVAL);
         // Do not catch up on ticks that were missed while the timer was not needed.
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut sample_timer = tokio::time::interval_at(tokio::time::Instant::now() + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
         sample_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         loop {
             if self.reap()? && self.pending_exit.is_none() {
                 // A background process may have written something just before it exited.
@@ -210,6 +214,7 @@ impl Supervisor {
                 self.err.drain();
                 return Ok(());
             }
+
             let out = self.out.available_capacity();
             let err = self.err.available_capacity();
             let is_output_blocked = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);

@@ -61,6 +61,7 @@ mod tests {
         if rustix::mount::mount("tmpfs", temp_dir.path(), "tmpfs", MountFlags::empty(), c"size=1m").is_err() {
             return skip("no right to mount");
         }
+
         let silent = temp_dir.path().join("err");
         let busy = temp_dir.path().join("out");
         reserve_output_space(&silent).unwrap();
@@ -68,11 +69,13 @@ mod tests {
         let [mut err, mut out] =
             [&silent, &busy].map(|stream| spool::SpoolWriter::open(stream, 1 << 18, 1 << 21).unwrap());
         out.append(b"begin ");
+
         io::copy(&mut io::repeat(b'x'), &mut File::create(temp_dir.path().join("filler")).unwrap()).unwrap_err();
         err.append(b"no space left");
         // Write more than fits in the rest of the segment's last page.
         out.append(&[b'o'; 8192]);
         out.append(b"end");
+
         let text = |stream: &Path| {
             let mut offset = 0;
             let mut found = Vec::new();
@@ -86,6 +89,7 @@ mod tests {
         let silent = text(&silent);
         let busy = text(&busy);
         rustix::mount::unmount(temp_dir.path(), UnmountFlags::DETACH).unwrap();
+
         assert_eq!(silent, b"no space left");
         assert!(busy.starts_with(b"begin oo") && busy.ends_with(b"oend") && busy.len() == 6 + 8192 + 3);
     }

@@ -192,6 +192,7 @@ pub(super) fn containment_for_execution(
         }
         return Ok(containment);
     }
+
     let containment = match root {
         Some(root) => create_job_directories_for_root(lease, root)?,
         None => create_job_directories(lease, directories, cache)?,
@@ -220,6 +221,7 @@ pub(super) fn build_execution_spec(
         (None, Some(view)) => ShortPaths::from_links(view.short_paths.clone(), lease),
         (None, None) => lease.short_paths(),
     };
+
     let mut env = build_job_environment(lease, job, &directories, &paths, &containment)?;
     let mut output_bytes = lease.roots().host().launcher().output_bytes();
     if lease.execution_id() == Some(commands::RESULTS_EXECUTION_ID) {
@@ -227,6 +229,7 @@ pub(super) fn build_execution_spec(
         env.insert(RESULTS_LIMIT_VARIABLE.to_owned(), limit.to_string());
         output_bytes = limit.saturating_add(RESULT_FILES_MARGIN_BYTES);
     }
+
     Ok(ExecutionSpec {
         worker: lease.roots().worker().to_owned(),
         epoch: lease.epoch(),
@@ -249,7 +252,8 @@ pub(super) fn build_execution_spec(
     })
 }
 
-/// Returns the standard environment variables of a user session. `tools` lists the directories that are mounted for the job.
+/// Returns the standard environment variables of a user session. `tools` lists the directories that are mounted for the
+/// job.
 fn standard_environment(
     worker_paths: &WorkerPaths,
     paths: &ShortPaths,
@@ -258,6 +262,7 @@ fn standard_environment(
     let path = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
     let home = path_to_string(&paths.home)?;
     let user = user_names::user_name(worker_paths.uid());
+
     let mut env: BTreeMap<String, String> = [
         ("PATH", if worker_paths.uid().is_some() { accessible_search_path(&path, tools) } else { path }),
         // Keep Kerberos tickets in the job's own file, because daemons cache them by uid, where the next job would find
@@ -273,6 +278,7 @@ fn standard_environment(
     ]
     .map(|(name, value)| (name.to_owned(), value))
     .into();
+
     for (name, directory) in XDG_DIRECTORIES {
         env.insert(name.to_owned(), path_to_string(&paths.home.join(directory))?);
     }
@@ -301,6 +307,7 @@ fn build_job_environment(
     let root = containment.root.as_ref().map(|root| &root.spec);
     let tools = containment.view.as_ref().map(|view| view.tools.as_slice()).unwrap_or_default();
     let mut env = root.map_or_else(|| standard_environment(roots, paths, tools), |root| Ok(root.env.clone()))?;
+
     if root.is_some() || containment.view.is_some() {
         let home = path_to_string(&paths.home)?;
         env.extend(package_managers::variables(&home, &lease.work(), &job.folder, &job.command));
@@ -309,6 +316,7 @@ fn build_job_environment(
         // Otherwise, packages such as tzdata wait for interactive input.
         env.insert("DEBIAN_FRONTEND".to_owned(), "noninteractive".to_owned());
     }
+
     if job.terminal.is_some() {
         // Show the worker's name, which the usual prompt lacks. PROMPT_COMMAND is needed because Bash's startup files
         // override PS1.
@@ -316,6 +324,7 @@ fn build_job_environment(
         env.insert("PS1".to_owned(), format!("{worker}$ "));
         env.insert("PROMPT_COMMAND".to_owned(), format!("PS1='{worker}:\\W\\$ '; unset PROMPT_COMMAND"));
     }
+
     let image = root.and_then(|root| root.image.as_ref());
     let given = configured_environment(roots, image).into_iter().chain(job.env.clone());
     env.extend(given.filter(|(name, _)| !is_reserved_variable(name)));
@@ -324,6 +333,7 @@ fn build_job_environment(
     {
         env.insert("TERM".to_owned(), name.to_owned());
     }
+
     env.extend(roots.host().job_defaults().metadata_variables(roots.worker()));
     let named: Result<Vec<String>, _> = directories.iter().map(|directory| path_to_string(directory)).collect();
     let has_own_disk = root.is_some_and(|root| root.size_bytes > 0);
@@ -364,6 +374,7 @@ pub(super) fn create_job_directories(
     let host = lease.roots().host();
     let uid = lease.roots().uid();
     fs::create_dir_all(lease.folder())?;
+
     if uid.is_some() && !host.capabilities().namespaces {
         // Without namespaces, the job reaches its directories through the agent's, so those must be traversable.
         let roots = lease.roots();
@@ -371,12 +382,14 @@ pub(super) fn create_job_directories(
             sandbox::make_traversable(&folder)?;
         }
     }
+
     job_access::record_job_access(lease.roots())?;
     let own = [lease.work(), lease.home(), lease.run(), lease.tmp()];
     for directory in &own {
         fs::create_dir_all(directory)?;
         sandbox::chown_to_job_user(directory, uid)?;
     }
+
     let shown = [own.to_vec(), chown_extra_directories(lease.roots(), directories, uid)?].concat();
     let paths = lease.short_paths_for_cache(cache);
     let view = host.capabilities().namespaces.then(|| FilesystemView {
@@ -388,6 +401,7 @@ pub(super) fn create_job_directories(
         tools: host.job_defaults().tools(),
         hidden_devices: lease.roots().hidden_devices(),
     });
+
     if view.is_some() {
         for (_, name) in PRIVATE_DIRECTORIES {
             let directory = lease.folder().join(name);
@@ -396,6 +410,7 @@ pub(super) fn create_job_directories(
             rustix::fs::chmod(&directory, mode)?;
         }
     }
+
     Ok(Containment {
         uid,
         privileges: host.restricts_privileges(),

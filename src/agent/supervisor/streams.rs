@@ -82,10 +82,12 @@ pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> i
     // Allow one writer at a time, so that a retried call sees what the previous one appended.
     let lock = record::create_private_file(&lease.records().join("in.lock"))?;
     file_lock::lock_with_timeout(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT)?;
+
     let extent = spool::offset_range(&stream)?;
     let known = usize::try_from(extent.end.saturating_sub(offset)).unwrap_or(usize::MAX);
     let fresh = data.get(known..).unwrap_or_default();
     let mut accepted = extent.end;
+
     // Do not wake the supervisor when there is no room, because clients poll for that. An empty write asks whether the
     // job has read anything, which the supervisor records when woken.
     let mut should_wake = fresh.is_empty();
@@ -96,6 +98,7 @@ pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> i
         should_wake |= fits > 0;
         let taken = spool::append_segment(&stream, extent.end, &fresh[..fits]);
         accepted += taken as u64;
+
         // Only mark the end if all data was written, or the job would mistake partial input for all of it.
         if end && taken == fresh.len() {
             record::create_private_file(&lease.records().join(INPUT_END_MARKER))?;
@@ -105,6 +108,7 @@ pub fn write_input(lease: &LeasePaths, offset: u64, data: &[u8], end: bool) -> i
             spool::remove(&stream)?;
         }
     }
+
     if should_wake {
         send_control_byte(lease, 0)?;
     }

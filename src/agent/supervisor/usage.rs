@@ -49,8 +49,8 @@ impl Usage {
         }
     }
 
-    /// Includes the CPU times in the exit records of the job's commands. If the job has a cgroup, each of them covers the
-    /// whole job up to that moment. Otherwise each covers one command.
+    /// Includes the CPU times in the exit records of the job's commands. If the job has a cgroup, each of them covers
+    /// the whole job up to that moment. Otherwise each covers one command.
     pub(super) fn include_exits(&mut self, cpu_times: impl Iterator<Item = Duration>, has_cgroup: bool) {
         let total = if has_cgroup { cpu_times.max() } else { cpu_times.reduce(Duration::saturating_add) };
         self.cpu_time = self.cpu_time.max(total);
@@ -169,9 +169,11 @@ mod tests {
             outcome: PathBuf::new(),
             has_caches: false,
         };
+
         fs::write(group.join("job/cpu.stat"), "usage_usec 2000000\n").unwrap();
         root.record_start_cpu_time().unwrap();
         let containment = Containment { root: Some(Box::new(root)), ..Containment::default() };
+
         let sample = |seconds: u64, anon: u64| {
             fs::write(group.join("job/cpu.stat"), format!("usage_usec {seconds}000000\nuser_usec 1\n")).unwrap();
             let stat = format!("anon {anon}\nfile 9000\nshmem 5\nanon_thp 70\nshmem_thp 80\n");
@@ -181,6 +183,7 @@ mod tests {
             let usage = Usage::read(lease.path(), &containment);
             (usage.cpu_time.unwrap().as_secs(), usage.peak_memory_bytes.unwrap())
         };
+
         assert_eq!([sample(3, 100), sample(5, 300), sample(9, 200)], [(1, 105), (3, 305), (7, 305)]);
     }
 

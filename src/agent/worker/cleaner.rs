@@ -120,6 +120,7 @@ impl Cleaner for HostCleaner {
         let caches = Arc::clone(&self.caches);
         let templates = Arc::clone(&self.templates);
         let passed = self.passed.lock().get(&worker).copied().unwrap_or(0);
+
         Box::pin(async move {
             let roots = roots
                 .inspect_err(|error| tracing::error!(worker, %error, "cannot open the worker's directory"))
@@ -127,12 +128,14 @@ impl Cleaner for HostCleaner {
             if resumed {
                 cleanup::forget_declared(&roots);
             }
+
             // A plan that only stops the job does not show whether the pool uses fresh roots.
             if plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
                 templates.images.note_plan(roots.pool(), &plan);
                 templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
             templates.begin_cleaning(&roots, plan.root.as_ref());
+
             let worker_roots = roots.clone();
             let prepared = spawn_blocking_in_span(move || {
                 if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(&worker_roots) {
@@ -142,6 +145,7 @@ impl Cleaner for HostCleaner {
                         "cannot save the leftovers that the operator accepted; they will be reported again"
                     );
                 }
+
                 // A job's files were kept for inspection because it was declared broken or held, so its caches cannot
                 // be trusted.
                 let had_job =
@@ -155,6 +159,7 @@ impl Cleaner for HostCleaner {
             if let Err(error) = prepared.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
+
             let target = Target { roots: roots.clone(), run, job, epoch };
             let receipt = cleanup::run_plan_with_templates(&plan, &target, Some(&templates), cancel.clone()).await;
             if let Ok(receipt) = &receipt
@@ -162,6 +167,7 @@ impl Cleaner for HostCleaner {
             {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
+
             if !cancel.is_cancelled() && receipt.as_ref().is_ok_and(reports_clean_worker) {
                 templates.prepare_next_root(&plan, &target);
             }
@@ -175,7 +181,11 @@ impl Cleaner for HostCleaner {
         if let Ok(roots) = self.host.roots(worker) {
             self.caches.request_trim(&roots, 0);
             if let Err(error) = lease::discard_unused_roots(&roots) {
-                tracing::warn!(worker, %error, "cannot discard the fresh root file system that was prepared for the next lease");
+                tracing::warn!(
+                    worker,
+                    %error,
+                    "cannot discard the fresh root file system that was prepared for the next lease"
+                );
             }
             self.deletion_wakeup.notify_one();
         }

@@ -194,6 +194,7 @@ impl ExecutionService for Executions {
         if execution_state(&lease).await? == ExecutionState::None {
             return Err(not_found_error(execution_ref.proof));
         }
+
         let (parts, stream) = mpsc::channel(limits::OUTPUT_BUFFER_MESSAGES);
         let stop = self.stop.clone();
         let proof = execution_ref.proof.clone();
@@ -206,6 +207,7 @@ impl ExecutionService for Executions {
                 () = parts.closed() => return,
                 () = stop.cancelled() => Err(refusal::agent_stopping_error()),
             };
+
             let last = match sent {
                 Ok(Some(exit)) => Ok(AttachExecutionResponse { part: Some(Part::Exit(exit)) }),
                 Ok(None) => Err(not_found_error(&proof)),
@@ -214,6 +216,7 @@ impl ExecutionService for Executions {
             // Sending fails only if the reader has disconnected.
             let _ = parts.send(last).await;
         };
+
         tokio::spawn(send.in_current_span());
         Ok(Response::new(ReceiverStream::new(stream)))
     }
@@ -270,17 +273,20 @@ impl ExecutionService for Executions {
         let request = request.into_inner();
         let execution_ref = check::validate_execution_ref(request.lease.as_ref(), request.execution.as_ref())?;
         let lease = self.authorize_read(execution_ref).await?.execution;
+
         let exit = match execution_state(&lease).await? {
             ExecutionState::None => return Err(not_found_error(execution_ref.proof)),
             ExecutionState::Lost { why } => return Err(job_lost_error(&why)),
             ExecutionState::Running { .. } => None,
             ExecutionState::Ended(exit) => Some(exit),
         };
+
         let lengths = move || {
             let stdout = supervisor::output_len(&lease, Stream::Stdout)?;
             Ok((stdout, supervisor::output_len(&lease, Stream::Stderr)?))
         };
         let (stdout, stderr) = run_blocking_io(lengths).await?;
+
         // Report the final lengths even if the output has since been removed.
         let at_end = exit.as_ref().map_or((0, 0), |exit| (exit.stdout_bytes, exit.stderr_bytes));
         Ok(Response::new(GetExecutionResponse {

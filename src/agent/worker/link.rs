@@ -6,8 +6,9 @@
 //! attempt, not just after trying all replicas, because thousands of agents retry at once while the cluster has no
 //! leader.
 //!
-//! The leader lengthens the heartbeat interval as the fleet grows, and the link lengthens its timeouts and delays with it.
-//! Otherwise the agents of a large fleet would react to a slow replica by reconnecting, which slows it down further.
+//! The leader lengthens the heartbeat interval as the fleet grows, and the link lengthens its timeouts and delays with
+//! it. Otherwise the agents of a large fleet would react to a slow replica by reconnecting, which slows it down
+//! further.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -96,8 +97,8 @@ impl Link {
 
     /// Adapts the timeouts and delays to the heartbeat interval that the leader has asked for.
     ///
-    /// A session survives three intervals without a heartbeat, which leaves time for an attempt that times out, a delay and a
-    /// second attempt.
+    /// A session survives three intervals without a heartbeat, which leaves time for an attempt that times out, a delay
+    /// and a second attempt.
     pub fn set_heartbeat_interval(&self, interval: Duration) {
         let allowance =
             interval.min(limits::MAX_HEARTBEAT_INTERVAL).saturating_sub(limits::USUAL_HEARTBEAT_INTERVAL) / 2;
@@ -137,6 +138,7 @@ impl Link {
         let mut backoff = self.backoff();
         let mut last_logged = Instant::now();
         let mut replica = String::new();
+
         loop {
             let answered = self.client.call(&retry_policy, |attempt| {
                 replica.clone_from(&attempt.url);
@@ -146,11 +148,13 @@ impl Link {
                 Err(error) if !is_refusal(&error) => error,
                 decided => return decided,
             };
+
             // An error such as INTERNAL may affect only this replica, so switch to another.
             self.failed(&replica);
             if !error.is_from_cluster() {
                 self.unresponsive.send_replace(replica.clone());
             }
+
             if last_logged.elapsed() > limits::FAILURE_LOG_INTERVAL {
                 tracing::warn!(replica, %error, "a call to the cluster failed: trying again");
                 last_logged = Instant::now();
@@ -226,8 +230,8 @@ impl Link {
 
 /// Returns `true` if the error is a final decision by the registry, so that retrying the call would not help.
 ///
-/// An agent has no caller to report a failure to, so it retries more than transient errors: every error that the cluster
-/// did not send, and those that describe a replica's condition, such as overload, instead of the request.
+/// An agent has no caller to report a failure to, so it retries more than transient errors: every error that the
+/// cluster did not send, and those that describe a replica's condition, such as overload, instead of the request.
 pub fn is_refusal(error: &Error) -> bool {
     let is_replica_problem = matches!(
         error.code(),

@@ -1,7 +1,8 @@
 //! The agent's workers, each driven by its own task.
 //!
 //! ```text
-//!   session ───Input──┐                       ┌──> cleanup::run, at most `max_parallel_cleans` at once, plus one idle check
+//!                                                  at most `max_parallel_cleans` at once, plus one idle check:
+//!   session ───Input──┐                       ┌──> cleanup::run
 //!   execution ──Input─┼─> one task per worker ┼──> the state directory (synced before the next action)
 //!   runs, reports ────┘   (state machine)     └──> ReportCleaning, until it gets a response or is superseded
 //! ```

@@ -1,7 +1,7 @@
 //! Publishes the result of the agent's readiness check in its state directory, where `remuda join` waits for it.
 //!
-//! The file contains `ok`, or the same reason that `/readyz` gives. It can be left over from an earlier process, so a reader
-//! removes it first. A running agent writes it again within a second.
+//! The file contains `ok`, or the same reason that `/readyz` gives. It can be left over from an earlier process, so a
+//! reader removes it first. A running agent writes it again within a second.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

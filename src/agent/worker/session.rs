@@ -149,6 +149,7 @@ impl SessionManager {
             if opened.refused == 0 {
                 refusal_backoff.reset();
             }
+
             let end = tokio::select! {
                 end = self.keep_session_open(&opened, &mut refusal_backoff) => end,
                 () = stop.cancelled() => SessionEnd::Stopped,
@@ -156,6 +157,7 @@ impl SessionManager {
             if end != SessionEnd::RetryRefusedWorkers {
                 self.status.send_replace(SessionStatus::Connecting);
             }
+
             match end {
                 SessionEnd::Ended => tracing::warn!(
                     session = opened.session,
@@ -170,6 +172,7 @@ impl SessionManager {
                 }
                 SessionEnd::Stopped => return Ok(()),
             }
+
             if began.elapsed() > limits::STABLE_SESSION_DURATION {
                 reopen_backoff.reset();
             }
@@ -192,6 +195,7 @@ impl SessionManager {
             let endpoint = advertised.endpoint.clone();
             let message = self.build_open_session_request(self.advance_incarnation(floor).await?, endpoint);
             failpoint::hit("agent.session.after_incarnation");
+
             // `ask` retries with the same incarnation, so a request whose response was lost gets the same session.
             let refusal = match self.workers.context().link.ask(&message).await {
                 Ok(response) => {
@@ -201,6 +205,7 @@ impl SessionManager {
                 }
                 Err(refusal) => refusal,
             };
+
             let mut reason = format!("{}: {}", refusal.reason(), refusal.message());
             if let Some(joining) = self.joining.as_ref().filter(|_| !joined && requires_joining_cluster(&refusal)) {
                 match joining.join(&self.identity).await {
@@ -215,6 +220,7 @@ impl SessionManager {
                     }
                 }
             }
+
             let pause = refusal_backoff.pause();
             if refusal.is(AGENT_DUPLICATED.name) {
                 self.report_failure(format!(
@@ -226,6 +232,7 @@ impl SessionManager {
                 tokio::time::sleep(pause).await;
                 continue;
             }
+
             tracing::error!(
                 reason = refusal.reason(),
                 detail = refusal.message(),
@@ -234,6 +241,7 @@ impl SessionManager {
                 "the cluster refuses this agent's session: trying again after a pause"
             );
             self.status.send_replace(SessionStatus::Failed(reason));
+
             // A state directory restored from a backup has an incarnation that is too low. The refusal includes the
             // registry's latest one.
             floor = refusal.fact("last_incarnation").and_then(|last| last.parse().ok()).unwrap_or(0);
@@ -330,6 +338,7 @@ impl SessionManager {
     ) -> OpenSession {
         let (revision, term) = stood_at(response.header.as_ref());
         let session = response.session;
+
         let mut refused = 0;
         let mut refusals = BTreeMap::new();
         for result in &response.workers {
@@ -350,6 +359,7 @@ impl SessionManager {
                 handle.send(Input::SessionOpened { session, revision });
             }
         }
+
         self.status.send_replace(SessionStatus::Open { session, departures: response.departures, refused: refusals });
         self.workers.context().metrics.session_opened();
         let incarnation = request.incarnation;
@@ -363,6 +373,7 @@ impl SessionManager {
             refused,
             "session opened"
         );
+
         let interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(limits::MAX_HEARTBEAT_INTERVAL);
         OpenSession { session, revision, interval, refused, advertised }
     }
@@ -377,6 +388,7 @@ impl SessionManager {
                 Err(_) => SessionEnd::Stopped,
             }
         };
+
         let retry = async {
             if opened.refused == 0 {
                 return std::future::pending().await;
@@ -388,6 +400,7 @@ impl SessionManager {
             }
             SessionEnd::RetryRefusedWorkers
         };
+
         let replicas = self.known_replicas();
         let moved = opened.advertised.wait_until_outdated(&self.host.execution_endpoint, &replicas);
         tokio::select! {
@@ -463,18 +476,21 @@ impl SessionManager {
                 min_revision: before.0.max(opened.revision),
                 adaptive_progress: true,
             };
+
             let (replica, error) = match link.watch(message).await {
                 Ok(CallResponse { answer: stream, url, .. }) => {
                     let error = tokio::select! {
                         error = self.follow_assignments(stream, opened, lag) => error,
                         // A heartbeat or a report notices a faulty replica sooner than the stream's own timeout.
-                        () = link.wait_until_unresponsive(&url) => link::broken("the replica does not respond to calls"),
+                        () = link.wait_until_unresponsive(&url) =>
+                            link::broken("the replica does not respond to calls"),
                         () = link.wait_until_returned_home(&url) => continue,
                     };
                     (url, error)
                 }
                 Err(refusal) => (String::new(), refusal),
             };
+
             if error.is(SESSION_ENDED.name) {
                 return SessionEnd::Ended;
             }
@@ -500,6 +516,7 @@ impl SessionManager {
         let link = &self.workers.context().link;
         let mut timeout = link.silence_timeout(None);
         let mut check = tokio::time::interval(limits::WATCH_CHECK_INTERVAL);
+
         loop {
             tokio::select! {
                 message = stream.message() => match message {
@@ -539,6 +556,7 @@ impl SessionManager {
                 );
                 continue;
             };
+
             if let Some(token) = Assignment::passed(message) {
                 self.workers.context().cleaner.passed(&handle.name, token);
             }
@@ -546,12 +564,14 @@ impl SessionManager {
             tracing::debug!(worker = handle.name, revision, token = assignment.token, "assignment seen");
             handle.send(Input::Assigned { session: opened.session, revision, assignment });
         }
+
         let mut lag = lag.lock();
         lag.record_watch_progress(revision, term);
         if message.more {
             lag.restart_timer(Instant::now());
         }
         drop(lag);
+
         self.workers.context().watched_revision.send_if_modified(|passed| {
             let newer = revision > *passed;
             *passed = (*passed).max(revision);

@@ -2,7 +2,8 @@
 //! what the job left behind.
 //!
 //! ```text
-//!   validate extra directories ──> pick the user ──> record baseline and real paths ──> caches ──> fresh root ──> supervisor
+//!   validate extra directories ──> pick the user ──> record baseline and real paths
+//!     ──> caches ──> fresh root ──> supervisor
 //! ```
 //!
 //! # Invariants
@@ -22,10 +23,12 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
     if let Some(settled) = supervisor::start_result_if_decided(lease)? {
         return settled;
     }
+
     lease.roots().host().retry_inconclusive_detection()?;
     let directories = directories::resolve_extra_directories(&job.folders, lease.roots())?;
     let is_first_command = !supervisor::has_prepared_execution(lease)?;
     let lease = &lease.with_current_uid(is_first_command, &directories)?;
+
     if is_first_command {
         lease.roots().share().check_devices()?;
         baseline::update_baseline_before_job(lease.roots(), &directories)?;
@@ -34,6 +37,7 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
     if is_first_command && job.root.as_ref().is_some_and(|root| root.is_requested) {
         rootfs::requested::unblock_first_command(lease);
     }
+
     if let Err(error) = restore_caches(lease, job, is_first_command) {
         tracing::warn!(
             worker = lease.roots().worker(),
@@ -41,6 +45,7 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
             "cannot restore some of the job's caches; starting it without them"
         );
     }
+
     let root = job.root.clone().filter(|_| is_first_command);
     let root =
         root.map(|root| rootfs::lease::assign_root(lease, root, &directories, !job.cache.is_empty())).transpose()?;

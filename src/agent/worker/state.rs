@@ -113,8 +113,8 @@ impl WorkerStateMachine {
         self.run_state != CleaningRunState::Idle
     }
 
-    /// Returns `true` if the assigned run starts too late to wait for. A lease-only worker can wait a day for its former
-    /// holder.
+    /// Returns `true` if the assigned run starts too late to wait for. A lease-only worker can wait a day for its
+    /// former holder.
     pub(crate) fn is_postponed(&self, now: Millis) -> bool {
         matches!(self.run_state, CleaningRunState::Delayed { until, .. } if until > now + MAX_AWAITED_DELAY_MS)
     }
@@ -289,6 +289,7 @@ impl WorkerStateMachine {
                     actions.push(Action::SetTimer(now + RETRY_WITHOUT_RECEIPT_MS));
                     return;
                 };
+
                 self.run_state = CleaningRunState::Reporting { run: run_token };
                 self.facts.finished = run_token;
                 actions.push(Action::Report { session: *session, run: run_token, receipt });
@@ -370,6 +371,7 @@ impl WorkerStateMachine {
     /// first, and new work starts only after it has ended.
     fn reconcile(&mut self, now: Millis, actions: &mut Vec<Action>) {
         self.close_outdated_lease(actions);
+
         let desired_run = match &self.desired {
             DesiredState::Run { cleaning_run, .. } => Some(cleaning_run.run),
             DesiredState::Idle | DesiredState::Lease(_) => None,
@@ -392,6 +394,7 @@ impl WorkerStateMachine {
             }
             _ => {}
         }
+
         match self.run_state {
             CleaningRunState::Idle => self.start_assigned_work(now, actions),
             CleaningRunState::Delayed { run, until } if now >= until => {

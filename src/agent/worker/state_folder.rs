@@ -169,6 +169,7 @@ impl StateFolder {
     pub fn open(path: &Path) -> Result<StateFolder, FolderError> {
         create_directory(path)?;
         create_directory(&path.join("facts"))?;
+
         let lock_path = path.join("lock");
         let mut lock = OpenOptions::new()
             .read(true)
@@ -178,6 +179,7 @@ impl StateFolder {
             .mode(0o600)
             .open(&lock_path)
             .map_err(|source| FolderError::Io { path: lock_path.clone(), source })?;
+
         match file_lock::lock_with_timeout(&lock, LockKind::Exclusive, limits::LOCK_TIMEOUT) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -187,6 +189,7 @@ impl StateFolder {
             }
             Err(source) => return Err(FolderError::Io { path: lock_path, source }),
         }
+
         // The PID is only informational, so ignore errors. The flock is what provides exclusion.
         let _ = lock.set_len(0).and_then(|()| lock.write_all(format!("{}\n", std::process::id()).as_bytes()));
         Ok(StateFolder { path: path.to_owned(), _lock: lock })

@@ -102,6 +102,7 @@ impl WorkerTask {
                     None => std::future::pending().await,
                 }
             };
+
             let message = tokio::select! {
                 message = received.recv() => message,
                 () = sleep => Some(WorkerMessage::Input(Input::TimerFired)),
@@ -110,6 +111,7 @@ impl WorkerTask {
             let Some(message) = message else { break };
             self.handle(message).await;
         }
+
         // Only cancel the run and the report. The task tracker waits for them.
         for (_, cancel) in self.run.iter().chain(&self.report) {
             cancel.cancel();

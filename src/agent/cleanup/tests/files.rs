@@ -120,6 +120,7 @@ async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
     for bench in test_hosts() {
         let work = create_work_dir(&bench);
         let guarded = guarded(&bench);
+
         // Keep the working directory open, so that the thread can still reach it after it has been moved aside.
         let directory = Arc::new(open(&work));
         let done = Arc::new(AtomicBool::new(false));
@@ -139,6 +140,7 @@ async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
                 swaps
             }
         });
+
         let limit = std::time::Instant::now() + Duration::from_millis(400);
         let control = StepControl::new(Duration::from_secs(30), &CancellationToken::new());
         let openat2 = bench.roots.host().capabilities().openat2;
@@ -147,6 +149,7 @@ async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
             walker.empty_directory(open(&work)).unwrap();
         }
         done.store(true, Ordering::Relaxed);
+
         assert!(swapper.join().unwrap() > 10, "there was a race");
         assert_untouched(&guarded);
         assert_removed(&bench).await;
@@ -280,6 +283,7 @@ async fn every_run_keeps_operator_mounts_in_extra_directories() {
         if rustix::mount::mount_bind(&guarded, &operators).is_err() {
             return skip("no right to mount");
         }
+
         let mut plan = plan(&BASIC_STEPS);
         plan.folders = vec![cache.display().to_string()];
         for run in [1, 3] {
@@ -290,11 +294,13 @@ async fn every_run_keeps_operator_mounts_in_extra_directories() {
             fs::create_dir_all(cache.join("jobs")).unwrap();
             fs::write(cache.join("deep/file"), "x").unwrap();
         }
+
         // A mount that appeared while the worker was clean is also the operator's.
         let late = cache.join("deep/late");
         fs::create_dir(&late).unwrap();
         rustix::mount::mount_bind(&guarded, &late).unwrap();
         run_job_and_mount(&bench, 4, &plan, &guarded, &cache.join("jobs")).await;
+
         let receipt = clean(&bench, 5, &plan).await;
         assert_clean(&bench, &receipt);
         assert_eq!(step(&receipt, "mounts").removed, 1, "{receipt:#?}");
@@ -343,6 +349,7 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
         if rustix::mount::mount_bind(&guarded, &point).is_err() {
             return skip("no right to mount");
         }
+
         bench.roots.host().roots(bench.roots.worker()).unwrap();
         assert_untouched(&guarded);
         let mut stop = plan(&BASIC_STEPS);
@@ -356,6 +363,7 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
             !crate::host::fixtures::is_alive(daemon),
             "{target}: a stop that saw only the cover would have missed it"
         );
+
         let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!lease.folder().exists());
@@ -465,6 +473,7 @@ async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
     symlink(&disk, &cache).unwrap();
     let mut plan = plan(&BASIC_STEPS);
     plan.folders = vec![cache.display().to_string()];
+
     let job = async |epoch: u64, script: String| {
         let lease = bench.roots.lease(epoch);
         let command = vec!["sh".to_owned(), "-c".to_owned(), format!("{script}; echo > done")];
@@ -472,16 +481,19 @@ async fn symlinked_extra_directory_is_rejected_after_a_job_retargets_it() {
         crate::worker::start_job(&lease, &spec).await.unwrap();
         wait_until("the job's end", || lease.work().join("done").exists()).await;
     };
+
     job(7, r#"echo x > "$REMUDA_FOLDERS/file""#.to_owned()).await;
     assert!(disk.join("file").exists());
     assert_clean(&bench, &clean(&bench, 8, &plan).await);
     assert_eq!(fs::read_dir(&disk).unwrap().count(), 0);
+
     job(9, format!("ln -sfn {} {}", guarded.display(), cache.display())).await;
     for run in [10, 11] {
         let receipt = clean(&bench, run, &plan).await;
         assert!(step(&receipt, "mounts").evidence.contains("link changed"), "{receipt:#?}");
         assert_untouched(&guarded);
     }
+
     fs::remove_file(&cache).unwrap();
     symlink(&disk, &cache).unwrap();
     assert_clean(&bench, &clean(&bench, 12, &plan).await);

@@ -5,8 +5,8 @@
 //! they do, the walk must end, nothing outside the tree may change, and a final walk must leave nothing.
 //!
 //! The normal test suite runs a small sample. `make fuzz` runs for `REMUDA_FUZZ_SECONDS`, starting at
-//! `REMUDA_FUZZ_SEED`. Races cannot be replayed, so the coverage-guided `make fuzz-guided` applies all modifications before
-//! the walk starts.
+//! `REMUDA_FUZZ_SEED`. Races cannot be replayed, so the coverage-guided `make fuzz-guided` applies all modifications
+//! before the walk starts.
 
 #![allow(unexpected_cfgs, reason = "`fuzzing` is the conventional cfg of fuzzer builds")]
 
@@ -137,6 +137,7 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
     let directory = fs::canonicalize(place.path()).unwrap();
     let guarded = create_guarded_directory(&directory);
     let before = snapshot(&guarded);
+
     let mut round = 0;
     let changes = Arc::new(AtomicU64::new(0));
     while !enough(round) {
@@ -144,6 +145,7 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         // The generator's state must not be zero, or it would stay zero.
         let mut random = Random(round_seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         let tree = generate_tree(round_seed | 1, &directory, "tree", &guarded, false);
+
         let done = Arc::new(AtomicBool::new(false));
         let mut opponents = Vec::new();
         // Open all directories before any thread starts, because they are opened by path.
@@ -166,12 +168,14 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
                 }
             }));
         }
+
         let openat2 = round % 2 == 0;
         let (_, evidence) = walk_once(&tree.top, openat2);
         done.store(true, Ordering::Relaxed);
         for opponent in opponents {
             opponent.join().unwrap();
         }
+
         let (left, evidence_last) = walk_once(&tree.top, openat2);
         let there = fs::read_dir(&tree.top).unwrap().count();
         assert_eq!((left, there), (0, 0), "seed {round_seed}, openat2 {openat2}: {evidence}; then {evidence_last}");
@@ -180,10 +184,12 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
             before,
             "seed {round_seed}, openat2 {openat2}: what is outside was touched: {evidence}"
         );
+
         drop(tree);
         fs::remove_dir(directory.join("tree")).unwrap();
         round += 1;
     }
+
     assert_eq!(fs::metadata(guarded.join("file")).unwrap().nlink(), 1, "all links are gone");
     (round, changes.load(Ordering::Relaxed))
 }

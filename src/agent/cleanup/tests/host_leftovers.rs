@@ -36,6 +36,7 @@ async fn removes_only_the_ipc_objects_of_the_workers_user() {
     let uid = bench.roots.uid().unwrap();
     let lease = bench.start(7, "ipcmk -M 64 && ipcmk -Q && ipcmk -S 1 && ipcmk -M 64").await;
     wait_until("the record", || matches!(supervisor::execution_state(&lease), Ok(ExecutionState::Ended(_)))).await;
+
     let of_user = || {
         ipc_objects::SYSV_KINDS
             .map(|kind| ipc_objects::list_sysv_objects(kind).unwrap().iter().filter(|o| o.belongs_to(uid)).count())
@@ -44,15 +45,18 @@ async fn removes_only_the_ipc_objects_of_the_workers_user() {
     if made == [0; 3] {
         skip("no ipcmk to make System V objects with");
     }
+
     let Some(queues) = MessageQueues::open().unwrap() else { return skip("no message queues here") };
     let names = [("left", uid), ("others", 0)].map(|(name, owner)| {
         let name = format!("remuda-{name}-{}", std::process::id());
         queues.create_for_test(&name, owner);
         name
     });
+
     let receipt = clean(&bench, 8, &plan(&IPC_STEPS)).await;
     let there: Vec<String> = queues.list().unwrap().into_iter().map(|q| q.name.into_string().unwrap()).collect();
     queues.list().unwrap().iter().filter(|q| q.name.to_str() == Ok(&names[1])).for_each(|q| queues.remove(q).unwrap());
+
     let ipc = step(&receipt, "ipc");
     assert!(ipc.outcome() == Outcome::Done && ipc.observed && ipc.left == 0, "{ipc:#?}");
     assert_eq!(of_user(), [0; 3]);
@@ -67,7 +71,8 @@ async fn kills_the_workers_processes_that_hold_sockets() {
     if !rustix::thread::capabilities(None).unwrap().effective.contains(rustix::thread::CapabilitySet::SYS_PTRACE) {
         return skip("without CAP_SYS_PTRACE, the holder of another user's socket cannot be found");
     }
-    let script = "exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalAddr => \"127.0.0.1\", Listen => 5); \
+    let script = "exec perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalAddr => \"127.0.0.1\", \
+                  Listen => 5); \
                   open F, \">\", \"$ENV{HOME}/listens\"; close F; sleep 1000'";
     let lease = bench.start(7, script).await;
     let listens = lease.home().join("listens");
@@ -196,6 +201,7 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
     let left = SharedMemoryFiles::of("left");
     assert!(clean(&bench, 6, &default_plan("left")).await.steps.iter().all(|step| step.observed));
     run_job_leaving(&bench, 7, &left).await;
+
     for run in [8, 9] {
         let receipt = clean(&bench, run, &default_plan("left")).await;
         let baseline = step(&receipt, "baseline");
@@ -206,12 +212,14 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
         }
         assert!(!receipt.shared_residue, "there is no other worker");
     }
+
     // This file records that a job has run. Without it, a new container would not be attributed to the worker.
     let noted = || bench.roots.kept().join("activity").exists();
     assert!(noted());
     baseline::add_reported_leftovers_to_baseline(&bench.roots).unwrap();
     assert_clean(&bench, &clean(&bench, 10, &default_plan("left")).await);
     assert!(!noted(), "what others order from here on is no job's");
+
     // The accepted files must not be blamed on the next job.
     bench.start(11, "true").await;
     assert_clean(&bench, &clean(&bench, 12, &default_plan("left")).await);

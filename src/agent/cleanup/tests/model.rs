@@ -72,6 +72,7 @@ pub(super) fn generate_tree(seed: u64, place: &Path, name: &str, guarded: &Path,
     let mut random = Random(seed);
     let mut tree = Tree { top: place.join(name), mounts: Vec::new(), made: 0 };
     fs::create_dir(&tree.top).unwrap();
+
     let mut directories = vec![tree.top.clone()];
     let mut closed = Vec::new();
     let count = random.below(limits::MAX_ENTRIES);
@@ -110,6 +111,7 @@ pub(super) fn generate_tree(seed: u64, place: &Path, name: &str, guarded: &Path,
             }
         }
     }
+
     // Restrict the innermost directories first, because they become unreachable once their parent is restricted.
     for (path, mode) in closed.iter().rev() {
         fs::set_permissions(path, fs::Permissions::from_mode(*mode)).unwrap();
@@ -200,6 +202,7 @@ fn walker_matches_the_reference_implementation() {
     let guarded = directory.join("guarded");
     fs::create_dir(&guarded).unwrap();
     fs::write(guarded.join("file"), "precious").unwrap();
+
     let point = directory.join("point");
     fs::create_dir(&point).unwrap();
     let may_mount = rustix::mount::mount_bind(&guarded, &point).is_ok();
@@ -208,18 +211,22 @@ fn walker_matches_the_reference_implementation() {
     } else {
         skip("no right to mount: trees without mounts only");
     }
+
     let mut kept = 0;
     let mut entries = 0;
     for seed in 1..=limits::TREES {
         for openat2 in [true, false] {
             let [ours, theirs] =
                 ["ours", "theirs"].map(|name| generate_tree(seed, &directory, name, &guarded, may_mount));
+
             let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
             let mut walker = walk::TreeDeleter::new(&control, openat2);
             let top = rustix::fs::open(&ours.top, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
             walker.empty_directory(top).unwrap();
+
             make_accessible(&theirs.top, &theirs.mounts);
             let gone = reference_remove(&theirs.top, &theirs.mounts);
+
             let [mut found, mut expected] = [BTreeSet::new(), BTreeSet::new()];
             make_accessible(&ours.top, &ours.mounts);
             collect_remaining(&ours, &ours.top, &mut found);
@@ -227,9 +234,11 @@ fn walker_matches_the_reference_implementation() {
             assert_eq!(found, expected, "seed {seed}, openat2 {openat2}: {}", walker.evidence.text());
             let counts = (walker.removed, walker.left);
             assert_eq!(counts, (gone, expected.len() as u64), "seed {seed}, openat2 {openat2}: (removed, left)");
+
             kept += expected.len();
             entries += ours.made;
             assert_eq!(fs::read_to_string(guarded.join("file")).unwrap(), "precious", "seed {seed}");
+
             drop((ours, theirs));
             assert_eq!(fs::metadata(guarded.join("file")).unwrap().nlink(), 1, "seed {seed}: all links are gone");
             for name in ["ours", "theirs"] {
@@ -237,6 +246,7 @@ fn walker_matches_the_reference_implementation() {
             }
         }
     }
+
     assert!(entries > 10_000, "the trees had {entries} entries");
     assert!(!may_mount || kept > 500, "mounts kept {kept} entries");
 }
@@ -247,6 +257,7 @@ fn walker_matches_the_reference_implementation() {
 fn walker_outlasts_a_process_that_refills_a_directory() {
     /// The minimum number of rounds, and the minimum total number of refills during walks.
     const MIN_ROUNDS_AND_REFILLS: (usize, u64) = (60, 20);
+
     // The number of rounds needed depends on scheduling, so allow plenty of time.
     let begun = std::time::Instant::now();
     let timeout = Duration::from_secs(60);
@@ -257,6 +268,7 @@ fn walker_outlasts_a_process_that_refills_a_directory() {
         let inner = place.path().join("above/inner");
         fs::create_dir_all(&inner).unwrap();
         let directory = rustix::fs::open(&inner, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
+
         let (sender, receiver) = std::sync::mpsc::channel();
         let filling = std::thread::spawn(move || {
             let until = std::time::Instant::now() + Duration::from_millis(30);
@@ -269,16 +281,19 @@ fn walker_outlasts_a_process_that_refills_a_directory() {
             }
             filled
         });
+
         let control = StepControl::new(Duration::from_secs(30), &CancellationToken::new());
         let mut walker = walk::TreeDeleter::new(&control, round % 2 == 0);
         let top = rustix::fs::open(place.path(), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
         receiver.recv().unwrap();
         walker.empty_directory(top).unwrap();
+
         let left = (walker.left, fs::read_dir(place.path()).unwrap().count());
         assert_eq!(left, (0, 0), "round {round}: {}", walker.evidence.text());
         filled += filling.join().unwrap();
         round += 1;
     }
+
     assert!(
         filled >= MIN_ROUNDS_AND_REFILLS.1,
         "the folder was filled under a walk only {filled} times in {round} rounds"

@@ -137,6 +137,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
         fs::create_dir_all(&directory).unwrap();
         (0..50).for_each(|file| fs::write(directory.join(format!("{file}")), "").unwrap());
     }
+
     let target = Target { roots: bench.roots.clone(), run: 8, job: String::new(), epoch: 0 };
     let cancel = CancellationToken::new();
     let running = tokio::spawn({
@@ -144,6 +145,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
         async move { run(&plan(&BASIC_STEPS), &target, cancel).await }
     });
     crate::host::fixtures::wait_until("the walk", || !lease.folder().exists()).await;
+
     cancel.cancel();
     if let Err(interrupted) = running.await.unwrap() {
         assert_eq!(interrupted, CleaningError::Cancelled);
@@ -152,6 +154,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
         std::thread::yield_now();
         assert_eq!(entries(bench.roots.aside()), before, "no walk goes on");
     }
+
     // The next cleaning run deletes the remaining files.
     let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);

@@ -177,12 +177,14 @@ async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
     let lease = bench.start(7, &script).await;
     let orphan = wait_for_sleeping_pid(&pid).await;
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
+
     // Wait for its shell to exit. Until then it is in the job's process tree and would be killed normally.
     let is_orphan = || matches!(process::read(orphan), Ok(Some(process)) if process.parent == record.supervisor.pid);
     wait_until("the end of its shell", is_orphan).await;
     process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
     wait_until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
     wait_until_reparented(record.supervisor, orphan).await;
+
     for run in [8, 9] {
         let receipt = clean(&bench, run, &plan(&BASIC_STEPS)).await;
         let strays = step(&receipt, "strays");
@@ -191,6 +193,7 @@ async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
         assert!(strays.evidence.contains(&named), "{strays:#?}");
         assert!(is_alive(orphan), "else this shows nothing");
     }
+
     process::kill_pid(orphan);
     // Remove the lease directory, as an operator would after inspecting the worker.
     std::fs::remove_dir_all(lease.folder()).unwrap();
@@ -240,6 +243,7 @@ async fn process_older_than_the_lease_is_not_killed() {
     let bench = TestHost::without(&[]);
     let mut shell = std::process::Command::new("sh").stdin(std::process::Stdio::piped()).spawn().unwrap();
     let pid = i32::try_from(shell.id()).unwrap();
+
     // The lease must start at least one clock tick after the bystander.
     let before = process::read(pid).unwrap().unwrap().id.start;
     wait_until("a later tick", || {
@@ -250,17 +254,20 @@ async fn process_older_than_the_lease_is_not_killed() {
         start > before
     })
     .await;
+
     // In the second iteration, the bystander is already known from the first.
     for epoch in [7, 9] {
         let lease = bench.start(epoch, "true").await;
         writeln!(shell.stdin.as_mut().unwrap(), "cd {}", lease.work().display()).unwrap();
         let there = || std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| cwd == lease.work());
         wait_until("the visit", there).await;
+
         let receipt = clean(&bench, epoch + 1, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(is_alive(pid));
         assert!(step(&receipt, "strays").evidence.contains("bystander=1"), "{receipt:#?}");
     }
+
     shell.kill().unwrap();
     shell.wait().unwrap();
 }

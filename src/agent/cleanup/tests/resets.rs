@@ -76,6 +76,7 @@ type WebhookServer = std::thread::JoinHandle<(Vec<String>, Vec<TcpStream>)>;
 fn server(responses: &'static [&'static str]) -> (String, WebhookServer) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/vm/revert?x=1", listener.local_addr().unwrap());
+
     let serving = std::thread::spawn(move || {
         let mut requests = Vec::new();
         let mut hanging = Vec::new();
@@ -90,9 +91,11 @@ fn server(responses: &'static [&'static str]) -> (String, WebhookServer) {
                 let line = head[before..].to_lowercase();
                 length = line.strip_prefix("content-length: ").map_or(length, |text| text.trim().parse().unwrap());
             }
+
             let mut body = vec![0; length];
             reader.read_exact(&mut body).unwrap();
             requests.push(head + &String::from_utf8(body).unwrap());
+
             let mut stream = reader.into_inner();
             stream.write_all(response.as_bytes()).unwrap();
             // Keep the connection open until the thread is joined, because closing it would end the request.
@@ -139,6 +142,7 @@ async fn failed_webhook_leaves_the_worker_dirty() {
         ("https://localhost/".to_owned(), Outcome::Failed, "not of the form"),
         (hangs, Outcome::TimedOut, ""),
     ];
+
     for (index, (url, outcome, expected_evidence)) in cases.into_iter().enumerate() {
         let bench = TestHost::uncontained(&["cgroup"]);
         bench.start(7, "echo x > file").await;
@@ -147,12 +151,14 @@ async fn failed_webhook_leaves_the_worker_dirty() {
             timeout: Some(duration_to_proto(HOOK_TIMEOUT / 10)),
             ..Step::default()
         };
+
         let receipt = clean(&bench, 8, &plan_with_reset(reset)).await;
         let reset = step(&receipt, "reset");
         assert!(reset.outcome() == outcome && !reset.observed && reset.left == 1, "case {index}: {reset:#?}");
         assert!(reset.evidence.contains(expected_evidence), "case {index}: {reset:#?}");
         assert!(bench.roots.lease(7).folder().exists(), "case {index}");
     }
+
     for serving in [first, second, third] {
         assert_eq!(serving.join().unwrap().0.len(), 1);
     }

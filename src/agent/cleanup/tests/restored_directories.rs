@@ -49,10 +49,12 @@ async fn extra_directory_is_restored_after_the_job() {
             fs::write(cache, "x").unwrap();
         }),
     ];
+
     let (bench, cache, plan) = bench();
     let other = bench.outside.join("other");
     fs::create_dir(&other).unwrap();
     fs::write(other.join("file"), "precious").unwrap();
+
     for (epoch, (expected_evidence, tamper)) in (1..).step_by(2).zip(cases) {
         job(&bench, epoch, &plan).await;
         tamper(&cache, &other);
@@ -97,22 +99,26 @@ async fn extended_attributes_of_an_extra_directory_are_restored() {
         let mut value = [0; 256];
         rustix::fs::getxattr(&cache, name, &mut value[..]).map(|length| value[..length].to_vec())
     };
+
     let names = ["user.secret", "system.posix_acl_default", "system.posix_acl_access"];
     if set("user.owner", b"operator").and_then(|()| set(names[1], &access_list())).is_err() {
         return crate::host::fixtures::skip("a filesystem without attributes or access lists");
     }
     rustix::fs::removexattr(&cache, names[1]).unwrap();
+
     let flags = |set: Option<IFlags>| {
         let file = rustix::fs::open(&cache, OFlags::RDONLY, Mode::empty()).unwrap();
         let now = rustix::fs::ioctl_getflags(&file)?;
         set.map_or(Ok(()), |set| rustix::fs::ioctl_setflags(&file, now | set)).map(|()| now)
     };
+
     job(&bench, 1, &plan).await;
     set(names[0], b"of the last job").unwrap();
     set(names[1], &access_list()).unwrap();
     set(names[2], &access_list()).unwrap();
     set("user.owner", b"job").unwrap();
     let flagged = flags(Some(IFlags::NODUMP)).is_ok();
+
     let receipt = clean(&bench, 2, &plan).await;
     assert_clean(&bench, &receipt);
     assert!(step(&receipt, "temp").evidence.contains("set-right"), "{receipt:#?}");

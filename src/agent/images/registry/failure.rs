@@ -115,6 +115,7 @@ impl Failure {
         let code = super::read_body(response, timeout).await.ok().and_then(|body| error_code(&body));
         let code = code.map(|code| format!(" {code}")).unwrap_or_default();
         let sender = if *peer == RequestTarget::Registry { String::new() } else { format!(" from {peer}") };
+
         let (kind, summary) = match status.as_u16() {
             // No login would help, since such a server never gets one. A firewall is the usual cause.
             401 | 403 if matches!(peer, RequestTarget::RedirectTarget(_)) => (Failed, "the download was refused"),
@@ -126,6 +127,7 @@ impl Failure {
             _ if is_temporary(status) => (Unavailable, "the registry is failing"),
             _ => (Failed, "the registry rejected the request"),
         };
+
         let error = kind.because(format_args!("{summary} (HTTP {}{code}{sender})", status.as_u16()));
         Self { error, is_temporary: is_temporary(status), retry_after, status: Some(status) }
     }

@@ -100,11 +100,13 @@ mod tests {
             (parameters.not_before, parameters.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2030, 1, 1));
             parameters
         };
+
         let ca = || parameters(IsCa::Ca(BasicConstraints::Unconstrained));
         let key = KeyPair::generate().unwrap();
         let self_signed = ca().self_signed(&key).unwrap();
         let unrelated = ca().self_signed(&KeyPair::generate().unwrap()).unwrap();
         let issued = parameters(IsCa::NoCa).signed_by(&KeyPair::generate().unwrap(), &Issuer::new(ca(), key)).unwrap();
+
         for certificate in [&self_signed, &issued] {
             let accepts = |trusted: &rcgen::Certificate, host: &'static str, year: u64| {
                 let now = UnixTime::since_unix_epoch(Duration::from_hours((year - 1970) * 365 * 24));

@@ -240,6 +240,7 @@ impl State {
         let digest = if request.kind == Kind::Tag { &self.tagged_digest } else { reference };
         let is_authorized =
             request.authorization().starts_with("Bearer token-") || request.authorization() == BASIC_LOGIN;
+
         match request.kind {
             Kind::Token => {
                 let parameters = format!("{}&{}", request.target, request.body);
@@ -281,16 +282,19 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, state: Arc<Mutex<Sta
     if stream.fill_buf().await?.first().is_none_or(|byte| *byte == TLS_HANDSHAKE) {
         return Ok(());
     }
+
     let mut head = String::new();
     while stream.read_line(&mut head).await? > "\r\n".len() {}
     let headers = head.lines().filter_map(|line| line.split_once(": "));
     let headers: BTreeMap<_, _> = headers.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect();
+
     let mut body = String::new();
     let length = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
     (&mut stream).take(length).read_to_string(&mut body).await?;
     let mut words = head.split(' ').map(str::to_owned);
     let (method, target) = (words.next().unwrap(), words.next().unwrap());
     let is_head = method == "HEAD";
+
     let Response { status, mut headers, body, delivery } = {
         let mut state = state.lock();
         let request = Request { kind: state.classify(&target), method, target, headers, body };
@@ -301,6 +305,7 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, state: Arc<Mutex<Sta
             None => response,
         }
     };
+
     let sent = match delivery {
         Delivery::Dropped => return Ok(()),
         Delivery::Silent => std::future::pending().await,
@@ -309,6 +314,7 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, state: Arc<Mutex<Sta
             bytes.min(body.len())
         }
     };
+
     if !matches!(delivery, Delivery::EndedAfter(_)) {
         headers.insert("content-length", body.len().to_string());
     }
@@ -316,6 +322,7 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, state: Arc<Mutex<Sta
     let head = format!("HTTP/1.1 {status} Status\r\nconnection: close\r\n{headers}\r\n");
     stream.write_all(&[head.as_bytes(), if is_head { &[] } else { &body[..sent] }].concat()).await?;
     stream.flush().await?;
+
     if matches!(delivery, Delivery::StalledAfter(_)) {
         std::future::pending::<()>().await;
     }

@@ -33,6 +33,7 @@ async fn pulls_what_skopeo_pulls() {
     let token_as =
         |json: &'static str| when(|request, _| request.kind == Kind::Token, move |_, _| Response::new(200, json));
     let wrong_digest = format!("sha256:{}", "0".repeat(64));
+
     let quirks = [
         ("nothing unusual", when(|_, _| false, |_, it| it)),
         ("HEAD gets 401", refuse_head(401)),
@@ -61,6 +62,7 @@ async fn pulls_what_skopeo_pulls() {
             ),
         ),
     ];
+
     for (case, quirk) in quirks {
         let mut host = TestHost::new().await;
         host.registry.intercept(quirk);
@@ -163,10 +165,12 @@ async fn credentials_do_not_follow_a_redirect_or_its_challenge() {
                 response
             }
         });
+
         assert_eq!(host.pull().await.map_err(|error| error.kind), Err(Failed), "{kind:?}");
         let (elsewhere, own): (Vec<_>, Vec<_>) =
             host.registry.requests().into_iter().partition(|it| it.target.contains("/elsewhere"));
         assert!(!elsewhere.is_empty(), "{kind:?}");
+
         for request in elsewhere {
             let anonymous_targets = ["/elsewhere", "/elsewhere/token?scope=repository%3Ateam%2Fci%3Apull"];
             assert!(anonymous_targets.contains(&request.target.as_str()), "{request:?}");

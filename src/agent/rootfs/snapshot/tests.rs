@@ -14,7 +14,8 @@ struct FakeHost {
 impl FakeHost {
     fn new() -> Self {
         let fake = Self { temp_dir: tempfile::tempdir().unwrap() };
-        let files = "etc/app.conf etc/keys/key usr/bin/tool usr/lib/systemd/my.service usr/local/etc/mine.conf opt/app/conf \
+        let files = "etc/app.conf etc/keys/key usr/bin/tool usr/lib/systemd/my.service \
+            usr/local/etc/mine.conf opt/app/conf \
             opt/app/logs/today var/lib/dpkg/status var/lib/db/rows var/log/syslog home/joe/notes srv/data swapfile";
         files.split(' ').for_each(|file| fake.write(file, "harmless", 0o644));
         fake.write("var/lib/dpkg/info/tool.list", "/bin/tool\n/etc/app.conf\n/usr/bin/sudo\n", 0o644);

@@ -79,6 +79,7 @@ fn visit_subdirectory(
     if rustix::fs::fgetxattr(&cached, REDIRECT_ATTRIBUTE, &mut [0_u8; 0]).is_ok() {
         return Ok(false);
     }
+
     let template = match template.map(|template| open_subdirectory(template, name)).transpose() {
         Ok(template) => template,
         Err(Errno::NOTDIR | Errno::LOOP) => return Ok(false),
@@ -86,6 +87,7 @@ fn visit_subdirectory(
         Err(Errno::XDEV) => return Ok(true),
         Err(error) => return Err(error.into()),
     };
+
     if let Some(template) = &template {
         match rustix::fs::fremovexattr(&cached, OPAQUE_ATTRIBUTE) {
             Ok(()) | Err(Errno::NODATA) => {}
@@ -95,6 +97,7 @@ fn visit_subdirectory(
         rustix::fs::fchown(&cached, Some(Uid::from_raw(wanted.st_uid)), Some(Gid::from_raw(wanted.st_gid)))?;
         rustix::fs::fchmod(&cached, Mode::from_raw_mode(wanted.st_mode))?;
     }
+
     visit_directory(&cached, template.as_ref(), removed, depth + 1)?;
     Ok(true)
 }

@@ -50,6 +50,7 @@ impl Device {
                 let path = directory.join(entry.file_name());
                 let is_own = PRIVATE_DEV_ENTRIES.iter().any(|own| path == Path::new(own));
                 let Some(node) = entry.metadata().ok().filter(|_| !is_own) else { continue };
+
                 let access = (if groups.contains(&node.gid()) { node.mode() >> 3 } else { node.mode() }) & 0o7;
                 let kind = node.file_type();
                 if kind.is_dir() && access & 0o1 != 0 && depth > 0 {
@@ -64,6 +65,7 @@ impl Device {
                 }
             }
         }
+
         found.sort();
         found
     }

@@ -1,7 +1,8 @@
 //! Moves a command into its lease's fresh root file system.
 //!
 //! ```text
-//!   supervisor: waits for the maker ──> once per lease: mounts /work, and HOME with its caches ──> init in the root's pid namespace
+//!   supervisor: waits for the maker ──> once per lease: mounts /work, and HOME with its caches
+//!               ──> init in the root's pid namespace
 //!   init: enters the job's cgroup and all other namespaces ──> becomes root there ──> job
 //! ```
 //!
@@ -108,12 +109,16 @@ impl LeaseRootFs {
             File::create(&self.outcome)?;
             chown(&self.outcome, ids, ids)?;
         }
+
+        // Clone the mounts first, because the host's paths are not visible in the root's mount namespace.
         let work = clone_mount(&if has_own_disk { self.outcome.clone() } else { self.lease.join("work") }, false)?;
         crate::os::syscalls::mount_setattr(work.as_fd(), MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
         let lease = self.has_caches.then(|| clone_mount(&self.lease, false)).transpose()?;
+
         let mounts = File::open(format!("/proc/{}/ns/mnt", root_init.pid))?;
         unshare(UnshareFlags::FS)?;
         rustix::thread::move_into_link_name_space(mounts.as_fd(), Some(LinkNameSpaceType::Mount))?;
+
         // Create files as the job's user, because the root's file systems cannot store files owned by the host's root.
         let as_job = |make: &dyn Fn() -> io::Result<()>| {
             let user = rustix::fs::Uid::from_raw(self.spec.ids);
@@ -125,12 +130,14 @@ impl LeaseRootFs {
             rustix::thread::set_thread_res_gid(None, rustix::fs::Gid::ROOT, None)?;
             made
         };
+
         if has_own_disk {
             as_job(&|| File::create(OUTCOME_FILE_FOR_SEPARATE_DISK).map(drop))?;
             attach_mount(&work, OUTCOME_FILE_FOR_SEPARATE_DISK).context(WORK_DIRECTORY)?;
         } else {
             enter_mount_point(WORK_DIRECTORY).and_then(|()| attach_mount(&work, ".")).context(WORK_DIRECTORY)?;
         }
+
         let Some(lease) = lease else { return Ok(()) };
         enter_mount_point(HOME_DIRECTORY).context(HOME_DIRECTORY)?;
         as_job(&|| fs::create_dir(LEASE_MOUNT_POINT))?;

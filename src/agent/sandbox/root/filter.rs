@@ -42,6 +42,7 @@ fn encode_rule_batch() -> Vec<u8> {
             &[u32_attribute(1, 1), u32_attribute(2, 0), nested_attribute(3, &[netlink_attribute(1, value)])],
         )
     };
+
     let [interface, protocol] = [meta(6), meta(16)];
     // The TCP flags are in byte 13 of the transport header.
     let flags = nftables_expression(
@@ -53,6 +54,7 @@ fn encode_rule_batch() -> Vec<u8> {
         &[u32_attribute(1, 0), nested_attribute(2, &[nested_attribute(2, &[u32_attribute(1, 0)])])],
     );
     let rule = [interface, equals(b"eth0\0"), protocol, equals(&[6]), flags, equals(&[0]), drop];
+
     let table = string_attribute(1, "remuda");
     let on_input = nested_attribute(4, &[u32_attribute(1, 1), u32_attribute(2, 0)]);
     let messages = [

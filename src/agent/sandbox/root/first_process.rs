@@ -59,6 +59,7 @@ pub(crate) fn root_init_main() -> ExitCode {
 fn run_root_init() -> io::Result<()> {
     let directory = Path::new("..");
     let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
+
     let job = Cgroup::at(fs::read_link(directory.join(JOB_CGROUP_SYMLINK))?);
     job.enter().context("cgroup")?;
     unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC | UnshareFlags::NEWUTS | UnshareFlags::NEWCGROUP)?;
@@ -66,24 +67,29 @@ fn run_root_init() -> io::Result<()> {
     // limit its containers.
     job.child("init").enter().context("cgroup")?;
     spec.memory.iter().for_each(|limit| limit.repeat_in_child(&job, &job.child("init")));
+
     resource_limits::set_job_limits(spec.processes)?;
     switch_root(&spec)?;
     set_up_system_files(&spec)?;
+
     rustix::thread::clear_ambient_capability_set()?;
     let mut capabilities = rustix::thread::capabilities(None)?;
     capabilities.inheritable = CapabilitySet::empty();
     rustix::thread::set_capabilities(None, capabilities)?;
+
     io::stdin().read_to_end(&mut Vec::new())?;
     let null = File::options().read(true).write(true).open("/dev/null")?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         catch_ignored_signals()?;
         let mut children = signal(SignalKind::child())?;
         run_start_command(&spec).await?;
+
         io::stdout().write_all(READY_MESSAGE.as_bytes())?;
         io::stdout().flush()?;
         rustix::stdio::dup2_stdin(&null)?;
         rustix::stdio::dup2_stdout(&null)?;
         rustix::stdio::dup2_stderr(&null)?;
+
         loop {
             while let Ok(Some(_)) = rustix::process::wait(WaitOptions::NOHANG) {}
             children.recv().await;
@@ -168,6 +174,7 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 /// Sets the host name inside the fresh root file system, and creates the files and directories that programs expect.
 fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     rustix::system::sethostname(spec.host_name.as_bytes())?;
+
     for point in [HOME_DIRECTORY, WORK_DIRECTORY].map(Path::new) {
         if spec.image.is_some() || open_mount_point(point).is_err() {
             remove_non_directory(point).context(point.display())?;
@@ -177,6 +184,7 @@ fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
         create_directory(Path::new(directory)).context(directory)?;
     }
     let _ = fs::set_permissions("/run/lock", fs::Permissions::from_mode(0o1777));
+
     let name = format!("{}\n", spec.host_name);
     for (file, text) in
         [("/etc/hostname", &name), ("/etc/hosts", &spec.network.hosts), ("/etc/resolv.conf", &spec.network.resolvers)]
@@ -185,6 +193,7 @@ fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
         let _ = fs::remove_file(file);
         fs::write(file, text).context(file)?;
     }
+
     if spec.network.is_own {
         // On newer distributions, `ping` has no capabilities and relies on this setting.
         let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("0 {}", MAPPED_UID_COUNT - 1));
@@ -198,6 +207,7 @@ async fn run_start_command(spec: &RootSpec) -> io::Result<()> {
     let _ = fs::remove_file(START_COMMAND_LOG);
     let mut log =
         File::options().read(true).append(true).create(true).open(START_COMMAND_LOG).context(START_COMMAND_LOG)?;
+
     let mut command = Command::new(program);
     command.args(arguments).envs(&spec.env).process_group(0);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
@@ -210,11 +220,13 @@ async fn run_start_command(spec: &RootSpec) -> io::Result<()> {
         return Err(io::Error::other(format!("root.start: {program} {explanation}")));
     }
     let mut child = spawned.context(format_args!("root.start: {program}"))?;
+
     let failure = match tokio::time::timeout(limits::START_COMMAND_TIMEOUT, child.wait()).await {
         Ok(Ok(status)) if status.success() => return Ok(()),
         Ok(status) => format!("has failed ({})", status?),
         Err(_) => format!("has not ended after {}: a daemon needs `&`", format_minutes(limits::START_COMMAND_TIMEOUT)),
     };
+
     let mut output_tail = Vec::new();
     log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(limits::OUTPUT_TAIL_BYTES)))?;
     log.take(limits::OUTPUT_TAIL_BYTES).read_to_end(&mut output_tail)?;

@@ -39,6 +39,7 @@ impl Namespaces {
         let mut holder = command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut report = String::new();
         holder.stdout.take().map(|mut stdout| stdout.read_to_string(&mut report)).transpose()?;
+
         let process = format!("/proc/{}", holder.id());
         let opened = || {
             if report != NAMESPACES_ENTERED_MESSAGE {
@@ -53,6 +54,7 @@ impl Namespaces {
             let open = |name: &str| File::open(format!("{process}/ns/{name}"));
             Ok(Self { user: open("user")?, network: network.then(|| open("net")).transpose()? })
         };
+
         let opened = opened();
         holder.wait()?;
         opened

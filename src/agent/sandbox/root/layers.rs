@@ -76,6 +76,7 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
         chown(name, Some(spec.ids), Some(spec.ids))?;
         fs::set_permissions(name, fs::Permissions::from_mode(mode))
     };
+
     create_owned(super::UPPER_LAYER, 0o755)?;
     ["disk/overlay", OVERLAY_MOUNT_NAME].into_iter().try_for_each(fs::create_dir)?;
     let options = format!("lowerdir={lower},workdir=disk/overlay,{OVERLAY_OPTIONS}");
@@ -86,6 +87,7 @@ pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namesp
             _ => crate::sandbox::trial::with_context("overlay", &error),
         }
     })?;
+
     let read_only = MountAttrFlags::MOUNT_ATTR_RDONLY | MountAttrFlags::MOUNT_ATTR_NOSUID;
     for (number, (point, source)) in mount_points(spec).into_iter().enumerate() {
         let name = number.to_string();
@@ -130,7 +132,8 @@ pub(crate) fn mount_overlay(point: &str, upper: &str, options: &str) -> io::Resu
     let options = std::ffi::CString::new(format!("upperdir={upper},{options}"))?;
     let mount = || rustix::mount::mount("overlay", point, "overlay", MountFlags::NODEV, options.as_c_str());
     match mount() {
-        // After a write error anywhere on the disk, the kernel refuses volatile overlays until `syncfs` has reported it.
+        // After a write error anywhere on the disk, the kernel refuses volatile overlays until `syncfs` has reported
+        // it.
         Err(Errno::IO) => {
             let _ = rustix::fs::syncfs(File::open(upper)?);
             Ok(mount()?)
@@ -159,7 +162,8 @@ fn bind_mount(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bo
 }
 
 /// Removes `nodev`, `nosuid` and `noexec` from the mount of a directory that starts empty, in which a job cannot create
-/// a device. The kernel would lock these flags, and container engines drop them when they remount a directory read-only.
+/// a device. The kernel would lock these flags, and container engines drop them when they remount a directory
+/// read-only.
 fn clear_mount_flags(name: &str) -> io::Result<()> {
     Ok(rustix::mount::mount_remount(name, MountFlags::BIND, c"")?)
 }

@@ -52,11 +52,13 @@ async fn job_has_exactly_its_configured_groups() {
     };
     let workers = vec![worker("w-1", "4242"), worker("w-2", "4343")];
     let config = AgentConfig { groups: vec!["4141".into()], workers, ..AgentConfig::default() };
+
     for without in [&[][..], &["namespaces"]] {
         let bench = TestHost::with_job_defaults(&config, without);
         let Some(uid) = bench.roots.uid() else { return skip("no users for jobs here") };
         let script = "id -G; grep -E '^Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | grep -vc 0000000000000000$; :";
         assert_eq!(job_output(&bench, 7, script).await, format!("{uid} 4141 4242\n0\n"));
+
         // The job can open files that its groups may open.
         let Ok(seen) = tempfile::tempdir_in("/run") else { return skip("no place that jobs see") };
         fs::set_permissions(seen.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
@@ -65,6 +67,7 @@ async fn job_has_exactly_its_configured_groups() {
         chown(&device, Some(0), Some(4242)).unwrap();
         fs::set_permissions(&device, std::os::unix::fs::PermissionsExt::from_mode(0o640)).unwrap();
         assert_eq!(job_output(&bench, 8, &format!("cat {}", device.display())).await, "device");
+
         let receipt = cleanup::clean_for_test(&bench.roots, 9).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     }
@@ -103,6 +106,7 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
     if with_dedicated_user().is_none() {
         return;
     }
+
     const OLD_RANGE_UID: u32 = 0x7000_0000 + (77 << 16) + 1;
     for without in [&[][..], &["namespaces"]] {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -125,11 +129,13 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
             fs::remove_file(state.join("workers/ci.w-1/kept/left")).unwrap();
         });
         assert_eq!(bench.roots.uid(), Some(OLD_RANGE_UID));
+
         // The worker keeps its old uid until it is clean, because the uid identifies its leftovers.
         assert_eq!(job_output(&bench, 6, "id -u").await, format!("{OLD_RANGE_UID}\n"));
         let receipt = cleanup::clean_for_test(&bench.roots, 7).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
         assert!(bench.roots.epochs().unwrap().is_empty());
+
         let printed =
             job_output(&bench, 8, "id -u; echo x > f && tar --format=ustar -cf f.tar f && stat -c %u f.tar \"$HOME\"")
                 .await;
@@ -138,6 +144,7 @@ async fn worker_from_an_older_release_gets_a_smaller_uid_after_cleaning() {
         assert!(uid < 1 << 21, "{uid}");
         assert_eq!(printed, format!("{uid}\n").repeat(3));
         assert_eq!(fs::metadata(roots.lease(8).work()).unwrap().uid(), uid);
+
         let receipt = cleanup::clean_for_test(&roots, 9).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     }

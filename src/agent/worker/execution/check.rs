@@ -87,6 +87,7 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
     if request.env.iter().any(|(name, value)| bad_name(name) || value.contains('\0')) {
         violations.push(("env", "must not have empty names, names with `=`, or NUL bytes".to_owned()));
     }
+
     let env: usize = request.env.iter().map(|(name, value)| name.len() + value.len()).sum();
     validate_copy(request, &mut violations);
     let paths = match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {
@@ -102,11 +103,13 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
             format!("must have at most {} bytes, the environment included", limits::MAX_COMMAND_BYTES),
         ));
     }
+
     if !request.folder.is_empty()
         && (request.folder.len() > limits::MAX_PATH_BYTES || !is_below(request.folder.as_bytes()))
     {
         violations.push(("folder", "must be a path relative to the working directory, without `..`".to_owned()));
     }
+
     if let Some(detach) = &request.detach {
         if request.execution.is_some() || request.input {
             violations.push((
@@ -122,12 +125,14 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
                 .push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
         }
     }
+
     if let Some(size) = request.terminal {
         validate_terminal_size(size, ["terminal.rows", "terminal.columns"], &mut violations);
         if request.execution.is_none() {
             violations.push(("terminal", "is only for a command with an id".to_owned()));
         }
     }
+
     finish_validation(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
@@ -137,6 +142,7 @@ fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
     if request.command_bytes.first().is_some_and(Vec::is_empty) || request.command_bytes.iter().any(is_bad) {
         violations.push(("command_bytes", "must name a program, without NUL bytes".to_owned()));
     }
+
     let is_result = |path: &[u8]| path.is_empty() || is_below(path);
     let Some(copy) = &request.copy else { return };
     match &copy.direction {
@@ -160,6 +166,7 @@ fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
         }
         Some(_) => {}
     }
+
     if request.execution.is_none() || request.terminal.is_some() || request.merge_output {
         violations.push((
             "copy",

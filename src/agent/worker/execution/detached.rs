@@ -73,6 +73,7 @@ impl Executions {
         let worker = lease.roots().worker().to_owned();
         let epoch = lease.epoch();
         let proof = LeaseProof { worker: worker.clone(), epoch, secret: secret.clone(), granted_revision: 0 };
+
         let finished = async {
             let Some(exit) = wait_for_exit(lease).await else {
                 self.wait_until_loss_is_reported().await;
@@ -87,6 +88,7 @@ impl Executions {
             exit = finished => exit,
             is_interrupted = self.renew(&proof) => if is_interrupted { None } else { return },
         };
+
         let exit_code = exit.map(|exit| if exit.signal == 0 { exit.code } else { 128 + exit.signal });
         let outcome = if exit_code == Some(0) { JobOutcome::Success } else { JobOutcome::Failure }.into();
         let exit_code = exit_code.map(|code| code.cast_unsigned() & 0xff);
@@ -139,17 +141,20 @@ impl Executions {
             wait_for_exit(&execution).await;
             return;
         }
+
         let open = self.handle(proof).ok().and_then(|handle| handle.status().borrow().lease.clone());
         // If the lease has ended or the agent is stopping, the processes have already received SIGTERM.
         if let Some(open) = open.filter(|open| open.epoch == proof.epoch && !self.closing.is_cancelled()) {
             cleanup::results::end_job(lease, Duration::from_millis(open.stop_grace), &self.stop).await;
         }
+
         let request = ExecuteRequest {
             execution: Some(NamedExecution { lease: Some(proof.clone()), id: RESULTS_EXECUTION_ID.to_owned() }),
             command: vec![RESULTS_EXECUTION_ID.to_owned()],
             copy: Some(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }),
             ..Default::default()
         };
+
         let mut backoff = BACKOFF;
         loop {
             match self.start_in_task(request.clone()).await {

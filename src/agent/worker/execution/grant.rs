@@ -50,6 +50,7 @@ pub(super) async fn wait_for_lease(
             }
         }
     };
+
     let mut watched = workers.context().watched_revision.subscribe();
     let watch_passed_grant = async {
         if proof.granted_revision == 0
@@ -59,6 +60,7 @@ pub(super) async fn wait_for_lease(
         }
         tokio::time::sleep(LEASE_PUBLISH_DELAY).await;
     };
+
     tokio::select! {
         settled = settled => return settled,
         () = watch_passed_grant => {}

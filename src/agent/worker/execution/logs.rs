@@ -93,6 +93,7 @@ impl OutputService for Executions {
         let proof = check::validate_execution_ref(request.lease.as_ref(), None)?.proof;
         let visit = self.verify_visitor_access(proof).await?;
         let (lease, job, _) = self.look_up_job(proof, visit.is_some()).await?;
+
         let id = Some(&*request.id).filter(|id| !id.is_empty());
         let commands = job.map(|job| job.commands);
         let commands = commands.unwrap_or_default();
@@ -100,12 +101,14 @@ impl OutputService for Executions {
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
         let command = command.ok_or_else(|| output_not_kept_error(true))?;
         let is_last_command = command.is_results || !commands.iter().any(|command| command.is_results);
+
         let execution = lease.execution(id);
         let offsets = [request.stdout_offset, request.stderr_offset];
         let ordered = request.ordered;
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
         let changes = command.running.then(|| Changes::of(&execution));
         let deadline = Instant::now() + wait.min(MAX_OUTPUT_WAIT);
+
         let response = loop {
             let execution = execution.clone();
             let response =
@@ -117,6 +120,7 @@ impl OutputService for Executions {
                 break response;
             }
         };
+
         if visit.is_some_and(|visit| visit.ended.is_cancelled()) {
             Err(visits::visit_ended_error())
         } else {
@@ -135,6 +139,7 @@ fn read_next_output(
 ) -> std::io::Result<ReadOutputResponse> {
     // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
+
     let to_proto = |chunk: Chunk| OutputChunk { offset: chunk.offset, data: chunk.data };
     let mut response = ReadOutputResponse::default();
     if ordered {
@@ -148,6 +153,7 @@ fn read_next_output(
         response.stdout = commands::peek_output(execution, Stream::Stdout, offsets[0], MAX_CHUNK_BYTES)?.map(to_proto);
         response.stderr = commands::peek_output(execution, Stream::Stderr, offsets[1], MAX_CHUNK_BYTES)?.map(to_proto);
     }
+
     response.ended = !is_running && response == ReadOutputResponse::default();
     if response.ended && is_last_command {
         mark_read(execution);

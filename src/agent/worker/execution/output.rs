@@ -33,6 +33,7 @@ pub(super) async fn send_output(
     loop {
         // Check the state before reading. A command that had ended by then has written all of its output.
         let state = execution_state(lease).await?;
+
         let mut is_caught_up = false;
         for _ in 0..limits::MAX_READS_PER_STATE_CHECK {
             let (after, stdout, stderr) = read_next_chunks(readers).await?;
@@ -46,6 +47,7 @@ pub(super) async fn send_output(
                 send_response_part(parts, part).await;
             }
         }
+
         match state {
             // Background processes may keep writing, so stop at the output that existed when the job ended.
             ExecutionState::Ended(exit) if is_caught_up || has_sent_all_output(&readers, &exit) => {

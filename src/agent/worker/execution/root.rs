@@ -101,10 +101,12 @@ impl Executions {
         if !self.commands {
             return Err(super::refusal::commands_disabled_error(&proof.worker));
         }
+
         let handle = self.handle(proof)?;
         let assigned = grant::wait_for_lease(&self.workers, handle, proof).await?;
         super::record_job_in_span(&proof.worker, &assigned.job_id);
         check_secret(proof, &assigned.secret_sha256)?;
+
         let lease = self.lease(&proof.worker, proof.epoch, None)?;
         let request = RootRequest { image: image.as_ref().map(ImageName::to_string), no_network: message.no_network };
         let mut preparation = {
@@ -119,12 +121,15 @@ impl Executions {
                 }
             }
         };
+
         let _ = tokio::time::timeout(PROGRESS_INTERVAL, preparation.result.wait_for(Option::is_some)).await;
         let result = preparation.result.borrow().clone();
         if result.is_some() {
-            // The lease's directory has the rest, and the next call after a failure tries again.
+            // Forget the finished preparation. A success is recorded in the lease's directory, and after a failure the
+            // next call tries again.
             handle.root_preparation.lock().take_if(|current| current.result.same_channel(&preparation.result));
         }
+
         let ready = result.transpose()?.is_some();
         let image = ready.then(|| requested::ready_root(&lease)?.image).flatten();
         let image = image.as_ref().map(Image::pinned_name).unwrap_or_default();
@@ -142,6 +147,7 @@ impl Executions {
         let (progress_sender, progress) = watch::channel(PullProgress::default());
         let (result_sender, result) = watch::channel(None);
         let preparation = RootPreparation { epoch: proof.epoch, request: request.clone(), progress, result };
+
         let service = self.clone();
         let proof = proof.clone();
         let span = tracing::Span::current();
@@ -155,6 +161,7 @@ impl Executions {
                     let ended = status.wait_for(|status| !status.lease.as_ref().is_some_and(is_open)).await;
                     ended.map_or(0, |status| status.facts.seen)
                 };
+
                 tokio::select! {
                     biased;
                     () = service.closing.cancelled() => Err(agent_stopping_error()),
@@ -185,12 +192,18 @@ impl Executions {
             Some(_) => {}
             None => request.record(&lease).map_err(|error| internal_error(&error))?,
         }
+
         let settings = check_allowed(assigned, source.0.as_ref(), lease.roots().pool())?;
         let templates = self.workers.context().cleaner.templates().ok_or_else(|| Status::unimplemented(""))?;
         let pool = (settings, assigned.folders.as_slice());
         let prepared = templates.prepare_requested_root(&lease, pool, source, request.no_network, progress).await;
         prepared.map_err(|error| {
-            tracing::info!(worker = handle.name, image = request.image, error = ?error.to_string(), "cannot prepare a job's root");
+            tracing::info!(
+                worker = handle.name,
+                image = request.image,
+                error = ?error.to_string(),
+                "cannot prepare a job's root"
+            );
             preparation_error(&error, request)
         })
     }

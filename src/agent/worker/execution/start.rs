@@ -28,6 +28,7 @@ impl Executions {
         let epoch = lease.epoch();
         let boot_id = self.boot_id.clone();
         let facts = handle.status().borrow().facts.clone();
+
         if lease.execution_id().is_none() {
             if job_lost(&facts, lease, &boot_id).map_err(|error| internal_error(&error))? {
                 return Ok(JobVerdict::Interrupted);
@@ -36,10 +37,12 @@ impl Executions {
             std::fs::create_dir_all(lease.folder()).map_err(|error| internal_error(&error))?;
             return Ok(handle.admit_job(JobFact { epoch, boot_id, digest: digest.to_owned() }).await);
         }
+
         // Further commands may inspect a job whose supervisor was killed, but not a job that was lost in a reboot.
         if facts.job.is_some_and(|job| job.epoch == epoch && job.boot_id != boot_id) {
             return Ok(JobVerdict::Interrupted);
         }
+
         match executions::request_digest(lease).map_err(|error| internal_error(&error))? {
             Some(known) if known != digest => return Ok(JobVerdict::Another),
             None if executions::list_executions(lease).len() > limits::MAX_EXECUTIONS => {
@@ -71,10 +74,12 @@ impl Executions {
         if self.closing.is_cancelled() {
             return Err(refusal::agent_stopping_error());
         }
+
         let execution_ref = ExecutionRef { proof: &proof, id: id.as_deref() };
         let (handle, assigned, AuthorizedExecution { execution: lease, visit }) =
             self.authorize_active_lease(execution_ref).await?;
         let digest = request_digest(&request);
+
         // A root that is being prepared holds the gate, so refuse the command without waiting for it.
         root::requested_root(&lease)?;
         let _gate = handle.gate().await;
@@ -86,6 +91,7 @@ impl Executions {
         if visit.as_ref().is_some_and(|visit| visit.ended.is_cancelled()) {
             return Err(visits::visit_ended_error());
         }
+
         let requested_root = root::requested_root(&lease)?;
         match self.admit(handle, &lease, &digest).await? {
             // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
@@ -97,11 +103,13 @@ impl Executions {
             JobVerdict::NotYet => return Err(grant::lease_not_seen_yet_error(&proof)),
         }
         failpoint::hit("agent.job.after_admitted");
+
         if let Some(detach) = request.detach.clone() {
             let detached_job =
                 DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
             self.adopt_detached_job(&lease, detached_job).map_err(|error| internal_error(&error))?;
         }
+
         let (command, helper) = arguments_and_helper_task(&request);
         let root = assigned.root.filter(|_| !supervisor::has_prepared_execution(&lease).unwrap_or(false));
         let pool_root = || root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings));
@@ -123,6 +131,7 @@ impl Executions {
             secret_sha256: assigned.secret_sha256,
             visit: visit.map(|visit| visit.mark(&lease)),
         };
+
         match start_job(&lease, &spec).await {
             Ok(started) => {
                 if request.detach.is_some() {
@@ -161,15 +170,18 @@ pub(super) fn request_digest(request: &ExecuteRequest) -> String {
         hash.update(&(bytes.len() as u64).to_le_bytes());
         hash.update(bytes);
     };
+
     part(&[u8::from(request.input)]);
     part(&(request.command.len() as u64).to_le_bytes());
     request.command.iter().for_each(|word| part(word.as_bytes()));
+
     let sorted: std::collections::BTreeMap<_, _> = request.env.iter().collect();
     // Ignore `TERM`, because a client may reattach from a different kind of terminal.
     for (name, value) in sorted.into_iter().filter(|(name, _)| request.terminal.is_none() || name.as_str() != "TERM") {
         part(name.as_bytes());
         part(value.as_bytes());
     }
+
     if request.merge_output {
         part(b"merge_output");
     }
@@ -185,5 +197,6 @@ pub(super) fn request_digest(request: &ExecuteRequest) -> String {
         part(b"folder");
         part(request.folder.as_bytes());
     }
+
     hash.finalize().to_hex().to_string()
 }

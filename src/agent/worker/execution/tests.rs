@@ -100,6 +100,7 @@ async fn waiting_job_is_not_started_after_shutdown_begins() {
     rig.registry.until("a session", |memory| !memory.opens.is_empty()).await;
     let epoch = rig.registry.lease(W1, SECRET);
     eventually("the lease", || worker.status().borrow().lease.is_some()).await;
+
     {
         let closing = CancellationToken::new();
         let stop = CancellationToken::new();
@@ -114,6 +115,7 @@ async fn waiting_job_is_not_started_after_shutdown_begins() {
             visits: Arc::default(),
             commands: true,
         };
+
         let gate = worker.gate().await;
         let mut starting = pin!(service.start(shell(epoch, "true")));
         assert!(starting.as_mut().now_or_never().is_none(), "another one is being started");
@@ -153,6 +155,7 @@ async fn job_waits_for_a_slow_reader_and_loses_no_output() {
     let epoch = rig.registry.lease(W1, SECRET);
     let mut client = agent.executions().await;
     client.execute(shell(epoch, "echo begin >&2; head -c 8000000 /dev/zero; echo end >&2")).await.unwrap();
+
     let mut stream = client.attach_execution(attach(epoch, 0, 0)).await.unwrap().into_inner();
     let mut out = 0;
     let mut errors = Vec::new();
@@ -166,6 +169,7 @@ async fn job_waits_for_a_slow_reader_and_loses_no_output() {
             Part::Stderr(chunk) => errors.extend(chunk.data),
             Part::Exit(exit) => break exit,
         }
+
         pieces += 1;
         if pieces % 50 == 0 {
             let state = client
@@ -176,6 +180,7 @@ async fn job_waits_for_a_slow_reader_and_loses_no_output() {
             assert!(state.stdout_bytes < out + (2 << 20), "{} bytes at {out}", state.stdout_bytes);
         }
     };
+
     assert_eq!((out, errors.as_slice(), exit.code), (8_000_000, &b"begin\nend\n"[..], 0));
     agent.stop().await;
 }
@@ -190,8 +195,10 @@ async fn closing_stdout_sends_sigpipe_only_to_writers() {
         ..Default::default()
     };
     client.execute(shell(epoch, "(yes; echo $? >&2); echo on >&2; exec sleep 60")).await.unwrap();
+
     let wrong = client.signal_execution(close(epoch, 15)).await.unwrap_err();
     assert_eq!(reason(&wrong), "INVALID_FIELD");
+
     let mut stream = client.attach_execution(attach(epoch, 0, 0)).await.unwrap().into_inner();
     client.signal_execution(close(epoch, 13)).await.unwrap();
     let mut errors = Vec::new();
@@ -205,6 +212,7 @@ async fn closing_stdout_sends_sigpipe_only_to_writers() {
         "only who writes there gets the signal: {}",
         String::from_utf8_lossy(&errors)
     );
+
     agent.orphaned.cancel();
     agent.ended().await;
 }
@@ -221,12 +229,15 @@ async fn exit_status_reports_how_much_input_was_read() {
         end,
         ..Default::default()
     };
+
     let mut read = client.write_input(write(b"", false)).await.unwrap().into_inner().read;
     assert_eq!(read, Some(false), "there was nothing to read");
+
     client.write_input(write(b"abcdef", true)).await.unwrap();
     while read != Some(true) {
         read = client.write_input(write(b"", false)).await.unwrap().into_inner().read;
     }
+
     client
         .signal_execution(SignalExecutionRequest { lease: proof(epoch), signal: 15, ..Default::default() })
         .await
@@ -290,6 +301,7 @@ async fn merged_output_arrives_in_the_order_of_writing() {
 async fn caller_without_the_lease_is_refused_with_a_reason() {
     let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(shell(epoch, "sleep 60")).await.unwrap();
+
     let with = |lease| ExecuteRequest { lease, ..shell(epoch, "true") };
     let wrong = LeaseProof { secret: b"guessed".into(), ..proof(epoch).unwrap() };
     let elsewhere = LeaseProof { worker: "pools/ci/workers/w-9".into(), ..proof(epoch).unwrap() };
@@ -305,6 +317,7 @@ async fn caller_without_the_lease_is_refused_with_a_reason() {
         let status = client.execute(request).await.unwrap_err();
         assert_eq!((status.code(), reason(&status).as_str()), (code, expected));
     }
+
     // The other calls check the secret too.
     let status = client.attach_execution(AttachExecutionRequest { lease: Some(wrong.clone()), ..attach(epoch, 0, 0) });
     assert_eq!(reason(&status.await.unwrap_err()), "WRONG_SECRET");
@@ -316,6 +329,7 @@ async fn caller_without_the_lease_is_refused_with_a_reason() {
     assert_eq!(reason(&client.write_input(write).await.unwrap_err()), "WRONG_SECRET");
     let status = client.get_execution(GetExecutionRequest { lease: Some(wrong), ..Default::default() });
     assert_eq!(reason(&status.await.unwrap_err()), "WRONG_SECRET");
+
     agent.orphaned.cancel();
     agent.ended().await;
 }

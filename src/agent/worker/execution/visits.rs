@@ -108,17 +108,20 @@ impl Executions {
         if !proof.secret.starts_with(remuda_wire::VISIT_PREFIX) {
             return Ok(None);
         }
+
         let hash: [u8; 32] = Sha256::digest(&proof.secret).into();
         let key = (proof.worker.clone(), proof.epoch, hash);
         if let Some(known) = self.visits.lock().get(&key) {
             known.is_used.store(true, Ordering::Relaxed);
             return if known.ended.is_cancelled() { Err(visit_ended_error()) } else { Ok(Some(Arc::clone(known))) };
         }
+
         let _permit = ACCESS_LOOKUP_PERMITS.try_acquire().map_err(|_| grant::lease_not_seen_yet_error(proof))?;
         let enters = self.check_access_with_cluster(proof).await;
         let enters = enters.map_err(|error| {
             if is_refusal(&error) { visit_ended_error() } else { grant::lease_not_seen_yet_error(proof) }
         })?;
+
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
             let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
@@ -126,6 +129,7 @@ impl Executions {
             let is_used = true.into();
             let has_run = false.into();
             let visit = Arc::new(Visit { prefix, enters, is_used, has_run, ended: CancellationToken::new() });
+
             let service = self.clone();
             let proof = proof.clone();
             let watched = Arc::clone(&visit);
@@ -159,6 +163,7 @@ impl Executions {
             let status = self.workers.handle(&proof.worker).map(crate::worker::WorkerHandle::status);
             status.is_some_and(|status| status.borrow().lease.as_ref().is_some_and(|lease| lease.epoch == proof.epoch))
         };
+
         while began.elapsed() < limits::MAX_VISIT_DURATION && confirmed.elapsed() < limits::ACCESS_CONFIRMATION_TIMEOUT
         {
             tokio::time::sleep(limits::ACCESS_RECHECK_INTERVAL).await;
@@ -175,6 +180,7 @@ impl Executions {
                     return;
                 }
             }
+
             match self.check_access_with_cluster(proof).await {
                 Ok(_) => confirmed = Instant::now(),
                 Err(error) if is_refusal(&error) => return,
@@ -200,11 +206,13 @@ fn kill_visitor_processes(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     if commands.is_empty() {
         return Ok(());
     }
+
     let boot = process::boot_id()?;
     let records = commands.iter().filter_map(|command| supervisor_record(command).ok()?);
     let main_processes: Vec<_> =
         records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
     let entry = format!("{VISITOR_PROCESS_ENV_VARIABLE}={}", visitor_process_marker(lease, prefix));
+
     for _ in 0..limits::MAX_KILL_SCANS {
         let all = process::all()?.processes;
         let is_marked = |pid| process::environment_entry(pid, entry.as_bytes()).is_ok_and(|found| found.is_some());
@@ -214,6 +222,7 @@ fn kill_visitor_processes(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
         if found.is_empty() {
             break;
         }
+
         for id in process::descendants(&all, &found).into_iter().chain(found) {
             // The process may already have exited.
             let _ = process::signal(id, rustix::process::Signal::KILL, false);

@@ -1,8 +1,8 @@
 //! Chooses the address to advertise for an agent that listens on a wildcard address.
 //!
 //! The agent advertises the source address of its route to the replicas, which ignores unrelated interfaces such as
-//! container bridges. It looks the route up for each session and keeps checking it, because the network may not be ready when
-//! the agent starts, and the address can change.
+//! container bridges. It looks the route up for each session and keeps checking it, because the network may not be
+//! ready when the agent starts, and the address can change.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -64,7 +64,8 @@ pub(super) async fn resolve_wildcard(endpoint: &str, replicas: &[String]) -> io:
 fn advertised_address(route: &Route, port: u16) -> String {
     if route.source.is_loopback() {
         let host = &route.replica_host;
-        // The replica runs on this machine, and clients know it by this name. Debian maps a machine's own name to 127.0.1.1.
+        // The replica runs on this machine, and clients know it by this name. Debian maps a machine's own name to
+        // 127.0.1.1.
         if host != "localhost" && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err() {
             return format!("{host}:{port}");
         }
@@ -76,8 +77,8 @@ fn advertised_address(route: &Route, port: u16) -> String {
     SocketAddr::new(route.source, port).to_string()
 }
 
-/// Returns the first route to a replica on whose source address a listener on `wildcard` accepts connections. A route over
-/// loopback is the last resort, because one of the replicas may run on this host.
+/// Returns the first route to a replica on whose source address a listener on `wildcard` accepts connections. A route
+/// over loopback is the last resort, because one of the replicas may run on this host.
 async fn find_route(wildcard: IpAddr, replicas: &[String]) -> io::Result<Route> {
     let mut loopback = None;
     let mut failure = io::Error::other("the replicas have no IPv4 address");
@@ -90,6 +91,7 @@ async fn find_route(wildcard: IpAddr, replicas: &[String]) -> io::Result<Route> 
                 continue;
             }
         };
+
         // Prefer IPv4, which more clients have.
         targets.sort_by_key(SocketAddr::is_ipv6);
         let replica_host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -105,6 +107,7 @@ async fn find_route(wildcard: IpAddr, replicas: &[String]) -> io::Result<Route> 
             }
         }
     }
+
     loopback.ok_or(failure)
 }
 

@@ -119,6 +119,7 @@ fn run_history(seed: u64, checker: &mut Checker) {
     let mut disk = Facts::default();
     let mut machine = WorkerStateMachine::new(disk.clone());
     *checker = Checker { running: None, newest_started: 0, newest_admitted: 0, ..std::mem::take(checker) };
+
     for _ in 0..400 {
         now += 5;
         let input = match random.below(16) {
@@ -162,6 +163,7 @@ fn run_history(seed: u64, checker: &mut Checker) {
                 _ => Input::TimerFired,
             },
         };
+
         let actions = machine.step(now, input);
         checker.observe(&actions, &mut disk);
     }

@@ -410,6 +410,7 @@ fn incomplete_or_unrecognized_messages_convert_to_unknown() {
             v1::Assignment { state, run, lease, token: 10, retired_reason: "SPENT".into(), ..Default::default() };
         Assignment::from_wire(&message).kind
     };
+
     let AssignmentKind::Clean(cleaning_run) = read(State::Cleaning.into(), Some(run.clone()), None) else {
         panic!("a run")
     };
@@ -418,10 +419,12 @@ fn incomplete_or_unrecognized_messages_convert_to_unknown() {
         (10, 1_001, 9, RunPhase::Queued)
     );
     assert_eq!(cleaning_run.job_id, "job");
+
     let planless = v1::RunAssignment { plan: None, ..run };
     assert_eq!(read(State::Cleaning.into(), Some(planless), None), AssignmentKind::Unknown);
     assert_eq!(read(State::Cleaning.into(), None, None), AssignmentKind::Unknown);
     assert_eq!(read(State::Busy.into(), None, None), AssignmentKind::Unknown);
+
     let busy = v1::LeaseAssignment { epoch: 9, interrupted: true, ..Default::default() };
     assert!(
         matches!(read(State::Busy.into(), None, Some(busy)), AssignmentKind::Serve(l) if l.epoch == 9 && l.interrupted)
@@ -430,6 +433,7 @@ fn incomplete_or_unrecognized_messages_convert_to_unknown() {
         assert_eq!(read(state.into(), None, None), AssignmentKind::Idle);
     }
     assert_eq!(read(State::Retired.into(), None, None), AssignmentKind::Retired("SPENT".into()));
+
     assert_eq!(read(0, None, None), AssignmentKind::Unknown);
     assert_eq!(read(4711, None, None), AssignmentKind::Unknown);
 }

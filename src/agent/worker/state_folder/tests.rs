@@ -112,10 +112,12 @@ fn existing_files_can_be_rewritten_on_a_full_disk() {
     if rustix::mount::mount("tmpfs", place.path(), "tmpfs", flags, c"size=1m,nr_inodes=100").is_err() {
         return crate::host::fixtures::skip("no right to mount");
     }
+
     let state_dir = StateFolder::open(&place.path().join("state")).unwrap();
     state_dir.identity().unwrap();
     state_dir.next_incarnation(0).unwrap();
     state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts(5))).unwrap();
+
     let fill = || {
         let mut file = fs::File::create(place.path().join("full")).unwrap();
         while file.write_all(&[b'x'; 512]).is_ok() {}
@@ -125,12 +127,14 @@ fn existing_files_can_be_rewritten_on_a_full_disk() {
         }
     };
     fill();
+
     for seen in 6..20 {
         state_dir.save_worker("w-1", &WorkerRecord::new("ci", facts(seen))).unwrap();
         assert_eq!(state_dir.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(seen))));
         assert_eq!(state_dir.next_incarnation(0).unwrap(), seen - 4);
     }
     drop(state_dir);
+
     // An agent can restart on the full disk.
     let state_dir = StateFolder::open(&place.path().join("state")).unwrap();
     assert_eq!(state_dir.next_incarnation(0).unwrap(), 16);
@@ -153,14 +157,17 @@ fn copied_state_directory_gets_a_different_machine_name() {
         fs::copy(old.join(name), new.join(name)).unwrap();
         to.set_modified(from.metadata().unwrap().modified().unwrap() - Duration::from_secs(60)).unwrap();
     };
+
     assert_eq!(state_dir.machine("m").unwrap(), "m");
     copy("agent.json");
     let copied = StateFolder::open(&new).unwrap();
     let other = copied.machine("m").unwrap();
     assert!(other.starts_with("m+") && other.len() < 256, "of a folder that was never taken on: {other}");
+
     state_dir.save_machine("m").unwrap();
     copy("place.json");
     assert_eq!((state_dir.machine("m").unwrap(), copied.machine("m").unwrap()), ("m".to_owned(), other.clone()));
+
     copied.save_machine(&other).unwrap();
     assert_eq!(copied.machine("m").unwrap(), other, "it stays what it is known as");
     assert_ne!(copied.machine("another").unwrap(), other);
