@@ -251,6 +251,7 @@ impl Client {
     ) -> Result<Vec<(Lease, v1::Lease)>, AfterFailedAcquire> {
         let mut request = acquire.to_proto_request(wait, count).map_err(AfterFailedAcquire::Failed)?;
         request.holder = self.holder.to_string();
+
         let window = requests::limits::REQUEST_LIFETIME;
         let ticket = if wait.is_zero() {
             self.allocate_request_ticket(window).await
@@ -258,10 +259,12 @@ impl Client {
             self.allocate_unsequenced_ticket(window).await
         };
         let ticket = ticket.map_err(AfterFailedAcquire::Failed)?;
+
         let secret = Secret::random_for_cluster(&self.inner.endpoints.cluster_id());
         request.secret_sha256 = secret.sha256();
         let mut cancel = CancelAcquireOnDrop { client: self.clone(), ticket: Some(ticket), leases: Vec::new() };
         let ticket = cancel.ticket.as_ref().expect("the ticket is only removed once the acquire has ended");
+
         let call_options = if wait.is_zero() {
             CallOptions::default()
         } else {
@@ -271,20 +274,25 @@ impl Client {
             Ok(answered) => answered.answer,
             Err(error) => return Err(self.handle_failed_acquire(&mut cancel, acquire, error, wait).await),
         };
+
         let granted = if answered.leases.is_empty() { answered.lease.into_iter().collect() } else { answered.leases };
         let keys = granted.iter().map(|lease| lease_key(acquire, secret.clone(), lease)).collect::<Result<Vec<_>, _>>();
         cancel.leases =
             keys.map_err(AfterFailedAcquire::Failed)?.into_iter().map(|key| self.inner.leases.add(key)).collect();
         check_granted_count(&granted, count).map_err(AfterFailedAcquire::Failed)?;
+
+        // A lease that was granted from the queue must be claimed by renewing it.
         if answered.waited || granted.iter().any(|lease| lease.unclaimed) {
             self.renew_leases_now(&cancel.leases).await.map_err(AfterFailedAcquire::Failed)?;
         }
+
         cancel.ticket = None;
         let leases = std::mem::take(&mut cancel.leases);
         let Some(ended) = leases.iter().find_map(|lease| lease.status().ended) else {
             let described = |(lease, granted): (Lease, v1::Lease)| (lease.with_metadata_from(&granted), granted);
             return Ok(leases.into_iter().zip(granted).map(described).collect());
         };
+
         // One lease has already ended, and the acquire is all-or-nothing, so return the others. If this future is
         // dropped in the meantime, they expire instead.
         let others: Vec<_> = leases.iter().filter(|lease| lease.status().ended.is_none()).collect();
@@ -292,6 +300,7 @@ impl Client {
         for lease in others {
             let _ = self.return_unused(lease.key()).await;
         }
+
         // The claim arrived too late and the cluster took the worker back. A waiting acquire continues to wait.
         Err(if wait.is_zero() {
             AfterFailedAcquire::Failed(Error::local(
@@ -324,12 +333,14 @@ impl Client {
                 _ => AfterFailedAcquire::Failed(error),
             };
         }
+
         let Some(ticket) = &cancel.ticket else { return AfterFailedAcquire::Failed(error) };
         let prior_state = match self.cancel_acquire(ticket).await {
             Ok(prior_state) => prior_state,
             Err(_) => return AfterFailedAcquire::Failed(error),
         };
         cancel.ticket = None;
+
         if prior_state == "HELD" {
             // The lease was granted immediately, but the response was lost. Nothing renews the lease, so it will
             // expire.
@@ -420,7 +431,12 @@ impl Drop for CancelAcquireOnDrop {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(self.client.inner.cancellations.track_future(async move {
                 if let Err(error) = client.cancel_acquire(&ticket).await {
-                    tracing::warn!(request = ticket.request_id(), %error, "could not cancel an abandoned acquire; it may still be granted, in which case the lease will expire");
+                    tracing::warn!(
+                        request = ticket.request_id(),
+                        %error,
+                        "could not cancel an abandoned acquire; it may still be granted, in which case the lease will \
+                         expire"
+                    );
                 }
             }));
         }

@@ -227,6 +227,7 @@ impl Client {
         let window = requests::limits::REQUEST_LIFETIME.max(timeouts.total);
         let mut attempts = 0;
         let mut outcome_unknown = false;
+
         loop {
             attempts += 1;
             let ticket = if request.waits() {
@@ -237,6 +238,7 @@ impl Client {
             // Failing to get a ticket sends no write, but the previous request may have taken effect.
             let ticket =
                 ticket.map_err(|error| if outcome_unknown { error.with_outcome(Outcome::Unknown) } else { error })?;
+
             let total = deadline.saturating_duration_since(Instant::now());
             match self.write_with_ticket(&ticket, CallOptions { total, ..timeouts.clone() }, &request).await {
                 Err(error) if error.is_request_expired() && attempts < MAX_WRITE_ATTEMPTS => {}

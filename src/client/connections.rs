@@ -11,12 +11,12 @@
 //!   others   all other calls
 //! ```
 //!
-//! A connection is closed after a few seconds without calls, because a replica accepts a limited number. The endpoint set
-//! keeps the connection of the latest lease call open, so that is the only one that a running job needs.
+//! A connection is closed after a few seconds without calls, because a replica accepts a limited number. The endpoint
+//! set keeps the connection of the latest lease call open, so that is the only one that a running job needs.
 //!
 //! # Invariants
-//! * The number of connections is bounded, regardless of the number of calls. The exception is a relayed connection to an
-//!   agent, which has a connection of its own in place of a direct one.
+//! * The number of connections is bounded, regardless of the number of calls. The exception is a relayed connection to
+//!   an agent, which has a connection of its own in place of a direct one.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -33,7 +33,8 @@ mod limits {
 
     /// The interval at which a connection is checked for calls. It is closed if it had none since the previous check.
     pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-    /// The interval between pings for an agent's calls. It exceeds that of progress messages, so a healthy connection needs none.
+    /// The interval between pings for an agent's calls. It is longer than the interval between progress messages, so a
+    /// healthy connection needs no pings.
     pub(super) const RARE_PING_INTERVAL: Duration = Duration::from_secs(8);
     /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
     pub(super) const MAX_CONNECTIONS: usize = 8;
@@ -108,7 +109,8 @@ impl ReplicaConnections {
         }
     }
 
-    /// Lengthens the interval between pings on future connections for [`Purpose::Other`], on which an agent keeps a stream open.
+    /// Lengthens the interval between pings on future connections for [`Purpose::Other`], on which an agent keeps a
+    /// stream open.
     pub(crate) fn ping_rarely(&mut self) {
         self.pings_rarely = true;
     }
@@ -133,9 +135,11 @@ impl ReplicaConnections {
             Purpose::Watch => &mut self.watches,
             Purpose::Other => &mut self.others,
         };
+
         // Discard the connections that were idle, or whose runtime has shut down. A client can outlive the runtime in
         // which it was first used.
         open.retain(|connection| !connection.closer.is_finished() && connection.mark_used());
+
         let full = |connection: &Connection| connection.calls_in_flight() >= limits::MAX_CALLS_PER_CONNECTION;
         if open.iter().all(full) && open.len() < limits::MAX_CONNECTIONS {
             let mut route = self.route.clone();
@@ -148,6 +152,7 @@ impl ReplicaConnections {
             }
             open.push(Connection::open(&route));
         }
+
         let least = open
             .iter()
             .min_by_key(|connection| connection.calls_in_flight())
@@ -186,8 +191,8 @@ impl Connection {
     }
 }
 
-/// Drops the channel and returns `true` if it has had no call since the previous check. The connection closes as soon as
-/// no stream uses it either.
+/// Drops the channel and returns `true` if it has had no call since the previous check. The connection closes as soon
+/// as no stream uses it either.
 fn close_if_idle(channel: &Mutex<Option<Channel>>, calls: &Weak<CallCounter>) -> bool {
     let mut channel = channel.lock();
     let has_calls = calls.strong_count() > 1;

@@ -224,6 +224,7 @@ impl Endpoints {
             }
             dialer => dialer,
         };
+
         let mut members = Vec::new();
         for endpoint in endpoints {
             let url = normalize_url(endpoint, dialer.is_some());
@@ -238,12 +239,14 @@ impl Endpoints {
                 limits::MAX_ENDPOINTS
             )));
         }
+
         let next = rand::random_range(0..members.len());
         // A caller that is trusted on a replica's local socket is not trusted on other replicas' TCP ports, so do not
         // discover those.
         let fixed = members.iter().any(|member| member.url.starts_with(UNIX_SOCKET_PREFIX));
         let identity = ClusterIdentity::new(members.iter().map(|member| member.url.clone()).collect());
         let home = members[next].url.clone();
+
         let set = EndpointSet {
             members,
             identity,
@@ -306,7 +309,8 @@ impl Endpoints {
         set.members.shuffle(&mut rand::rng());
         set.home.clone_from(&set.members[set.next].url);
         set.leader = None;
-        // A call on a dead connection moves to another replica. With a single endpoint, only a ping gets it a new connection.
+        // A call on a dead connection moves to another replica. With a single endpoint, only a ping gets it a new
+        // connection.
         if set.members.len() > 1 {
             set.members.iter_mut().for_each(|member| member.connections.ping_rarely());
         }

@@ -149,6 +149,7 @@ impl Error {
         if let Some(why) = remuda_transport::tls_mismatch(status) {
             return Self::local(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
         }
+
         let details = status.get_error_details();
         let info = details.error_info().filter(|i| i.domain == DOMAIN);
         let metadata: BTreeMap<_, _> = info.map(|i| i.metadata.clone().into_iter().collect()).unwrap_or_default();
@@ -158,6 +159,7 @@ impl Error {
             None if never_sent(status) => Outcome::Absent,
             None => Outcome::Unknown,
         };
+
         let violations = details.bad_request().map(|b| b.field_violations.as_slice()).unwrap_or_default();
         let own_reason =
             || if connect_failed(status) { reason::UNREACHABLE } else { reason_for_grpc_code(status.code()) };

@@ -339,6 +339,7 @@ impl Execution {
         let until = offset + data.len() as u64;
         let mut remaining = data;
         let mut backoff = UNREAD_INPUT_BACKOFF;
+
         loop {
             let chunk = &remaining[..remaining.len().min(limits::MAX_STDIN_BYTES_PER_CALL)];
             let last = chunk.len() == remaining.len();
@@ -350,9 +351,11 @@ impl Execution {
                 .call_with_request_builder(request, async |mut agent, r| agent.write_input(r).await)
                 .await?
                 .accepted;
+
             if accepted >= until && last {
                 return Ok(until);
             }
+
             let taken = accepted.saturating_sub(offset).min(chunk.len() as u64);
             if taken == 0 {
                 // The command has not read its earlier input yet. If it exits instead, the attachment reports that.
@@ -360,6 +363,7 @@ impl Execution {
             } else {
                 backoff.reset();
             }
+
             offset += taken;
             remaining = &remaining[usize::try_from(taken).unwrap_or(remaining.len())..];
         }
@@ -481,6 +485,7 @@ impl Execution {
     {
         let mut outage = AgentOutage::begin(self.unreachable_timeout);
         let mut backoff = RECONNECT_BACKOFF;
+
         loop {
             let mut sent = Request::new(request());
             sent.set_timeout(limits::AGENT_CALL_TIMEOUT);
@@ -495,6 +500,7 @@ impl Execution {
                     Err(_) => agent_timeout_error(),
                 },
             };
+
             if !error.is_transient() {
                 return Err(Box::pin(self.explain_wrong_agent(error)).await);
             }
@@ -529,9 +535,11 @@ impl Execution {
             let connection = self.connection.lock();
             (name_agent(error, &self.key, &connection.endpoint), connection.has_responded)
         };
+
         outage.record_failure(&self.client, &error, has_responded)?;
         tracing::debug!(worker = %self.key.worker, %error, "the agent is not reachable; trying again");
         tokio::time::sleep(backoff.pause()).await;
+
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
         let lease = match self.client.request_with(CallOptions::within(limits::LEASE_LOOKUP_TIMEOUT), request).await {
             Ok(answered) => answered.answer.lease.filter(|lease| lease.epoch == self.key.epoch),
@@ -541,6 +549,7 @@ impl Execution {
         if lease.as_ref().is_some_and(|lease| lease.commands_disabled) {
             return Err(Error::commands_disabled(&self.key.worker));
         }
+
         outage.observe(lease.as_ref());
         let mut connection = self.connection.lock();
         if let Some(lease) = lease.filter(|lease| lease.execution_endpoint != connection.endpoint)

@@ -173,9 +173,11 @@ impl ClusterIdentity {
                 true
             }
         };
+
         if sender.cluster.is_empty() {
             return self.cluster.is_empty() || self.is_configured(url);
         }
+
         if sender.cluster != self.cluster {
             if !self.should_switch_cluster(url, now) {
                 if has_changed && self.is_configured(url) {
@@ -185,10 +187,12 @@ impl ClusterIdentity {
                 }
                 return false;
             }
+
             sender.cluster.clone_into(&mut self.cluster);
             self.served_at = None;
             self.reported.retain(|other, _| other == url);
         }
+
         if sender.is_serving {
             self.record_call_served(now);
         }

@@ -76,7 +76,8 @@ impl Login {
                 let names = Self::saved_names();
                 let saved = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
                 Err(Error::invalid(format!(
-                    "there is no saved login named {name} (saved logins: {saved}): run `remuda login {name}` with an invite"
+                    "there is no saved login named {name} (saved logins: {saved}): run `remuda login {name}` with an \
+                     invite"
                 )))
             }
             Err(error) => Err(Error::invalid(format!("cannot read {}: {error}", path.display()))),
@@ -121,7 +122,8 @@ impl Login {
         if !remuda_wire::name::is_id(name) {
             let given = if name.len() <= MAX_QUOTED_NAME_BYTES { format!(", not {name:?}") } else { String::new() };
             return Err(Error::invalid(format!(
-                "a cluster's name must be 1 to 63 lowercase letters, digits and dashes and start with a letter, such as prod{given}"
+                "a cluster's name must be 1 to 63 lowercase letters, digits and dashes and start with a letter, such \
+                 as prod{given}"
             )));
         }
         Ok(logins_directory()?.join(format!("{name}.json")))

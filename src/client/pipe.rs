@@ -65,8 +65,8 @@ pub trait Calls: Send + Sync + 'static {
     /// Splits a response message into its header and its tagged responses.
     fn told(message: Self::Told) -> (ResponseHeader, Tagged<Self::Answer>);
 
-    /// Opens a stream on `channel`. Implementations should wrap the request with [`with_access_token`](crate::with_access_token) to attach
-    /// the access token.
+    /// Opens a stream on `channel`. Implementations should wrap the request with
+    /// [`with_access_token`](crate::with_access_token) to attach the access token.
     fn open(
         channel: Channel,
         asked: Outgoing<Self>,

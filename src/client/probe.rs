@@ -1,11 +1,12 @@
 //! Finds out whether a call is slow because its replica is faulty, so that the call can move to another one.
 //!
-//! A call may be slow for good reasons: it waits for a worker, or every disk is slow. The client therefore does not shorten its
-//! timeouts. While a call is pending, it *probes* the replica with `GetTime`, which a replica answers by itself. If the replica
-//! does not show in time that it is in contact with a leader, but another replica does, the attempt is abandoned.
+//! A call may be slow for good reasons: it waits for a worker, or every disk is slow. The client therefore does not
+//! shorten its timeouts. While a call is pending, it *probes* the replica with `GetTime`, which a replica answers by
+//! itself. If the replica does not show in time that it is in contact with a leader, but another replica does, the
+//! attempt is abandoned.
 //!
-//! An abandoned attempt is handled like one that timed out: its outcome is unknown, and it is retried under the same request id.
-//! No write is sent twice while its replica is merely slow.
+//! An abandoned attempt is handled like one that timed out: its outcome is unknown, and it is retried under the same
+//! request id. No write is sent twice while its replica is merely slow.
 
 use std::time::{Duration, Instant};
 
@@ -26,8 +27,8 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// The extra time that a replica gets after another has responded, as a multiple of that response's latency. A slow network or a
-/// busy client delays both alike.
+/// The extra time that a replica gets after another has responded, as a multiple of that response's latency. A slow
+/// network or a busy client delays both alike.
 const LATENCY_FACTOR: u32 = 3;
 
 /// How soon a replica is probed, and how quickly it must respond.
@@ -42,8 +43,9 @@ pub(crate) struct ProbeTiming {
 impl ProbeTiming {
     /// The timing for most calls.
     pub(crate) const CALL: Self = Self { delay: Duration::from_millis(150), grace: Duration::from_millis(200) };
-    /// The timing for the first contact with a replica, while nothing has been sent that could have an effect. A mistake costs
-    /// only a hop, whereas a short-lived process would pay for a faulty replica every time.
+    /// The timing for the first contact with a replica, before anything has been sent that could have an effect. It is
+    /// short, because leaving a healthy replica by mistake costs only a network hop, whereas a short-lived process
+    /// would wait for a faulty replica every time it runs.
     pub(crate) const FIRST_CONTACT: Self = Self { delay: Duration::from_millis(10), grace: Duration::from_millis(5) };
     /// The timing for a stream, which is often idle.
     pub(crate) const STREAM: Self = Self { delay: MAX_INTERVAL, grace: Self::CALL.grace };
@@ -60,7 +62,8 @@ pub(crate) struct CheckResult {
     is_faulty: bool,
 }
 
-/// Returns once the replica at `url` has turned out to be faulty while another is healthy. Poll it while a call is pending there.
+/// Returns once the replica at `url` has turned out to be faulty while another is healthy. Poll it while a call is
+/// pending there.
 ///
 /// The probes use the connections for `purpose`, because a fault may affect only the connection that carries the call.
 pub(crate) async fn wait_until_faulty(endpoints: &Endpoints, url: &str, purpose: Purpose, timing: ProbeTiming) {
@@ -85,11 +88,13 @@ pub(crate) fn faulty_replica_error(url: &str, outcome: Outcome) -> Error {
 async fn is_faulty(endpoints: &Endpoints, url: &str, purpose: Purpose, timing: ProbeTiming) -> bool {
     let others = endpoints.alternatives_to(url);
     let Some(lock) = endpoints.probe_lock(url).filter(|_| !others.is_empty()) else { return false };
+
     let began = Instant::now();
     let mut last = lock.lock().await;
     if let Some(shared) = last.filter(|last| last.ended_at > began && last.grace >= timing.grace) {
         return shared.is_faulty;
     }
+
     // Probe the others one after another, so that the client usually connects only to the replica that it moves to.
     let probes = others.iter().zip(1..).map(|(other, position)| {
         Box::pin(async move {
@@ -98,12 +103,14 @@ async fn is_faulty(endpoints: &Endpoints, url: &str, purpose: Purpose, timing: P
             tokio::time::sleep(latency * LATENCY_FACTOR).await;
         })
     });
+
     let is_faulty = tokio::select! {
         biased;
         _ = wait_until_healthy(endpoints, url, purpose) => false,
         // On a busy connection, the probe waits behind other calls.
         _ = select_all(probes) => !endpoints.has_served_within(url, began.elapsed()),
     };
+
     if is_faulty {
         tracing::debug!(url, "leaving a replica that is faulty");
         endpoints.avoid(url);

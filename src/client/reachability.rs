@@ -6,8 +6,8 @@
 //!
 //! ```text
 //!   acquire ──> its agent responds ──────────────────────────────────> lease
-//!                └─ not within 2 s ──> acquire another as well ──┬─ the first agent responds: cancel the other ──> lease
-//!                                                                └─ granted: return the first, ask the other's agent
+//!                └─ not within 2 s ──> acquire another too ─┬─ the first agent responds: cancel the other ──> lease
+//!                                                           └─ granted: return the first, ask the other's agent
 //! ```
 //!
 //! A job that does not need the agent, for example because it uses SSH, gets a replacement in the same way. If no agent
@@ -68,11 +68,13 @@ impl Client {
         let until = deadline_after(acquire.wait);
         let mut unused = UnusedLease::new(self, self.acquire_for_commands(acquire).await?, JobOutcome::Failure);
         let mut replacements = 0;
+
         loop {
             let execution = self.execution(unused.lease.key())?;
             let mut answer = pin!(execution.status());
             let mut other = Box::pin(self.acquire_replacement(acquire, until));
             let mut none_free = replacements >= limits::MAX_WORKER_REPLACEMENTS;
+
             let next = loop {
                 tokio::select! {
                     biased;
@@ -88,6 +90,7 @@ impl Client {
                                 unused.return_worker().await;
                                 return Err(error);
                             }
+
                             unused.return_worker().await;
                             break other.await.map_err(|_| error)?;
                         }
@@ -104,6 +107,7 @@ impl Client {
                     },
                 }
             };
+
             replacements += 1;
             let mut first = std::mem::replace(&mut unused, UnusedLease::new(self, next, JobOutcome::Failure));
             first.return_worker().await;
@@ -159,9 +163,11 @@ impl Client {
         let until = deadline_after(acquire.wait);
         let granted = if count == 0 { Vec::new() } else { self.acquire_without_renewal(acquire, count).await? };
         let granted_at = Instant::now();
+
         // Do not record a failure against a worker unless its agent turns out to be unreachable.
         let unused = |(lease, granted)| (UnusedLease::new(self, lease, JobOutcome::Success), granted);
         let mut held: Vec<_> = granted.into_iter().map(unused).collect();
+
         for entry in &mut held {
             // Checking many agents takes a while even if each responds quickly, so keep the leases alive.
             if granted_at.elapsed() >= limits::BACKGROUND_RENEWAL_START_DELAY {
@@ -170,6 +176,7 @@ impl Client {
             if entry.1.commands_disabled || !self.should_check_agent(acquire, entry.0.lease.key()) {
                 continue;
             }
+
             match self.wait_for_agent_or_replacement(acquire, until, &entry.0.lease).await {
                 AgentReachability::Reachable => {}
                 AgentReachability::Replaced(other) => {
@@ -181,11 +188,13 @@ impl Client {
                 AgentReachability::Unreachable => break,
             }
         }
+
         let leases: Vec<_> = held.iter().map(|(unused, _)| unused.lease.clone()).collect();
         if granted_at.elapsed() >= limits::BACKGROUND_RENEWAL_START_DELAY {
             // Give the caller the full lease duration. If this renewal fails, at least half of it remains.
             let _ = self.renew_leases_now(&leases).await;
         }
+
         let ended = leases.iter().find_map(|lease| Some((lease.worker(), lease.status().ended?)));
         if let Some((worker, ended)) = ended {
             // The acquire is all-or-nothing, so return the other workers.
@@ -195,6 +204,7 @@ impl Client {
             let message = format!("the lease of {worker} has ended: {}", ended.detail);
             return Err(Error::local(&ended.reason, Code::FailedPrecondition, Outcome::Absent, message));
         }
+
         leases.iter().for_each(|lease| self.stop_renewing(lease));
         Ok(held.into_iter().map(|(unused, granted)| (unused.keep().key().clone(), granted)).collect())
     }

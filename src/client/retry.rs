@@ -193,11 +193,13 @@ where
             retry.wait_for_next_round().await?;
             continue;
         };
+
         let timeout = retry.attempt_timeout()?;
         let may_hurry = retry.is_first_round && timeouts.first.is_none() && endpoints.is_replaceable(&chosen.url);
         let timing = |is_first_contact| {
             if may_hurry && is_first_contact { ProbeTiming::FIRST_CONTACT } else { ProbeTiming::CALL }
         };
+
         let checked = tokio::select! {
             biased;
             checked = identity::verify_cluster(endpoints, &chosen, timeout) => checked,
@@ -207,6 +209,7 @@ where
                 continue;
             }
         };
+
         let Chosen { url, channel } = chosen;
         match checked {
             Ok(true) => {}
@@ -220,6 +223,7 @@ where
                 continue;
             }
         }
+
         let attempt = retry.begin_attempt(&url, channel)?;
         let number = attempt.number;
         let timeout = attempt.timeout;
@@ -228,11 +232,14 @@ where
         let sending = with_task_token(token.clone(), async { send(attempt).await });
         let is_free_to_repeat = !timeouts.effect && timeouts.attempts == u32::MAX;
         let timing = timing(is_free_to_repeat && !endpoints.has_served_within(&url, Duration::MAX));
+
         let result = tokio::select! {
             biased;
             result = tokio::time::timeout(timeout, sending) => result.map_err(|_| timeout_error(&url, timeout)),
-            () = wait_until_faulty(endpoints, &url, purpose, timing) => Err(faulty_replica_error(&url, Outcome::Unknown)),
+            () = wait_until_faulty(endpoints, &url, purpose, timing) =>
+                Err(faulty_replica_error(&url, Outcome::Unknown)),
         };
+
         match result {
             Ok(Ok(response)) => {
                 let (metadata, answer, _) = response.into_parts();
@@ -241,6 +248,7 @@ where
                         retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Unknown);
                         continue;
                     }
+
                     if !header.cluster_id.is_empty() {
                         endpoints.record_replicas(metadata.get(REPLICAS_HEADER).and_then(|list| list.to_str().ok()));
                     }
@@ -249,6 +257,7 @@ where
                         endpoints.record_served(&url);
                     }
                 }
+
                 endpoints.succeeded(&url);
                 return Ok(CallResponse { answer, url, sent, attempt: number });
             }
@@ -258,6 +267,7 @@ where
                     retry.skip_other_cluster_endpoint(endpoints, &url, error.outcome());
                     continue;
                 }
+
                 if error.is(reason::REQUEST_TOO_OLD) {
                     clock.discard_estimate();
                 }

@@ -55,6 +55,7 @@ impl EndpointConnector {
         // A Unix socket cannot be eavesdropped on, so it needs no TLS. tonic gives it a placeholder address.
         let is_socket = url.starts_with(UNIX_SOCKET_PREFIX);
         let dialer = dialer.filter(|_| !is_socket);
+
         let mut endpoint = Endpoint::from_shared(url.to_owned()).map_err(|e| bad(&e))?;
         let uri = endpoint.uri().clone();
         match uri.scheme_str() {
@@ -64,6 +65,7 @@ impl EndpointConnector {
             Some("http" | "https") if uri.host().is_some_and(|host| !host.is_empty()) => {}
             _ => return Err(bad(&"it must be host:port, http://host:port or https://host[:port]")),
         }
+
         if dialer.is_some() {
             let address = uri.authority().filter(|address| address.port().is_some());
             let address = address.ok_or_else(|| bad(&"it must include a port number"))?;
@@ -72,6 +74,7 @@ impl EndpointConnector {
             let plain = Endpoint::from_shared(format!("http://{address}")).map_err(|e| bad(&e))?;
             endpoint = plain.origin(uri.clone());
         }
+
         let endpoint = endpoint
             .tcp_nodelay(true)
             .http2_keep_alive_interval(limits::KEEPALIVE_INTERVAL)

@@ -1,8 +1,8 @@
 //! Traits that associate each request message of the gRPC API with its call.
 //!
 //! A request type knows its service, its method and its response type, and a write also knows where its request options
-//! go. The rest of the crate can therefore send every call in the same way, and `client.request(GetWorkerRequest { .. })`
-//! is type-checked.
+//! go. The rest of the crate can therefore send every call in the same way, and
+//! `client.request(GetWorkerRequest { .. })` is type-checked.
 
 use std::time::Duration;
 
@@ -76,7 +76,9 @@ pub trait Paged: Call {
 }
 
 macro_rules! calls {
-    ($($client:ty { $($request:ident => $method:ident, $answer:ident $(, $streamed:ident)? $(for $purpose:expr)?;)+ })+) => {$($(
+    ($($client:ty {
+        $($request:ident => $method:ident, $answer:ident $(, $streamed:ident)? $(for $purpose:expr)?;)+
+    })+) => {$($(
         impl HasHeader for v1::$answer {
             fn header(&self) -> Option<&ResponseHeader> {
                 self.header.as_ref()
@@ -152,7 +154,8 @@ calls! {
         ConfirmHolderStoppedRequest => confirm_holder_stopped, ConfirmHolderStoppedResponse;
     }
     v1::lease_service_client::LeaseServiceClient<Channel> {
-        AcquireWorkerRequest => acquire_worker, AcquireWorkerResponse, AcquireWorker for |r| if r.wait.is_some() { Purpose::Wait } else { Purpose::Other };
+        AcquireWorkerRequest => acquire_worker, AcquireWorkerResponse, AcquireWorker
+            for |r| if r.wait.is_some() { Purpose::Wait } else { Purpose::Other };
         CancelAcquireRequest => cancel_acquire, CancelAcquireResponse, CancelAcquire for |_| Purpose::Lease;
         RenewLeasesRequest => renew_leases, RenewLeasesResponse, RenewLeases for |_| Purpose::Lease;
         ReturnWorkerRequest => return_worker, ReturnWorkerResponse, ReturnWorker for |_| Purpose::Lease;

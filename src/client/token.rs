@@ -62,7 +62,11 @@ impl Credentials {
             match read_token_file(file) {
                 Ok(newer) => *current = newer,
                 Err(why) => {
-                    tracing::warn!(file = %file.display(), %why, "the access token was rejected, and no valid token could be read from its file")
+                    tracing::warn!(
+                        file = %file.display(),
+                        %why,
+                        "the access token was rejected, and no valid token could be read from its file"
+                    )
                 }
             }
         }

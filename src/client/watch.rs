@@ -175,6 +175,7 @@ impl WatchStream {
             if self.stream.is_none() {
                 continue;
             }
+
             let message = match self.receive().await {
                 Ok(Some(message)) => message,
                 Ok(None) => {
@@ -186,6 +187,7 @@ impl WatchStream {
                     Err(error) => return Some(Err(error)),
                 },
             };
+
             self.failing_since = None;
             self.tried.clear();
             self.backoff = RetryRoundBackoff::default();
@@ -242,6 +244,7 @@ impl WatchStream {
             let first = std::mem::replace(&mut self.first_workers, false);
             return Some(WatchItem::Workers { workers: message.initial, first });
         }
+
         if let Some(event) = message.events.first() {
             if event.revision <= self.delivered_revision {
                 // A replica should never repeat a revision. If one does, the caller must not see it twice.
@@ -252,16 +255,19 @@ impl WatchStream {
                 );
                 return None;
             }
+
             let revision = event.revision;
             self.partial_events.extend(message.events);
             if message.more {
                 return None;
             }
+
             self.delivered_revision = revision;
             self.token = Some(message.resume_token.clone());
             let events = std::mem::take(&mut self.partial_events);
             return Some(WatchItem::Events { events, token: message.resume_token });
         }
+
         self.delivered_revision = self.delivered_revision.max(revision);
         self.token = Some(message.resume_token.clone());
         Some(WatchItem::Bookmark { revision, token: message.resume_token })
@@ -297,6 +303,7 @@ impl WatchStream {
             endpoints.failed(&chosen.url);
             return Err(checked.err().unwrap_or_else(|| wrong_cluster_error(endpoints, &chosen.url, Outcome::Absent)));
         }
+
         let mut service = EventServiceClient::new(chosen.channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
         let request = self.build_watch_request();
         self.access_token = self.client.inner.endpoints.token();
@@ -304,6 +311,7 @@ impl WatchStream {
             service.watch_events(with_access_token(request)).await
         });
         let opened = tokio::time::timeout(limits::STREAM_OPEN_TIMEOUT, opening).await;
+
         let failed = match opened {
             Ok(Ok(response)) => {
                 self.stream = Some((chosen.url, response.into_inner(), in_use));
@@ -316,6 +324,7 @@ impl WatchStream {
                 Error::local(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Absent, message)
             }
         };
+
         self.client.inner.endpoints.failed(&chosen.url);
         Err(failed)
     }
@@ -352,6 +361,7 @@ impl WatchStream {
     async fn handle_stream_error(&mut self, error: &Error) -> Result<(), Error> {
         tracing::debug!(%error, "a watch was interrupted; resuming it");
         self.drop_stream();
+
         let endpoints = &self.client.inner.endpoints;
         let has_new_token =
             error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access_token.as_ref());
@@ -359,10 +369,12 @@ impl WatchStream {
             self.tried.clear();
             return Ok(());
         }
+
         if !error.is_transient() {
             self.finished = true;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }
+
         // If TLS fails at every replica before the watch has started, retrying will not help.
         let tls_failed_everywhere = error.is(reason::TLS_FAILED)
             && self.token.is_none()

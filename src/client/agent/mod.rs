@@ -5,9 +5,9 @@
 //!   client ═══ replica relays TLS ════> agent     tried as well after 200 ms, or as soon as the first fails
 //! ```
 //!
-//! A connection counts only when the agent has presented the certificate that the lease names, because a private address
-//! can lead to an unrelated host from the client's network. Calls to agents carry offsets and are safe to repeat, so
-//! callers recover from a broken relay as they do from any broken connection.
+//! A connection counts only when the agent has presented the certificate that the lease names, because a private
+//! address can lead to an unrelated host from the client's network. Calls to agents carry offsets and are safe to
+//! repeat, so callers recover from a broken relay as they do from any broken connection.
 
 mod outage;
 mod tunnel;
@@ -85,10 +85,12 @@ impl AgentConnector {
         let mut is_relay_due = false;
         let mut direct_error = None;
         let mut relay_error = None;
+
         loop {
             if let (Some(direct), Some(relayed)) = (&direct_error, &relay_error) {
                 return Err(self.unreachable_error(direct, relayed));
             }
+
             tokio::select! {
                 biased;
                 result = &mut direct, if direct_error.is_none() => match result {
@@ -134,7 +136,8 @@ impl AgentConnector {
         let reason =
             if remuda_transport::tls_mismatch(direct).is_some() { reason::TLS_FAILED } else { reason::UNREACHABLE };
         let message = format!(
-            "cannot connect to the agent of {} at {}, either directly ({direct}) or through a replica ({relay_failure})",
+            "cannot connect to the agent of {} at {}, either directly ({direct}) or through a replica \
+             ({relay_failure})",
             self.proof.worker, self.address
         );
         Error::local(reason, Code::Unavailable, Outcome::Absent, message).with_fact(AGENT_ADDRESS, &self.address)

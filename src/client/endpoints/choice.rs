@@ -42,6 +42,8 @@ impl Endpoints {
         let is_preferred = |m: &ReplicaEndpoint| set.is_preferred(m, now);
         let count = set.members.len();
         let in_turn = |i: usize| (set.next + i) % count;
+
+        // Prefer the leader, then the next preferred endpoint in turn, and finally any that has not been tried.
         let index = set
             .leader
             .filter(|&i| set.members.get(i).is_some_and(|m| untried(m) && is_preferred(m)))
@@ -52,9 +54,11 @@ impl Endpoints {
                     (set.is_other_cluster(&set.members[i]), !set.identity.is_accepted(&set.members[i].url))
                 })
             })?;
+
         if set.leader != Some(index) {
             set.next = if set.sticky { index } else { (index + 1) % count };
         }
+
         let (chosen, in_use) = set.members[index].start_call(purpose);
         match purpose {
             Purpose::Lease => set.last_lease_call = Some(in_use.clone()),
@@ -76,7 +80,8 @@ impl Endpoints {
         self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.start_call(purpose))
     }
 
-    /// Opens a connection to the endpoint with this URL that no other call uses. Returns `None` if it is not in the set.
+    /// Opens a connection to the endpoint with this URL that no other call uses. Returns `None` if it is not in the
+    /// set.
     pub(crate) fn dedicated_connection(&self, url: &str) -> Option<Channel> {
         let set = self.set.lock();
         set.members.iter().find(|m| m.url == url).map(|member| member.connections.dedicated(limits::MAX_FRAME_SIZE))
@@ -101,8 +106,9 @@ impl Endpoints {
         others.into_iter().map(|member| member.url.clone()).collect()
     }
 
-    /// Returns `true` if the client should not insist on `url` when its first response is slow. A sticky client keeps its choice,
-    /// and a replica on this machine is slow only while the client is too.
+    /// Returns `true` if the client may switch from `url` to another replica when the first response is slow. A sticky
+    /// client does not. Nor does a client on the replica's own machine, because whatever slows that replica slows
+    /// the client too.
     pub(crate) fn is_replaceable(&self, url: &str) -> bool {
         let is_local = url.split_once("://").is_none_or(|(_, address)| is_loopback(address));
         !is_local && !self.set.lock().sticky

@@ -14,8 +14,8 @@ impl Endpoints {
     }
 
     /// Returns the lock that concurrent calls share while they verify that `url` belongs to the client's cluster, or
-    /// `None` if no verification is needed. A replica that was faulty is verified again, so that it must respond before it is
-    /// trusted with a call.
+    /// `None` if no verification is needed. A replica that was faulty is verified again, so that it must respond before
+    /// it is trusted with a call.
     pub(crate) fn pending_cluster_check(&self, url: &str) -> Option<Arc<ClusterCheckLock>> {
         let set = self.set.lock();
         let Some(member) = set.members.iter().find(|m| m.url == url) else { return Some(Arc::default()) };

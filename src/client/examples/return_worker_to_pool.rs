@@ -1,7 +1,7 @@
 //! Leases a worker, works on it for a few seconds, and returns it to its pool.
 //!
-//! Start a cluster with `remuda dev`, and run `cargo run -p remuda-client --example return_worker_to_pool`. You can kill
-//! the leader at any point: the client moves to another replica, and each step still takes effect exactly once.
+//! Start a cluster with `remuda dev`, and run `cargo run -p remuda-client --example return_worker_to_pool`. You can
+//! kill the leader at any point: the client moves to another replica, and each step still takes effect exactly once.
 
 use std::error::Error;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(crate) async fn run_job(endpoints: &str, work: impl Future<Output = ()>) -> 
     let worker = lease.worker().clone();
     println!("leased {worker} with epoch {} and labels {:?}", lease.epoch(), lease.labels());
 
-    // The client renews the lease in the background. If it ends anyway, another job may get the worker, so stop working.
+    // The client renews the lease in the background. If it ends anyway, another job may get the worker, so stop
+    // working.
     tokio::select! {
         () = work => {}
         ended = lease.ended() => return Err(format!("the lease was lost: {}", ended.detail).into()),

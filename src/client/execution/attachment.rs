@@ -55,6 +55,7 @@ impl<'a> Attachment<'a> {
             if self.ended {
                 return None;
             }
+
             let step = match &mut self.stream {
                 None => self.open().await,
                 Some(stream) => stream.message().await.map_err(|status| Error::from_status(&status)),
@@ -72,6 +73,7 @@ impl<'a> Attachment<'a> {
                     self.stream = None;
                     let timeout = self.execution.unreachable_timeout;
                     let outage = self.outage.get_or_insert_with(|| AgentOutage::begin(timeout));
+
                     let retry = if error.is_transient() {
                         Box::pin(self.execution.prepare_retry(outage, &mut self.backoff, error)).await
                     } else {

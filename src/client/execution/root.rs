@@ -71,7 +71,8 @@ impl Client {
     ///
     /// # Errors
     /// Fails with a reason that starts with `IMAGE_` if the image cannot be used, with `ROOT_UNAVAILABLE` if the pool
-    /// has no fresh roots or a command has already started, and with `AGENT_TOO_OLD`. Return the worker after a failure.
+    /// has no fresh roots or a command has already started, and with `AGENT_TOO_OLD`. Return the worker after a
+    /// failure.
     pub async fn prepare_root(
         &self,
         key: &LeaseKey,
@@ -81,6 +82,7 @@ impl Client {
         if options.image.is_none() && !options.no_network {
             return Ok(PrepareRootResponse { ready: true, ..PrepareRootResponse::default() });
         }
+
         let execution = self.execution(key)?;
         let login = options.login.clone().filter(|_| options.image.is_some());
         let request = PrepareRootRequest {
@@ -89,6 +91,7 @@ impl Client {
             login: login.map(|RegistryLogin { username, password }| v1::RegistryLogin { username, password }),
             no_network: options.no_network,
         };
+
         // The agent's endpoint can change between attempts, so it is checked for each one.
         let is_exposed = || request.login.is_some() && !transport_is_private(&execution.connection.lock().endpoint);
         loop {
@@ -111,6 +114,7 @@ impl Client {
                 }
                 Err(error) => return Err(error),
             };
+
             on_progress(&response);
             if response.ready {
                 return Ok(response);

@@ -44,7 +44,8 @@ mod limits {
     pub(super) const MIN_DENIAL_GRACE: Duration = Duration::from_secs(1);
     /// The longest such time, which lets a script remove an account and create it again.
     pub(super) const MAX_DENIAL_GRACE: Duration = Duration::from_secs(5);
-    /// Between those limits, the grace period is a quarter of the lease's remaining time. The holder needs the rest to stop.
+    /// Between those limits, the grace period is a quarter of the lease's remaining time. The holder needs the rest to
+    /// stop.
     pub(super) const DENIAL_GRACE_DIVISOR: u32 = 4;
     /// The number of leading bytes of a lease secret that identify the cluster that it is for. The remaining 192 bits
     /// are random.
@@ -85,8 +86,8 @@ impl Secret {
                 == Sha256::digest(cluster)[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
 
-    /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_for_cluster`], `false` is
-    /// inconclusive.
+    /// Returns `true` if both secrets were generated for the same cluster. As with [`Secret::is_for_cluster`], `false`
+    /// is inconclusive.
     pub fn is_same_cluster(&self, other: &Self) -> bool {
         self.0[..limits::SECRET_CLUSTER_PREFIX_BYTES] == other.0[..limits::SECRET_CLUSTER_PREFIX_BYTES]
     }
@@ -251,8 +252,8 @@ impl Lease {
         self.held.status.borrow().clone()
     }
 
-    /// Returns the time at which the next renewal is due. It stays in the past for as long as renewals fail, which gives
-    /// a warning well before [`LeaseStatus::held_until`].
+    /// Returns the time at which the next renewal is due. It stays in the past for as long as renewals fail, which
+    /// gives a warning well before [`LeaseStatus::held_until`].
     pub fn renewal_due(&self) -> BootInstant {
         self.held.schedule.lock().due
     }
@@ -326,9 +327,11 @@ impl HeldLease {
             self.mark_ended(&result.refused, &result.detail);
             return true;
         }
+
         let granted = duration_from_proto(result.granted);
         let renew_after = duration_from_proto(result.renew_after).min(granted / 2);
         *self.schedule.lock() = RenewalSchedule::at(now.after(renew_after));
+
         self.status.send_if_modified(|status| {
             let before = status.clone();
             status.held_until = status.held_until.max(Some(safe_lease_deadline(sent, granted)));
@@ -341,7 +344,8 @@ impl HeldLease {
         false
     }
 
-    /// Records that the cluster denied access to a renewal. Returns `true` if the denials have outlasted their grace period.
+    /// Records that the cluster denied access to a renewal. Returns `true` if the denials have outlasted their grace
+    /// period.
     fn record_denial(&self, now: BootInstant) -> bool {
         let remaining = self.status.borrow().held_until.map(|until| until.left(now)).unwrap_or_default();
         let grace =
@@ -393,8 +397,8 @@ pub(crate) struct LeaseTable {
 }
 
 impl LeaseTable {
-    /// Adds a lease and returns its handle. Of two leases of one worker, the table keeps the newer and marks the other as
-    /// ended. A lease that the table already has is shared by both handles.
+    /// Adds a lease and returns its handle. If the table has another lease for the same worker, it keeps the newer one
+    /// and marks the older one as ended. If it already has this lease, both handles share it.
     pub(crate) fn add(&self, key: LeaseKey) -> Lease {
         let mut table = self.table.lock();
         let known = table.get(&key.worker).cloned();
@@ -434,8 +438,8 @@ impl LeaseTable {
 
     /// Returns the time until the first of `leases` may expire, or `None` if there is no such time in the future.
     ///
-    /// A lease whose time has passed is ignored. Hurrying cannot save it, and with short attempts a slow cluster could never
-    /// say whether it has ended.
+    /// Leases whose deadline has passed are ignored. Shorter attempts cannot save them, and would never give a slow
+    /// cluster enough time to report whether they have ended.
     fn time_until_first_expiry(leases: &[Arc<HeldLease>]) -> Option<Duration> {
         let now = BootInstant::now();
         let times = leases.iter().filter_map(|held| held.status.borrow().held_until).map(|until| until.left(now));

@@ -45,14 +45,14 @@ impl ReturnOptions {
         Self { exit_code: exit_code.into(), ..self }
     }
 
-    /// Restricts the return to the lease with this epoch. Otherwise it applies to the worker's latest job with the given
-    /// id, so set this if you reuse job ids and your call may be late or repeated.
+    /// Restricts the return to the lease with this epoch. Otherwise it applies to the worker's latest job with the
+    /// given id, so set this if you reuse job ids and your call may be late or repeated.
     pub fn epoch(self, epoch: impl Into<Option<u64>>) -> Self {
         Self { epoch: epoch.into(), ..self }
     }
 
-    /// Declares whether you know that nothing uses the worker any more. If not, a lease-only worker is cleaned only once
-    /// its holder has returned it too, or has had time to stop.
+    /// Declares whether you know that nothing uses the worker any more. If not, a lease-only worker is cleaned only
+    /// once its holder has returned it too, or has had time to stop.
     pub fn work_stopped(self, work_stopped: bool) -> Self {
         Self { work_stopped, ..self }
     }
@@ -83,7 +83,8 @@ pub struct ReturnedWorker {
 }
 
 impl Client {
-    /// Returns the worker that `job` holds, without the lease's secret. The client's account must be allowed to stop the job.
+    /// Returns the worker that `job` holds, without the lease's secret. The client's account must be allowed to stop
+    /// the job.
     ///
     /// Unless you use [`ReturnOptions::no_wait`], `Ok` means that the worker was found clean. If the job's worker was
     /// already returned, the call reports that return. The name from [`Client::held_by`] is recorded as the actor.

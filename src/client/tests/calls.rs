@@ -359,17 +359,20 @@ async fn abandoned_multi_acquire_stops_renewing_its_leases() {
         Ok(v1::RenewLeasesResponse { header: header(3), results: results.collect() })
     });
     a.scripts.return_worker.set(|_, _| Err(error(Code::Unavailable, "NO_LEADER", "absent")));
+
     let client = Client::new([a.url()]).unwrap();
     // Hold an unrelated lease so that background renewal keeps running.
     let _other = client.hold(key("pools/ci/workers/w-3"));
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(30));
     assert!(client.acquire_all(&asked, 0).await.unwrap().is_empty(), "a count of zero acquires nothing");
+
     let acquiring = tokio::spawn({
         let client = client.clone();
         async move { client.acquire_all(&asked, 2).await.map(|_| ()) }
     });
     until("the return of the other", || !a.scripts.return_worker.seen().is_empty()).await;
     acquiring.abort();
+
     let sent = a.scripts.renew.seen().len();
     // One renewal may still be in flight, so wait for a few more.
     until("further renewals", || a.scripts.renew.seen().len() > sent + 2).await;
@@ -399,11 +402,13 @@ async fn cancelled_acquire_has_no_effect_unless_its_lease_is_held() {
 async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
     let a = Replica::start().await;
     grant_all_renewals(&a, 2);
+
     let client = Client::new([a.url()]).unwrap();
     let mut first = client.hold(key(WORKER));
     let second = client.hold(key("pools/ci/workers/w-2"));
     until("both to be renewed in one call", || a.scripts.renew.seen().iter().any(|r| r.renewals.len() == 2)).await;
     until("held_until to be set", || second.status().held_until.is_some()).await;
+
     a.scripts.renew.set(|request, _| {
         let result = |r: &v1::Renewal| match r.worker.as_str() {
             WORKER => v1::RenewalResult { refused: "LEASE_ENDED".into(), ..renewal_result_for(r) },
@@ -412,11 +417,13 @@ async fn renews_all_leases_in_one_call_and_reports_ended_ones() {
         };
         Ok(v1::RenewLeasesResponse { header: header(4), results: request.renewals.iter().map(result).collect() })
     });
+
     let ended = tokio::time::timeout(Duration::from_secs(5), first.ended()).await.unwrap();
     assert_eq!(ended.reason, "LEASE_ENDED");
     until("the other to learn of it", || second.status().interrupted).await;
     assert_eq!(second.status().ended, None);
     assert_eq!(second.status().held_until, None, "an interruption clears held_until");
+
     a.scripts.return_worker.set(|_, _| {
         Ok(v1::ReturnWorkerResponse { header: header(5), return_name: "pools/ci/workers/w-2/returns/9".into() })
     });

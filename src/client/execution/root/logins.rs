@@ -72,8 +72,8 @@ impl RegistryLogin {
         Err(Error::invalid(format!("there is no stored login for {registry}: run `docker login {registry}`")))
     }
 
-    /// Reads the login for an image from a file in the format of Docker's `config.json` or Podman's `auth.json`. Returns
-    /// `None` if the file has none. This may run a credential helper, and blocks until that exits.
+    /// Reads the login for an image from a file in the format of Docker's `config.json` or Podman's `auth.json`.
+    /// Returns `None` if the file has none. This may run a credential helper, and blocks until that exits.
     ///
     /// # Errors
     /// Returns `INVALID_FIELD` if the file is unreadable or malformed, or if its credential helper fails.

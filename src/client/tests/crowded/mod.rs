@@ -64,6 +64,7 @@ async fn unread_watches_do_not_block_other_calls() {
         Ok((1..=PARTS).map(|revision| Ok(part(revision))).collect())
     });
     grant_all_renewals(&a, 30);
+
     let client = Client::new([a.url()]).unwrap();
     let options = || WatchOptions { from: WatchStart::Revision(1), no_follow: true, ..Default::default() };
     let mut unread = Vec::new();
@@ -74,12 +75,14 @@ async fn unread_watches_do_not_block_other_calls() {
         assert!(matches!(first, Some(Ok(WatchItem::Bookmark { revision: 1, .. }))));
         unread.push(changes);
     }
+
     let held = client.hold(key(WORKER));
     until("a renewal", || held.status().held_until.is_some()).await;
     tokio::time::timeout(short, client.request(v1::GetTimeRequest {}))
         .await
         .expect("the operation finishes in time")
         .expect("the call succeeds");
+
     let mut changes = client.watch(options());
     for expected in 1..=PARTS {
         let part = tokio::time::timeout(short, changes.next()).await.expect("another watch continues");

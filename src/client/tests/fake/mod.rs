@@ -255,9 +255,11 @@ impl lease::LeaseService for FakeService {
         if streams == StreamBehavior::Unknown {
             return Err(Status::unimplemented(""));
         }
+
         let (answers, stream) = mpsc::channel(1);
         let scripts = Arc::clone(&self.0);
         let mut calls = request.into_inner();
+
         tokio::spawn(async move {
             while let Ok(Some(message)) = calls.message().await {
                 scripts.messages.lock().unwrap().push(message.calls.len());
@@ -270,6 +272,7 @@ impl lease::LeaseService for FakeService {
                 }
             }
         });
+
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 

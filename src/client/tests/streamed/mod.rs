@@ -68,10 +68,12 @@ async fn concurrent_calls_are_batched_and_get_their_own_responses() {
 async fn callers_woken_together_batch_their_next_calls() {
     const CALLERS: usize = 64;
     const ROUNDS: usize = 20;
+
     let a = Replica::start().await;
     script_returns_by_worker(&a);
     let client = Client::new([a.url()]).unwrap().streamed();
     client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
+
     let mut callers = JoinSet::new();
     for caller in 0..CALLERS {
         let client = client.clone();
@@ -86,6 +88,7 @@ async fn callers_woken_together_batch_their_next_calls() {
         });
     }
     callers.join_all().await;
+
     let messages = a.scripts.messages.lock().unwrap().clone();
     assert_eq!(messages.iter().sum::<usize>(), CALLERS * ROUNDS);
     // Calls must be batched even though this runtime schedules the transport's task as soon as one caller is ready.

@@ -38,17 +38,20 @@ async fn paused_client_refreshes_log_time_and_retries() {
             check_not_expired(&request.request)?;
             Ok(v1::AcquireWorkerResponse { header: header_at(LOG_TIME_AFTER_PAUSE), ..lease(9) })
         });
+
         let paused = async || {
             let client = Client::new([a.url()]).unwrap();
             client.request(v1::GetTimeRequest {}).await.expect("the call succeeds");
             client
         };
+
         let client = paused().await;
         assert_eq!(
             client.write(return_request()).await.expect("the write is sent again as a new request").return_name,
             "r"
         );
         assert_eq!(a.scripts.return_worker.seen().len(), 2);
+
         a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(1_000) }));
         let client = paused().await;
         a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(LOG_TIME_AFTER_PAUSE) }));

@@ -169,11 +169,13 @@ async fn revision_split_across_messages_is_delivered_whole() {
             ..Default::default()
         })
     };
+
     a.scripts.watch.set(move |_, calls| match calls {
         // The first stream breaks in the middle of the revision, so the second one resends it from the start.
         0 => Ok(vec![part(0, true), Err(error(Code::Unavailable, "SHUTTING_DOWN", "absent"))]),
         _ => Ok(vec![part(0, true), part(1, true), part(2, false), events(6)]),
     });
+
     let client = Client::new([a.url()]).unwrap();
     let mut changes = client.watch(options(WatchStart::Revision(5), false));
     match next(&mut changes).await {
@@ -183,6 +185,7 @@ async fn revision_split_across_messages_is_delivered_whole() {
         }
         other => panic!("expected the whole revision, got {other:?}"),
     }
+
     assert_eq!(revision(next(&mut changes).await), 6);
     assert_eq!(a.scripts.watch.seen()[1].start_revision, 5, "a watch cannot resume in the middle of a revision");
 }
