@@ -176,7 +176,13 @@ pub(crate) struct Cli {
     pub(crate) ca: Option<PathBuf>,
     /// File with your access token, if the cluster requires accounts. Alternatively, put the token itself in
     /// REMUDA_TOKEN
-    #[arg(long, global = true, env = "REMUDA_TOKEN_FILE", value_name = "FILE", value_parser = value_parsers::path_parser())]
+    #[arg(
+        long,
+        global = true,
+        env = "REMUDA_TOKEN_FILE",
+        value_name = "FILE",
+        value_parser = value_parsers::path_parser()
+    )]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) token_file: Option<PathBuf>,
     /// Format of the results on standard output. Errors and progress messages go to standard error

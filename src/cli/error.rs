@@ -176,6 +176,7 @@ impl Failure {
         if matches!(self, Self::StdoutClosed) {
             return;
         }
+
         print_note(format_args!("error: {}", self.headline()));
         match self {
             Self::Call(error) | Self::Return(WorkerReturnError::Stale(error) | WorkerReturnError::Refused(error)) => {
@@ -220,39 +221,43 @@ pub(crate) type ReasonInfo = (&'static str, &'static str, &'static str);
 /// The error code reported when another replica process runs with the same data directory or a copy of it.
 pub(crate) const REPLICA_DUPLICATED: ReasonInfo = (
     "REPLICA_DUPLICATED",
-    "Another process is running with this replica's identity, because one data directory is a copy of the other. Both would \
-     vote as the same replica, so this one exits.",
-    "Stop the unwanted replica. To turn it into a separate replica, move the directory `replica` out of its `data_dir` and \
-     restart it.",
+    "Another process is running with this replica's identity, because one data directory is a copy of the other. Both \
+     would vote as the same replica, so this one exits.",
+    "Stop the unwanted replica. To turn it into a separate replica, move the directory `replica` out of its `data_dir` \
+     and restart it.",
 );
 /// The error code reported when the cluster has removed this replica.
 pub(crate) const REPLICA_REMOVED: ReasonInfo = (
     "REPLICA_REMOVED",
-    "The replica was removed from the cluster, or its disk was rolled back to an earlier state. Its data can no longer be used.",
-    "Restart the replica, unless systemd does. It sets its old data aside and waits to be added again. To keep it out, stop it.",
+    "The replica was removed from the cluster, or its disk was rolled back to an earlier state. Its data can no longer \
+     be used.",
+    "Restart the replica, unless systemd does. It sets its old data aside and waits to be added again. To keep it out, \
+     stop it.",
 );
 /// The error code with which a replica of release 0.1.0 exits after losing its data.
 pub(crate) const REPLICA_LOST: ReasonInfo = (
     "REPLICA_LOST",
-    "A replica of release 0.1.0 did not rejoin because its data directory was deleted or replaced, or its disk is not mounted.",
-    "Mount the disk or restore the old directory, then restart the replica. If the data is gone, upgrade all replicas. Later \
-     releases replace such a replica automatically.",
+    "A replica of release 0.1.0 did not rejoin because its data directory was deleted or replaced, or its disk is not \
+     mounted.",
+    "Mount the disk or restore the old directory, then restart the replica. If the data is gone, upgrade all replicas. \
+     Later releases replace such a replica automatically.",
 );
 
 /// The error codes with which restoring or recovering a cluster can be refused.
 pub(crate) const RESTORE_REFUSAL_REASONS: [ReasonInfo; 2] = [
     (
         "CLUSTER_ALIVE",
-        "A replica of the cluster that you are replacing is still running and has data. Clients and agents would see two \
-         clusters.",
-        "If a majority of the replicas still have their data, start them instead, and nothing is lost. Otherwise stop the \
-         running replica and repeat the command.",
+        "A replica of the cluster that you are replacing is still running and has data. Clients and agents would see \
+         two clusters.",
+        "If a majority of the replicas still have their data, start them instead, and nothing is lost. Otherwise stop \
+         the running replica and repeat the command.",
     ),
     (
         "CLOCK_BEHIND",
-        "The clock of this machine is behind the last change in the data, so it is unknown how much time has passed since.",
-        "Correct the clock and repeat the command. If this clock is right, the cluster's clock was ahead. In that case, pass an \
-         upper bound on the time since the last change, such as `--lost 2h`.",
+        "The clock of this machine is behind the last change in the data, so it is unknown how much time has passed \
+         since.",
+        "Correct the clock and repeat the command. If this clock is right, the cluster's clock was ahead. In that \
+         case, pass an upper bound on the time since the last change, such as `--lost 2h`.",
     ),
 ];
 
@@ -261,13 +266,13 @@ pub(crate) const CLIENT_ERROR_REASONS: [(&str, &str, &str); 4] = [
     (
         "UNREACHABLE",
         "No replica could be reached, or the agent whose address the error names.",
-        "Check that the cluster is running and that --endpoints or REMUDA_ENDPOINTS names its client endpoints. `remuda dev` \
-         starts one on this machine.",
+        "Check that the cluster is running and that --endpoints or REMUDA_ENDPOINTS names its client endpoints. \
+         `remuda dev` starts one on this machine.",
     ),
     (
         "TLS_FAILED",
-        "The TLS handshake failed, because only one side uses TLS or a certificate was rejected. The error message says \
-         which.",
+        "The TLS handshake failed, because only one side uses TLS or a certificate was rejected. The error message \
+         says which.",
         "Pass the cluster's CA with --ca or REMUDA_CACERT. Use `remuda cert show` to check certificates.",
     ),
     (
@@ -300,6 +305,7 @@ fn hint_for_error(error: &Error) -> Option<&'static str> {
              `listen` or `advertise` setting",
         );
     }
+
     let own = CLIENT_ERROR_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.
     match exit_status_for_call(error) {

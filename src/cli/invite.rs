@@ -34,8 +34,8 @@ const INVITE_PREFIX: &str = "remuda_invite_v";
 const BUNDLE_PREFIX: &str = "remuda_bundle_v";
 /// The format version that follows the prefix.
 const VERSION: &str = "1";
-/// The format version of a bundle from which replicas have been dropped. Release 0.2.0 must refuse such a bundle, because it
-/// would create a new cluster at the new addresses.
+/// The format version of a bundle from which replicas have been dropped. Release 0.2.0 must refuse such a bundle,
+/// because it would create a new cluster at the new addresses.
 const CHANGED_BUNDLE_VERSION: &str = "2";
 /// How long a bundle can create a cluster or change its members. After that, it can only reinstall a member.
 pub(crate) const BUNDLE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
@@ -177,6 +177,7 @@ impl Credentials {
                 ));
             }
         };
+
         let truncated = || format!("the {kind} is truncated: copy all of it again");
         let damaged = || format!("the {kind} is damaged, because a part is missing or was changed: copy it again");
         let (version, rest) = rest.split_once('.').ok_or_else(truncated)?;
@@ -184,10 +185,12 @@ impl Credentials {
             let newer = || format!("the {kind} was created by a newer release of Remuda: upgrade this one");
             return Err(if version.parse::<u8>().is_ok() { newer() } else { damaged() });
         }
+
         let (payload, rest) = rest.split_once('.').ok_or_else(truncated)?;
         if rest.len() < CHECKSUM_DIGITS {
             return Err(truncated());
         }
+
         let payload = STANDARD_NO_PAD.decode(payload).ok().filter(|payload| rest.starts_with(&checksum(payload)));
         let decoded = payload.and_then(|payload| match kind {
             "invite" => Login::from_json(&payload).map(Self::Invite),
@@ -248,7 +251,8 @@ pub(crate) fn checksum(bytes: &[u8]) -> String {
     make::hex(&blake3::hash(bytes).as_bytes()[..CHECKSUM_DIGITS / 2])
 }
 
-/// Returns `true` if two PEM texts have a certificate in common. One of them may have more while a CA is being replaced.
+/// Returns `true` if two PEM texts have a certificate in common. One of them may have more while a CA is being
+/// replaced.
 pub(crate) fn is_same_ca(first: &str, second: &str) -> bool {
     let certificates = |pem| make::describe_text(Path::new("the CA"), pem).map(|(all, _)| all).unwrap_or_default();
     let second = certificates(second);

@@ -47,10 +47,12 @@ pub fn main() -> ExitCode {
     if let Some(status) = daemon::run_as_helper().or_else(commands::run::run_as_watchdog) {
         return status;
     }
+
     let cli = match args::parse() {
         Ok(cli) => cli,
         Err(status) => return status,
     };
+
     if let Err(failure) = daemon::service_manager::connect(&cli.command) {
         return failure.report();
     }
@@ -62,6 +64,7 @@ pub fn main() -> ExitCode {
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
         panic_hook::abort_on_panic();
     }
+
     let is_replica = matches!(cli.command, Command::Server(_));
     let mut threads = tokio::runtime::Builder::new_multi_thread();
     if is_replica && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
@@ -71,7 +74,9 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return Failure::other(format!("cannot start the async runtime: {error}")).report(),
     };
+
     let code = runtime.block_on(run_subcommand(cli));
+
     if is_replica {
         // RocksDB aborts the process if it exits while a task still has a database open.
         runtime.shutdown_timeout(DATABASE_CLOSE_TIMEOUT);
@@ -132,6 +137,7 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         | Command::Bench(_)
         | Command::Generate(_) => return daemon::run_command(&context, command).await,
     };
+
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),

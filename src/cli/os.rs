@@ -21,7 +21,8 @@ pub(crate) fn take_variable_at_startup(name: &str) -> Option<OsString> {
 /// Returns `true` if this process ignores `signal`, as it does SIGHUP under `nohup`.
 pub(crate) fn is_signal_ignored(signal: i32) -> bool {
     let mut action = MaybeUninit::<libc::sigaction>::zeroed();
-    // SAFETY: Without a new action, the call changes nothing and only writes to `action`, for which zeros are valid too.
+    // SAFETY: Without a new action, the call changes nothing and only writes to `action`, for which zeros are valid
+    // too.
     unsafe {
         libc::sigaction(signal, std::ptr::null(), action.as_mut_ptr()) == 0
             && action.assume_init().sa_sigaction == libc::SIG_IGN

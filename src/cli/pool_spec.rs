@@ -53,6 +53,7 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
             return Err(parser.problems);
         }
     };
+
     let mut wanted = Vec::new();
     for (key, value) in root.get_ref() {
         match (key.get_ref().as_ref(), value.get_ref()) {
@@ -65,6 +66,7 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
             ),
         }
     }
+
     for (i, pool) in wanted.iter().enumerate() {
         if wanted.iter().take(i).any(|earlier: &DesiredPool| earlier.name == pool.name) {
             let origin = Origin::Whole(path.to_owned());
@@ -85,10 +87,12 @@ pub(crate) fn parse_settings(assignments: &[String]) -> Result<(PoolSpec, Vec<St
             parser.add_problem(0, set, "must be KEY=VALUE");
             continue;
         };
+
         // Also accept `KEY = VALUE` with spaces, as in a file.
         let (key, value) = if key.ends_with(' ') { (key.trim(), value.trim()) } else { (key, value) };
         let quoted = format!("v = {}", toml::Value::String(value.to_owned()));
         let plain = format!("v = {value}");
+
         // Treat the value as an unquoted string if it is not a single TOML value, or if the setting is a string, as in
         // `description=20261220`.
         let table = DeTable::parse(&plain).ok().filter(|table| table.get_ref().len() == 1);
@@ -98,10 +102,12 @@ pub(crate) fn parse_settings(assignments: &[String]) -> Result<(PoolSpec, Vec<St
             parser.add_problem(0, key, "cannot be read");
             continue;
         };
+
         let Some(value) = table.get_ref().get("v") else { continue };
         parser.set_path(&mut message, key, key, value);
         mask.push(key.to_owned());
     }
+
     if parser.problems.is_empty() { Ok((to_spec(&message), mask)) } else { Err(parser.problems) }
 }
 
@@ -400,6 +406,7 @@ name = "pools/gpu"
         assert_eq!(spec.lease.and_then(|l| l.ttl).map(|d| d.seconds), Some(45));
         assert_eq!(spec.description, "two words");
         assert_eq!(spec.cleaning.map(|c| (c.attempts, c.folders)), Some((5, vec!["/a".to_owned()])));
+
         let text = |set: &str| parse_settings(&[set.to_owned()]).map(|(spec, _)| spec.description).unwrap();
         for (set, description) in [
             ("description=20261220", "20261220"),
@@ -411,6 +418,7 @@ name = "pools/gpu"
         ] {
             assert_eq!(text(set), description);
         }
+
         for (bad, limit) in
             [("max_uses=99999999999999999999", "18446744073709551615"), ("max_age=9999999999999999999s", "3650 days")]
         {

@@ -75,17 +75,20 @@ impl Project {
             return Err(invalid(&"not a directory; give the project's directory, and put the command after `--`"));
         }
         reject_if_too_broad(&directory).map_err(|why| invalid(&why))?;
+
         let tree = git::find_work_tree(&directory)?;
         // Some people keep their whole home directory in git, which should not count as the project.
         let top = tree.clone().filter(|top| reject_if_too_broad(top).is_ok()).unwrap_or_else(|| directory.clone());
         let within = directory.strip_prefix(&top).ok().and_then(Path::to_str);
         let within = within.ok_or_else(|| invalid(&"the working directory's path must be valid UTF-8"))?;
+
         let is_repository = tree.as_ref() == Some(&top);
         let remote = if is_repository { git::remote_url(&top)? } else { None };
         let key = remote
             .as_deref()
             .and_then(key::from_remote)
             .unwrap_or_else(|| key::from_directory(&top, &directory_id(&top)));
+
         Ok(Self {
             work_dir: within.to_owned(),
             key,
@@ -131,6 +134,7 @@ impl Project {
         if self.has_git {
             ignored.excludes = git::exclude_patterns(&self.top)?;
         }
+
         // Also read the ignore files between the root and the working directory, even if git ignores them.
         let mut directories: BTreeSet<PathBuf> = Path::new(&self.work_dir).ancestors().map(Path::to_owned).collect();
         let listed = paths.iter().map(|path| as_path(path)).filter(|path| path.ends_with(IGNORE_FILE));
@@ -139,6 +143,7 @@ impl Project {
         for directory in directories {
             self.read_ignore_rules(&directory, &mut rules, &mut ignored)?;
         }
+
         if !self.has_git || rules.bring_any() {
             paths.extend(self.walk(&mut rules, &mut ignored)?);
         }
@@ -150,6 +155,7 @@ impl Project {
         paths.extend((!self.work_dir.is_empty()).then(|| self.work_dir.clone().into_bytes()));
         paths.sort_unstable();
         paths.dedup();
+
         if paths.len() > FILES_MAX {
             return Err(self.too_many_files_error());
         }
@@ -158,6 +164,7 @@ impl Project {
         {
             return Err(Failure::usage(format!("the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB")));
         }
+
         let cache = cache_directory();
         let index = cache.as_ref().map(|cache| cache.join(&directory_id(&self.top).to_hex()[..32]));
         let key = cache.as_deref().and_then(signing_key).unwrap_or_else(rand::random);
@@ -171,6 +178,7 @@ impl Project {
             index,
             ignored,
         };
+
         let mut stores = Vec::new();
         for prefix in repositories.iter().filter(|_| self.sends_git) {
             // Leave out the history of a submodule that `.remudaignore` excludes, either by name or file by file.
@@ -213,6 +221,7 @@ impl Project {
             |rules: &Rules, path: &Path, is_dir| rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored);
         let mut found = Vec::new();
         let mut pending = vec![PathBuf::new()];
+
         while let Some(directory) = pending.pop() {
             let is_wanted = directory.as_os_str().is_empty() || is_included(rules, &directory, true);
             let entries =
@@ -221,12 +230,14 @@ impl Project {
                     Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
                     Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(directory))))),
                 };
+
             if is_wanted && entries.iter().any(|entry| entry.file_name() == IGNORE_FILE) {
                 self.read_ignore_rules(&directory, rules, ignored)?;
             }
             if is_wanted && entries.is_empty() && !directory.as_os_str().is_empty() {
                 found.push(directory.as_os_str().as_bytes().to_vec());
             }
+
             let only = self.entries.as_ref().filter(|_| directory.as_os_str().is_empty());
             for entry in entries.iter().filter(|entry| only.is_none_or(|only| only.contains(&entry.file_name()))) {
                 let path = directory.join(entry.file_name());
@@ -237,6 +248,7 @@ impl Project {
                     found.push(path.into_os_string().into_vec());
                 }
             }
+
             if found.len() > FILES_MAX {
                 return Err(self.too_many_files_error());
             }

@@ -23,8 +23,8 @@ use crate::commands::run::EXIT_REMUDA_FAILED;
 use crate::error::{EXIT_INTERRUPTED, Failure};
 use crate::os::{is_in_foreground, is_signal_ignored};
 
-/// How long an interrupted command has to withdraw its request for a worker. This is enough for one call to a responsive
-/// cluster, which otherwise drops the request a little later.
+/// How long an interrupted command has to withdraw its request for a worker. This is enough for one call to a
+/// responsive cluster, which otherwise drops the request a little later.
 pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// How long a command waits for a final request whose loss would leave a process running or a worker leased.
 const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -41,7 +41,8 @@ pub(crate) enum AccountCommand {
 pub(crate) struct AccountRemoveArgs {
     /// Name of the account. For an agent's account, use `agents/AGENT`
     pub(crate) name: String,
-    /// Also stop the account's jobs, or the jobs on an agent's host. Otherwise jobs that it started with --detach keep running
+    /// Also stop the account's jobs, or the jobs on an agent's host. Otherwise jobs that it started with --detach keep
+    /// running
     #[arg(long)]
     pub(crate) stop: bool,
 }
@@ -69,8 +70,8 @@ pub(crate) struct AccountCreateArgs {
     /// Print an invite for `remuda login` or `remuda join` instead of the bare access token
     #[arg(long)]
     pub(crate) invite: bool,
-    /// Endpoints to put in the invite, such as a load balancer's. Defaults to the replicas' client endpoints. If you connect
-    /// through a load balancer, invites for people default to its address
+    /// Endpoints to put in the invite, such as a load balancer's. Defaults to the replicas' client endpoints. If you
+    /// connect through a load balancer, invites for people default to its address
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', requires = "invite")]
     #[arg(value_parser = value_parsers::parse_endpoint)]
     pub(crate) advertise: Vec<String>,

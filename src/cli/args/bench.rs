@@ -69,18 +69,29 @@ pub(crate) struct BenchArgs {
     /// Number of simulated agents to spread the workers over. Defaults to one per 1000 workers
     #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, 1_000_000))]
     pub(crate) agents: Option<u32>,
-    /// Number of distinct `host` labels among the simulated agents. Defaults to one per agent, up to the limit of a pool
+    /// Number of distinct `host` labels among the simulated agents. Defaults to one per agent, up to the limit of a
+    /// pool
     #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, 1_000_000))]
     pub(crate) hosts: Option<u32>,
     /// Number of connections to each replica, shared by all clients. Each simulated agent has its own
-    #[arg(long, value_name = "NUMBER", default_value_t = 4, value_parser = value_parsers::integer_parser::<u32>(1, 10_000))]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 4,
+        value_parser = value_parsers::integer_parser::<u32>(1, 10_000)
+    )]
     pub(crate) connections: u32,
     /// Send lease requests and the agents' cleaning reports over one gRPC stream per connection, instead of one call
     /// each
     #[arg(long)]
     pub(crate) stream: bool,
     /// Number of clients that watch the pool's events in the `watch` benchmark
-    #[arg(long, value_name = "NUMBER", default_value_t = 16, value_parser = value_parsers::integer_parser::<u32>(1, 100_000))]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 16,
+        value_parser = value_parsers::integer_parser::<u32>(1, 100_000)
+    )]
     pub(crate) watchers: u32,
     /// How long each lease request waits for a free worker
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = value_parsers::parse_duration)]

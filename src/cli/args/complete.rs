@@ -58,6 +58,7 @@ pub(super) fn handle_completion_request() -> Option<ExitCode> {
 fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
     let takes_held_worker = parent == "remuda" && ["exec", "shell", "renew", "return"].contains(&name.as_str());
+
     let command = command.mut_args(|arg| {
         let names: fn() -> Vec<String> = match arg.get_id().as_str() {
             "pool" if name != "create" => || query_cluster(async |client| names::list_pool_names(client).await),
@@ -76,6 +77,7 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
             "jobs" => || query_cluster(async |client| list_job_names(client, 0).await),
             _ => return arg,
         };
+
         // Job names are untrusted text, and shells insert completions without quoting them.
         let is_shell_safe =
             |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
@@ -83,6 +85,7 @@ fn with_name_completion(command: clap::Command, parent: &str) -> clap::Command {
             names().into_iter().filter(is_shell_safe).map(CompletionCandidate::new).collect()
         }))
     });
+
     command.mut_subcommands(|subcommand| with_name_completion(subcommand, &name))
 }
 

@@ -147,6 +147,7 @@ impl Context {
         if let Some(login) = self.login()? {
             return Ok(builder.ca(login.ca()).token(login.token().clone()));
         }
+
         // A replica's local socket needs no CA. Operators use it for recovery, so a broken CA file must not block them.
         if endpoints.iter().filter(|endpoint| !is_empty_list(endpoint)).all(|endpoint| is_unix_socket(endpoint)) {
             return Ok(builder);
@@ -156,6 +157,7 @@ impl Context {
             Some(path) => builder.ca_file(path),
             None => builder,
         };
+
         // A replica's local socket needs no token, and this command may be the one that creates the token file.
         if endpoints.iter().any(|endpoint| is_unix_socket(endpoint)) {
             return Ok(builder);
@@ -167,6 +169,7 @@ impl Context {
             Some(path) => return Ok(builder.token_file(path)),
             None => ("REMUDA_TOKEN", std::env::var("REMUDA_TOKEN").unwrap_or_default()),
         };
+
         if text.trim().is_empty() && self.token_file.is_none() {
             return Ok(builder);
         }

@@ -20,7 +20,12 @@ pub(crate) struct DevArgs {
     pub(crate) data_dir: Option<PathBuf>,
     /// First port to use, or 0 to pick free ports. Replica I serves clients on PORT + 10 * (I - 1), peers on the next
     /// port and admin requests on the one after that. Agent J listens on PORT + 100 + J
-    #[arg(long, value_name = "PORT", default_value_t = 7400, value_parser = value_parsers::integer_parser::<u16>(0, 65_535))]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 7400,
+        value_parser = value_parsers::integer_parser::<u16>(0, 65_535)
+    )]
     pub(crate) base_port: u16,
     /// Use TLS everywhere and require accounts. Certificates and access tokens are created in the data directory
     #[arg(long)]

@@ -45,7 +45,8 @@ pub(super) fn adapt_help_to_args(command: Command, argv: &[OsString]) -> Command
 
 /// Makes the top-level help list the subcommands under the headings in [`COMMAND_GROUPS`].
 ///
-/// clap supports only one heading for subcommands, so each group is rendered separately and placed in the help template.
+/// clap supports only one heading for subcommands, so each group is rendered separately and placed in the help
+/// template.
 fn group_commands(command: Command) -> Command {
     // Building adds the `help` subcommand.
     let mut built = command.clone();
@@ -66,7 +67,8 @@ fn group_commands(command: Command) -> Command {
     };
     let groups: String = COMMAND_GROUPS.iter().map(render_group).collect();
     command.help_template(format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{groups}{style}{GLOBAL_OPTIONS_HEADING}:{style:#}\n{{options}}{{after-help}}"
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{groups}{style}{GLOBAL_OPTIONS_HEADING}:{style:#}\n\
+         {{options}}{{after-help}}"
     ))
 }
 

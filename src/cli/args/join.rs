@@ -31,7 +31,11 @@ pub(crate) struct JoinArgs {
     #[arg(value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
     /// Number of jobs that this host can run at once. Defaults to 1
-    #[arg(long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<u32>(1, SESSION_WORKERS_MAX as u64))]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        value_parser = value_parsers::integer_parser::<u32>(1, SESSION_WORKERS_MAX as u64)
+    )]
     pub(crate) workers: Option<u32>,
     /// Pool for this host's workers. Required unless the invite is for exactly one pool
     #[arg(long)]
@@ -39,22 +43,24 @@ pub(crate) struct JoinArgs {
     /// Label of this host's workers, in addition to host, os and arch. Can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) label: Vec<String>,
-    /// Address to listen on. A host defaults to port 7500 on all its addresses. A replica defaults to the address in its
-    /// bundle, and needs this option if that address belongs to a NAT gateway
+    /// Address to listen on. A host defaults to port 7500 on all its addresses. A replica defaults to the address in
+    /// its bundle, and needs this option if that address belongs to a NAT gateway
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
     pub(crate) listen: Option<ListenAddress>,
     /// Address on which to serve metrics and health checks, such as 0.0.0.0 for Prometheus. The port defaults to 7402
     /// for a replica and 7502 for a host. Without this option, a replica serves them on loopback, and a host does not
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
     pub(crate) admin: Option<ListenAddress>,
-    /// Address at which clients and replicas reach this host, if it is not the one from which the host reaches the replicas
+    /// Address at which clients and replicas reach this host, if it is not the one from which the host reaches the
+    /// replicas
     #[arg(long, value_name = "HOST[:PORT]", value_parser = value_parsers::parse_endpoint)]
     pub(crate) advertise: Option<String>,
-    /// Restore this backup, or the newest one in this directory, and make this replica the first of the restored cluster
+    /// Restore this backup, or the newest one in this directory, and make this replica the first of the restored
+    /// cluster
     #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) restore: Option<PathBuf>,
-    /// Maximum time that can have passed since the last change in the backup, such as 2h. Only needed if the old cluster's clock
-    /// was wrong
+    /// Maximum time that can have passed since the last change in the backup, such as 2h. Only needed if the old
+    /// cluster's clock was wrong
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration, requires = "restore")]
     pub(crate) lost: Option<Duration>,
     /// Keep settings, keys and data in this directory instead of /etc/remuda and /var/lib/remuda. This does not need

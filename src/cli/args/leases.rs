@@ -49,7 +49,8 @@ impl GitArgs {
 // Options that describe which worker to lease and for which job.
 #[derive(Debug, Default, Args)]
 pub(crate) struct LeaseRequestArgs {
-    /// Pool to lease a worker from, or POOL/WORKER for a specific worker. Defaults to REMUDA_POOL, the pool `default` or the only pool
+    /// Pool to lease a worker from, or POOL/WORKER for a specific worker. Defaults to REMUDA_POOL, the pool `default`
+    /// or the only pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
     /// Name of the job, up to 128 characters. Defaults to the program's name plus four random characters
@@ -60,7 +61,13 @@ pub(crate) struct LeaseRequestArgs {
     pub(crate) selector: String,
     /// Priority while waiting for a worker. Higher values are served first. The pool's priority_max setting is the
     /// upper limit
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<u32>(0, MAX_PRIORITY), allow_negative_numbers = true)]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 0,
+        value_parser = value_parsers::integer_parser::<u32>(0, MAX_PRIORITY),
+        allow_negative_numbers = true
+    )]
     pub(crate) priority: u32,
     /// Label to attach to the job. Can be repeated. The `job-key` label (or the one named by the pool's faults.job_key
     /// setting) groups related jobs: they share caches, and are blocked together if they leave workers dirty. A job
@@ -152,7 +159,13 @@ pub(crate) struct RunArgs {
 pub(crate) struct LeaseFileArgs {
     /// File that stores the lease between commands. Defaults to one file per worker in $XDG_STATE_HOME/remuda/leases or
     /// ~/.local/state/remuda/leases. With `-`, acquire prints the lease and other commands read it from standard input
-    #[arg(long, env = "REMUDA_LEASE", hide_env_values = true, value_name = "FILE", value_parser = value_parsers::path_parser())]
+    #[arg(
+        long,
+        env = "REMUDA_LEASE",
+        hide_env_values = true,
+        value_name = "FILE",
+        value_parser = value_parsers::path_parser()
+    )]
     pub(crate) lease_file: Option<PathBuf>,
 }
 
@@ -256,8 +269,8 @@ pub(crate) struct AcquireArgs {
     #[command(flatten)]
     pub(crate) file: LeaseFileArgs,
     /// Command to run locally while the workers are held. It receives REMUDA_WORKER, REMUDA_EPOCH, REMUDA_JOB,
-    /// REMUDA_LABEL_*, REMUDA_ANNOTATION_* and the lease file's path in REMUDA_LEASE. With --count, use REMUDA_1_WORKER,
-    /// REMUDA_2_WORKER and so on
+    /// REMUDA_LABEL_*, REMUDA_ANNOTATION_* and the lease file's path in REMUDA_LEASE. With --count, use
+    /// REMUDA_1_WORKER, REMUDA_2_WORKER and so on
     #[arg(last = true, value_name = "CMD")]
     pub(crate) command: Vec<OsString>,
 }

@@ -176,8 +176,8 @@ pub(crate) enum WorkerCommand {
     Drain(DrainArgs),
     /// Take a worker out of service for repair, immediately if it is free or else after its current lease
     Maintenance(MaintenanceArgs),
-    /// Clean and check a worker that is in maintenance or free, and put it back into service. With --host or --selector,
-    /// free workers are included only if they are lease-only
+    /// Clean and check a worker that is in maintenance or free, and put it back into service. With --host
+    /// or --selector, free workers are included only if they are lease-only
     Resume(WorkerOperationArgs),
     /// Remove a worker permanently, immediately if it is free or else after its current lease
     Retire(RetireArgs),
@@ -365,9 +365,14 @@ pub(crate) struct ReturnsListArgs {
     /// List only the returns of this worker, given as POOL/WORKER or its ID
     #[arg(long)]
     pub(crate) worker: Option<String>,
-    /// List only this many of the newest returns. A replica scans all selected returns for every 1,000 that it lists, so
-    /// use this on a busy cluster
-    #[arg(short = 'n', long, value_name = "NUMBER", value_parser = value_parsers::integer_parser::<usize>(1, 1_000_000))]
+    /// List only this many of the newest returns. A replica scans all selected returns for every 1,000 that it lists,
+    /// so use this on a busy cluster
+    #[arg(
+        short = 'n',
+        long,
+        value_name = "NUMBER",
+        value_parser = value_parsers::integer_parser::<usize>(1, 1_000_000)
+    )]
     pub(crate) last: Option<usize>,
 }
 

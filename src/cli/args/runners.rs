@@ -81,7 +81,12 @@ pub(crate) struct GithubArgs {
     #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser(), conflicts_with = "app_key_file")]
     pub(crate) github_token_file: Option<PathBuf>,
     /// File with the private key of a GitHub App, to use instead of a token
-    #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser(), requires_all = ["app_id", "app_installation"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        value_parser = value_parsers::path_parser(),
+        requires_all = ["app_id", "app_installation"]
+    )]
     pub(crate) app_key_file: Option<PathBuf>,
     /// Client ID or App ID of the GitHub App
     #[arg(long, value_name = "ID", requires = "app_key_file")]
@@ -128,7 +133,12 @@ pub(crate) struct BuildkiteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct CustomRunnerArgs {
     /// Number of runners to keep running, whether busy or idle
-    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = value_parsers::integer_parser::<usize>(1, MAX_RUNNERS))]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 1,
+        value_parser = value_parsers::integer_parser::<usize>(1, MAX_RUNNERS)
+    )]
     pub(crate) count: usize,
     /// Signal that makes the runner exit gracefully, immediately if idle or else after its job. If omitted, the runner
     /// is never asked to exit
@@ -160,7 +170,12 @@ pub(crate) enum SignalArg {
 #[derive(Debug, Args)]
 pub(crate) struct IdleRunnerArgs {
     /// Number of idle runners to keep ready so that jobs start immediately. Each occupies a worker
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<usize>(0, MAX_RUNNERS))]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 0,
+        value_parser = value_parsers::integer_parser::<usize>(0, MAX_RUNNERS)
+    )]
     pub(crate) min_idle: usize,
 }
 
@@ -190,7 +205,13 @@ pub(crate) struct CommonRunnerArgs {
     pub(crate) selector: String,
     /// Priority while waiting for a worker. Higher values are served first. The pool's priority_max setting is the
     /// upper limit
-    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = value_parsers::integer_parser::<u32>(0, u32::MAX.into()), allow_negative_numbers = true)]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 0,
+        value_parser = value_parsers::integer_parser::<u32>(0, u32::MAX.into()),
+        allow_negative_numbers = true
+    )]
     pub(crate) priority: u32,
     /// Label to attach to every job. Can be repeated. Setting `job-key` makes all the jobs share their caches
     #[arg(long, value_name = "KEY=VALUE")]

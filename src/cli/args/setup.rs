@@ -31,8 +31,8 @@ Example:
 pub(crate) struct ClusterInitArgs {
     /// Name for the cluster on this machine, such as prod
     pub(crate) name: String,
-    /// Host name or IP address of each replica, usually three. Clients use PORT, by default 7400, and the peer and admin
-    /// ports are the next two. For an existing cluster, defaults to its current replicas
+    /// Host name or IP address of each replica, usually three. Clients use PORT, by default 7400, and the peer and
+    /// admin ports are the next two. For an existing cluster, defaults to its current replicas
     #[arg(value_name = "HOST[:PORT]", value_delimiter = ',', value_parser = ReplicaAddress::parse)]
     pub(crate) replicas: Vec<ReplicaAddress>,
     /// Confirm that an existing cluster should have these replicas instead of its current ones
@@ -42,7 +42,8 @@ pub(crate) struct ClusterInitArgs {
     /// names have changed
     #[arg(long)]
     pub(crate) if_missing: bool,
-    /// Additional host name or address for every replica's certificate, such as that of a load balancer. Can be repeated
+    /// Additional host name or address for every replica's certificate, such as that of a load balancer. Can be
+    /// repeated
     #[arg(long, value_name = "HOST")]
     pub(crate) tls_name: Vec<String>,
     /// Name to drop from the certificates. Can be repeated
@@ -60,7 +61,8 @@ pub(crate) struct LoginArgs {
     /// File with an invite from `remuda account create --invite`, or `-` for standard input
     #[arg(value_parser = value_parsers::path_parser())]
     pub(crate) file: PathBuf,
-    /// Keep the saved login if the input is empty, as it is after `remuda account create --if-missing` finds its account
+    /// Keep the saved login if the input is empty, as it is after `remuda account create --if-missing` finds its
+    /// account
     #[arg(long)]
     pub(crate) if_missing: bool,
 }

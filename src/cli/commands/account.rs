@@ -141,6 +141,7 @@ async fn create_and_print(
 ) -> Result<(), Failure> {
     let name = request.name.clone();
     let kind = if template.is_some() { "invite" } else { "token" };
+
     if let Some(path) = file {
         create_with_secret_file(client, request, path, template).await?;
         let path = path.display().to_string();
@@ -150,9 +151,11 @@ async fn create_and_print(
             output::print_value(format, &json!({"name": name, format!("{kind}File"): path}), None)
         };
     }
+
     let token = AccessToken::new(name.as_str().into(), rand::random());
     create_account(client, request, &token).await?;
     let secret = format_secret(&token, template);
+
     if format == Format::Table {
         if template.is_none() {
             print_note("keep this access token: it cannot be shown again");

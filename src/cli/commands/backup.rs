@@ -60,6 +60,7 @@ async fn save_backup(context: &Context, path: &Path) -> Result<(), Failure> {
         if io::stdout().is_terminal() {
             return Err(Failure::usage("cannot write a binary backup to a terminal: give a file name or use a pipe"));
         }
+
         // Other commands treat a closed pipe as success, but a truncated backup is an error.
         let closed_pipe_to_error = |failure| match failure {
             Failure::StdoutClosed => Failure::other("the backup is incomplete: the output pipe was closed"),
@@ -67,6 +68,7 @@ async fn save_backup(context: &Context, path: &Path) -> Result<(), Failure> {
         };
         return download_backup(context, |data| streams::write_stdout(data).map_err(closed_pipe_to_error)).await;
     }
+
     let to_failure = |error: &dyn Display| Failure::other(format!("cannot write {}: {error}", path.display()));
     let destination = atomic_file::resolve_target(path)?;
     let name =
@@ -74,19 +76,24 @@ async fn save_backup(context: &Context, path: &Path) -> Result<(), Failure> {
     let name: String = name.to_string_lossy().chars().take(MAX_TEMP_PREFIX_CHARS).collect();
     let directory = folder_of(&destination);
     remove_abandoned(directory, |found| is_partial_backup_name(&name, found));
+
     // The temporary file is deleted on drop unless it is persisted.
     let partial = tempfile::Builder::new().prefix(&name).suffix(PARTIAL_BACKUP_SUFFIX).tempfile_in(directory);
     let mut partial = partial.map_err(|error| to_failure(&error))?;
     // The lock marks the file as in use. Ignore errors, because some file systems do not support locks.
     let _ = partial.as_file().try_lock();
+
     download_backup(context, |data| partial.write_all(data).map_err(|error| to_failure(&error))).await?;
     partial.as_file().sync_all().map_err(|error| to_failure(&error))?;
+
     // Close the file first, because on object storage mounts it only becomes readable once closed.
     let partial = partial.into_temp_path();
     let (archive, length) = open_backup(&partial)?;
     let manifest = archive.unpack(None).map_err(|error| to_failure(&error))?;
+
     partial.persist(&destination).map_err(|error| to_failure(&error.error))?;
     File::open(directory).and_then(|directory| directory.sync_all()).map_err(|error| to_failure(&error))?;
+
     let cluster = manifest.cluster;
     let revision = manifest.revision.to_string();
     let size = length.to_string();
@@ -152,6 +159,7 @@ async fn check_backup_directory(context: &Context, path: &Path) -> Result<(), Fa
         }
     }
     newest.sort_by_key(|(_, summary)| std::cmp::Reverse(summary.newest_ms));
+
     if context.output == Format::Table {
         let tables: Vec<_> = newest.iter().map(|(path, summary)| format_summary(Some(path), summary)).collect();
         output::print_line(&tables.join("\n\n"))?;
@@ -163,6 +171,7 @@ async fn check_backup_directory(context: &Context, path: &Path) -> Result<(), Fa
         });
         output::print_value(context.output, &json!({"newest": newest.collect::<Vec<_>>()}), None)?;
     }
+
     if damaged.is_empty() { Ok(()) } else { Err(Failure::File(damaged.join("\n"))) }
 }
 
@@ -183,7 +192,8 @@ fn summary_to_json(summary: &BackupSummary) -> Value {
     let revision = revision.to_string();
     let newest = timestamp(*newest_ms).map(|at| at.to_string());
     json!({
-        "cluster": cluster, "revision": revision, "lastChange": newest, "pools": pools, "workers": workers, "leased": leased
+        "cluster": cluster, "revision": revision, "lastChange": newest, "pools": pools, "workers": workers,
+        "leased": leased
     })
 }
 
@@ -194,14 +204,17 @@ pub(crate) async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure>
     if !is_stream {
         File::open(path).map_err(|error| backup_read_failure(path, &error))?;
     }
+
     // Install the signal handlers before creating anything that would need cleaning up.
     let mut signals = TerminationSignals::new()?;
+
     let to_failure = |error: io::Error| Failure::other(format!("cannot unpack the backup: {error}"));
     let parent = if is_stream { std::env::temp_dir() } else { folder_of(path).to_owned() };
     // The backup's directory may be read-only, so fall back to the temporary directory.
     let copy = ScratchDir::create(&parent, CHECK_DIR_PREFIX)
         .or_else(|_| ScratchDir::create(&std::env::temp_dir(), CHECK_DIR_PREFIX));
     let copy = copy.map_err(to_failure)?;
+
     let backup = path.to_owned();
     let state = copy.path().join("state");
     fs::create_dir(&state).map_err(to_failure)?;
@@ -209,6 +222,7 @@ pub(crate) async fn verify_backup(path: &Path) -> Result<BackupSummary, Failure>
         let (archive, _) = open_backup(&backup)?;
         new_cluster::examine(archive, &state).map_err(|error| backup_read_failure(&backup, &error))
     });
+
     tokio::select! {
         examined = &mut examined => examined.map_err(|error| Failure::other(error.to_string()))?,
         _ = signals.next() => {

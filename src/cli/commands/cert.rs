@@ -154,6 +154,7 @@ fn show_certificates(format: Format, args: &CertShowArgs) -> Result<(), Failure>
         let file = name.display().to_string();
         all.extend(found.into_iter().map(|found| CertReport { file: file.clone(), found, problem: problem.clone() }));
     }
+
     if format == Format::Table {
         let header = ["FILE", "FOR", "VALID UNTIL", "CHECK"];
         output::print_line(&format_table(&header, all.iter().map(CertReport::to_row)))?;
@@ -161,6 +162,7 @@ fn show_certificates(format: Format, args: &CertShowArgs) -> Result<(), Failure>
         let all: Vec<Value> = all.iter().map(CertReport::to_json).collect();
         output::print_value(format, &json!({ "certificates": all }), Some("certificates"))?;
     }
+
     let mut problems: Vec<&str> = all.iter().filter_map(|shown| shown.problem.as_deref()).collect();
     problems.dedup();
     if problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy(problems.join("\n"))) }
@@ -198,7 +200,8 @@ impl CertReport {
         let date = |time: &SystemTime| humantime::format_rfc3339_seconds(*time).to_string();
         json!({
             "file": self.file, "subject": subject, "issuer": issuer, "names": names, "ca": is_ca,
-            "validFrom": date(&validity.from), "validUntil": date(&validity.until), "sha256": make::hex(fingerprint), "problem": self.problem,
+            "validFrom": date(&validity.from), "validUntil": date(&validity.until), "sha256": make::hex(fingerprint),
+            "problem": self.problem,
         })
     }
 }
@@ -225,17 +228,20 @@ mod tests {
             found.is_file() && found.permissions().mode() & 0o777 == 0o600
         };
         assert!(is_private(&create_ca(directory.path()).unwrap().key));
+
         let make = |host: &str| {
             let files = create_replica_cert(directory.path(), host, &[host.to_owned()], REPLICA_NAME).unwrap();
             assert_eq!(files.key, path_of(&format!("{host}.key")));
             assert!(is_private(&files.key), "{host}");
         };
+
         // An old world-readable key, which someone else may still have open.
         fs::write(path_of("r1.key"), "old").unwrap();
         fs::set_permissions(path_of("r1.key"), fs::Permissions::from_mode(0o644)).unwrap();
         fs::hard_link(path_of("r1.key"), path_of("open")).unwrap();
         make("r1");
         assert_eq!(fs::read_to_string(path_of("open")).unwrap(), "old");
+
         // A symlink to someone else's file.
         fs::write(path_of("public"), "theirs").unwrap();
         symlink(path_of("public"), path_of("r2.key")).unwrap();

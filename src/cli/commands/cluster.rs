@@ -39,7 +39,8 @@ pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed
     match client.request(GetClusterStatusRequest {}).await {
         Ok(status) if status.feature_level < needed => {
             let why = format!(
-                "{feature} needs feature level {needed}, but the cluster is at level {}: upgrade all replicas and run `remuda cluster finish-upgrade`",
+                "{feature} needs feature level {needed}, but the cluster is at level {}: upgrade all replicas and run \
+                 `remuda cluster finish-upgrade`",
                 status.feature_level
             );
             Err(Error::local(reasons::UPGRADE_UNFINISHED.name, tonic::Code::FailedPrecondition, Outcome::Absent, why)
@@ -59,12 +60,14 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
             let client = context.client()?;
             let status = fetch_status(&client).await?;
             output::print(context.output, &status)?;
+
             if let Some(problem) = detect_mixed_clusters(context, &client).await {
                 if args.check {
                     return Err(Failure::Unhealthy(problem));
                 }
                 streams::print_note(format_args!("remuda: {problem}"));
             }
+
             check_health(&status, args.check)?;
             if args.check { check_is_settled(&status) } else { Ok(()) }
         }
@@ -92,8 +95,8 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
 /// Returns the cluster's status, including the leader's view if the leader can be reached.
 pub(super) async fn fetch_status(client: &Client) -> Result<GetClusterStatusResponse, remuda_client::Error> {
     let mut status = client.request(GetClusterStatusRequest {}).await?;
-    // A follower of an earlier release does not ask the leader. The first response told the client who leads, so a second
-    // call goes there.
+    // A follower of an earlier release does not ask the leader. The first response told the client who leads, so a
+    // second call goes there.
     let at_leader = CallOptions { first: client.endpoints().leader(), ..CallOptions::default() };
     if status.leader_id != 0
         && !has_leader_view(&status)
@@ -110,7 +113,8 @@ fn has_leader_view(status: &GetClusterStatusResponse) -> bool {
         || status.checks.iter().any(|check| check.name == "NO_SPARE")
 }
 
-/// Fails if the status shows too little, or shows a replica that cannot vote yet. A rolling restart must not continue then.
+/// Fails if the status shows too little, or shows a replica that cannot vote yet. A rolling restart must not continue
+/// then.
 fn check_is_settled(status: &GetClusterStatusResponse) -> Result<(), Failure> {
     if !has_leader_view(status) {
         let problem = "the leader's view of the cluster is missing, so not all checks could run; try again";
@@ -155,7 +159,8 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
     let places: Vec<_> = clusters.iter().map(|(cluster, urls)| format!("{cluster} at {}", urls.join(", "))).collect();
     (places.len() > 1).then(|| {
         let places = places.join("; ");
-        format!("the endpoints belong to different clusters ({places}), so a command may act on any of them; correct --endpoints")
+        format!("the endpoints belong to different clusters ({places}), so a command may act on any of them; correct \
+                 --endpoints")
     })
 }
 

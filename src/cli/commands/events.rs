@@ -30,11 +30,13 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
         (None, Some(worker)) => names::resolve_worker(&client, worker).await?.to_string(),
         (None, None) => String::new(),
     };
+
     if let Some(last) = args.last {
         let latest =
             fetch_latest_events(parent, last, async |request: ListEventsRequest| client.request(request).await).await?;
         return output::print(context.output, &latest);
     }
+
     let from = match &args.since {
         Some(since) => match since.parse() {
             Ok(revision) => remuda_client::WatchStart::Revision(revision),
@@ -56,6 +58,7 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
         no_follow: !args.follow,
         give_up: (!args.follow).then_some(CLUSTER_UNREACHABLE_TIMEOUT),
     };
+
     match print_events(&client, context.output, &options).await {
         // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.
         Err(Failure::Call(error)) if args.since.is_none() && error.is("REVISION_COMPACTED") => {
@@ -101,9 +104,11 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
     // A JSON or YAML document needs an end, so an endless stream is printed one line per event.
     let as_one_document = options.no_follow && matches!(format, Format::Json | Format::Yaml);
     let mut all = WatchEventsResponse::default();
+
     // Stop following when the reader closes the pipe, so that a script that waited for one event can continue.
     let mut stdout_closed =
         pin!(async { if options.no_follow { pending().await } else { streams::wait_for_stdout_close().await } });
+
     loop {
         let part = tokio::select! {
             part = watch.0.next() => part,
@@ -111,6 +116,7 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
         };
         let Some(part) = part else { break };
         let WatchItem::Events { events, token } = part? else { continue };
+
         if as_one_document {
             all.events.extend(events);
             all.resume_token = token;
@@ -124,6 +130,7 @@ async fn print_events(client: &Client, format: Format, options: &WatchOptions) -
             })?;
         }
     }
+
     if as_one_document {
         output::print(format, &all)?;
     }

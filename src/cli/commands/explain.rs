@@ -1,8 +1,8 @@
 //! The `remuda explain` command, which describes a reason code and what to do about it. It works without a cluster.
 //!
 //! Each reason is defined next to the code that reports it: API errors in `remuda_wire::reasons`, worker state reasons
-//! in `remuda_wire::state_reasons`, cluster health checks in `remuda_wire::health_checks`, and the CLI's own reasons here
-//! and in `error.rs`.
+//! in `remuda_wire::state_reasons`, cluster health checks in `remuda_wire::health_checks`, and the CLI's own reasons
+//! here and in `error.rs`.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,8 @@ const PYTHON_CLIENT_REASONS: [(&str, &str, &str); 2] = [
     ),
     (
         "OUTPUT_LOST",
-        "The command finished, but part of its output was lost because it went unread for too long or the worker's disk was full.",
+        "The command finished, but part of its output was lost because it went unread for too long or the worker's \
+         disk was full.",
         "Read the output while the command runs, or have the command write it into a file.",
     ),
 ];
@@ -138,6 +139,7 @@ mod tests {
         // The reason tables are matched exhaustively against the replicas' types where they are defined.
         let cluster = reasons::ALL.iter().map(|reason| reason.name).chain(state_reasons::all().map(|row| row.name));
         let known = cluster.chain(remuda_server::health::cluster::names()).chain(reason::ALL.iter().copied());
+
         // These reasons have no table, so extract them from the source code that reports them.
         let jobs: Vec<_> =
             reason_codes_between(include_str!("../../agent/supervisor/serve.rs"), "format!(\"", ": ").collect();
@@ -152,6 +154,7 @@ mod tests {
         .into_iter()
         .flat_map(|source| reason_codes_between(source, "rror(\"", "\", "))
         .collect();
+
         for (found, word) in [(&jobs, "NOT_FOUND"), (&commands, "CLUSTER_ALIVE"), (&python, "OUTPUT_LOST")] {
             assert!(found.contains(&word), "{word} was not found in the source: {found:?}");
         }

@@ -13,6 +13,7 @@ use crate::{names, output, run_until_signal};
 pub(crate) async fn run_hosts_command(context: &Context, command: HostsCommand) -> Result<(), Failure> {
     let client = context.client()?;
     let write = || CallOptions::default().with_effect();
+
     match command {
         HostsCommand::Serve(args) => serve::serve(context, client, &args).await,
         HostsCommand::List(args) => {

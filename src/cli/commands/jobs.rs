@@ -45,6 +45,7 @@ pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Resul
                 .await?
         }
     };
+
     if context.output != Format::Table {
         let mut values: Vec<Value> = jobs.iter().map(job_to_json).collect();
         let detailed = if args.job.is_some() { count_detailed_jobs(&jobs) } else { 0 };
@@ -57,6 +58,7 @@ pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Resul
         }
         return output::print_value(context.output, &json!({ "jobs": values }), Some("jobs"));
     }
+
     if args.job.is_some() {
         return output::print_line(&describe_jobs(&client, &jobs).await);
     }
@@ -67,6 +69,7 @@ pub(crate) async fn run_jobs_command(context: &Context, args: JobsArgs) -> Resul
             "There are no waiting, running or recently finished jobs."
         });
     }
+
     let header = ["JOB", "STATE", "WORKER", "SINCE", "TOOK", "BY", "ABOUT"];
     output::print_line(&terminal::fit_to_terminal_width(&format_table(&header, jobs.iter().map(job_row))))
 }
@@ -204,6 +207,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         }
         _ => describe_job_ending(job),
     };
+
     let (asked, listed, returned) = tokio::join!(
         client.request(GetJobRequest { worker: job.worker.clone(), epoch: job.epoch, read: None }),
         list_commands_if_holder(client, job),
@@ -217,6 +221,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         Some(_) => format!("no: {reason}"),
         None => String::new(),
     };
+
     let ListCommandsResponse { commands, usage, image, .. } = listed.unwrap_or_default();
     let shown = commands.iter().filter(|command| command.results.is_empty());
     let shown = shown.clone().skip(shown.count().saturating_sub(MAX_LISTED_ITEMS));
@@ -225,6 +230,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
     let oom = commands.iter().filter_map(|command| command.exit.as_ref()?.out_of_memory).max_by_key(|oom| oom.kills);
     details.extend(oom.map(|oom| ("  problem", describe_out_of_memory(&oom))));
     details.extend(usage.map(|usage| ("  used", resources::describe_usage(&usage, time_on_worker(job)))));
+
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };
     details.extend([
         ("  image", image),
@@ -234,6 +240,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
         ("  until", formatting::format_time(job.ended_at)),
         ("  return", returned),
     ]);
+
     let output = commands.iter().filter(|command| command.readable && command.results.is_empty());
     let bytes = output.map(|command| command.stdout_bytes + command.stderr_bytes).reduce(u64::saturating_add);
     let size = bytes.map(|bytes| format!("{}: ", formatting::format_size(bytes))).unwrap_or_default();
@@ -241,6 +248,7 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
     if commands.iter().any(|command| !command.results.is_empty()) {
         details.push(("  results", format!("remuda fetch {}", shell_quote(&job.job_id))));
     }
+
     // Each command creates its own visit, so show only the latest visit of each kind for each person.
     let mut seen = HashSet::new();
     visits.sort_by_key(|visit| Reverse(visit.began_at.map(|at| (at.seconds, at.nanos))));
@@ -285,7 +293,10 @@ fn job_to_json(entry: &JobEntry) -> Value {
     let time = |at: Option<prost_types::Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let (mut job, more) = match entry {
         JobEntry::Waiting(waiter) => (
-            json!({ "jobId": waiter.job_id, "state": "STATE_WAITING", "holder": waiter.holder, "jobLabels": waiter.job_labels }),
+            json!({
+                "jobId": waiter.job_id, "state": "STATE_WAITING", "holder": waiter.holder,
+                "jobLabels": waiter.job_labels
+            }),
             json!({ "pool": waiter.pool, "since": time(waiter.queued_at), "expiresAt": time(waiter.expires_at) }),
         ),
         JobEntry::Leased(job, _) => (

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!   bundle ──> replica.rs ─┐
-//!                          ├─> Plan ──> files.rs installs it ──> service.rs starts the daemon ──> startup.rs waits for it
+//!                          ├─> Plan ─> files.rs installs it ─> service.rs starts the daemon ─> startup.rs waits for it
 //!   invite ──> host.rs ────┘
 //! ```
 //!
-//! `settings.rs` decides whether an existing settings file may be replaced. For a replica, `restore.rs` fills the data directory
-//! from a backup, and `membership.rs` adds the replica to an existing cluster.
+//! `settings.rs` decides whether an existing settings file may be replaced. For a replica, `restore.rs` fills the data
+//! directory from a backup, and `membership.rs` adds the replica to an existing cluster.
 //!
 //! # Invariants
 //!

@@ -59,6 +59,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
     }
+
     // A lease is useless without its file, so check that the file can be written before acquiring.
     lease_file::prepare_directory(args.file.lease_file.as_deref())?;
     let root = args.wanted.root.options()?;
@@ -67,6 +68,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     let Some((key, granted)) = held.into_iter().next() else {
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
+
     let path = match lease_file::write(args.file.lease_file.as_deref(), &key) {
         Ok(path) => path,
         Err(failure) => {
@@ -78,6 +80,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
+
     let worker = formatting::short_name(key.worker.as_str());
     let minutes = INTERACTIVE_TTL.as_secs() / 60;
     let message = match is_interactive {
@@ -89,6 +92,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
             )
         }
     };
+
     if output::is_interactive(context.output) {
         return output::print_line(&message);
     }
@@ -96,6 +100,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     if is_interactive {
         streams::print_note(message);
     }
+
     let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     output::print(
         context.output,

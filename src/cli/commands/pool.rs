@@ -112,10 +112,12 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
     if paths.is_empty() {
         return Err(Failure::usage("nothing to update; give --set KEY=VALUE"));
     }
+
     let client = context.client()?;
     let name = names::full_pool_name(&args.write.pool);
     let validate_only = args.write.dry_run;
     check_pool_settings_supported(&client, &spec).await?;
+
     let mut before = None;
     if output::is_interactive(context.output) {
         before = client
@@ -124,17 +126,20 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
             .pool
             .and_then(|pool| pool.spec);
     }
+
     let pool = Some(v1::Pool { name, etag: args.etag, spec: Some(spec), ..Default::default() });
     let update_mask = Some(FieldMask { paths });
     let answer = client
         .write(v1::UpdatePoolRequest { pool, update_mask, request: None, validate_only, actor: user_at_host() })
         .await?;
+
     let after = answer.pool.as_ref().and_then(|pool| pool.spec.as_ref());
     let changes = before
         .as_ref()
         .zip(after)
         .map(|(before, after)| pool_spec::write::describe_changes(before, after))
         .unwrap_or_default();
+
     let pool = short_name(&args.write.pool);
     let dry = if validate_only { " (dry run)" } else { "" };
     let root_changed = changes.iter().any(|change| change.starts_with("root."));
@@ -168,10 +173,12 @@ pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::Po
             cluster::require_feature_level(client, setting, IMAGES_FEATURE_LEVEL).await?;
         }
     }
+
     let sharing = [("share_by", spec.share_by.len()), ("make_way", spec.make_way.len()), ("limits", spec.limits.len())];
     if let Some((setting, _)) = sharing.iter().find(|(_, length)| *length > 0) {
         cluster::require_feature_level(client, setting, CACHES_FEATURE_LEVEL).await?;
     }
+
     if spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations) {
         cluster::require_feature_level(client, "faults.advisory_declarations", AVAILABILITY_FEATURE_LEVEL).await?;
     }

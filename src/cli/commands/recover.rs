@@ -28,10 +28,12 @@ pub(crate) async fn recover_cluster(context: &Context, args: RecoverArgs) -> Res
     } else {
         load_first_replica_config(&args.settings)?
     };
+
     let survivor = Survivor::open(&first).await?;
     if args.inspect {
         return print_survivor_summary(context.output, survivor.summary());
     }
+
     let cluster = survivor.summary().cluster.clone();
     let confirmed = match args.confirm {
         Some(confirmed) => confirmed,
@@ -42,9 +44,11 @@ pub(crate) async fn recover_cluster(context: &Context, args: RecoverArgs) -> Res
             "this replica belongs to cluster {cluster}, not {confirmed:?}: nothing was changed"
         )));
     }
+
     let successor = survivor.recover(&first).await?;
     print_note(
-        "the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster works",
+        "the old data was moved to `replica.before-recover` in the data directory; remove it once the new cluster \
+         works",
     );
     report_new_cluster(context, &first, &successor)
 }
@@ -89,7 +93,8 @@ fn prompt_for_cluster_id(summary: &SurvivorSummary) -> Result<String, Failure> {
     }
     print_note(format_survivor_summary(summary));
     print_note(
-        "any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the cluster's ID:",
+        "any later changes that the lost replicas acknowledged will be lost permanently. To continue, type the \
+         cluster's ID:",
     );
     let mut typed = String::new();
     io::stdin()
@@ -105,8 +110,9 @@ pub(crate) fn report_new_cluster(
     successor: &Successor,
 ) -> Result<(), Failure> {
     print_note(
-        "lease-only workers, if you have any, are not cleaned until their pool's lease.max has passed (at most a day), because \
-         jobs of the old cluster may still use them. Once those have stopped, run `remuda worker confirm-stopped --pool POOL`",
+        "lease-only workers, if you have any, are not cleaned until their pool's lease.max has passed (at most a day), \
+         because jobs of the old cluster may still use them. Once those have stopped, run `remuda worker \
+         confirm-stopped --pool POOL`",
     );
     print_note("accounts that were removed after this data was written work again: check `remuda account list`");
 

@@ -28,12 +28,14 @@ pub(crate) async fn prepare_root(client: &Client, lease: &Lease, options: &RootO
             print_note(format_args!("remuda: pulling {image} ({total})"));
         }
     });
+
     let mut watched = lease.clone();
     let prepared = tokio::select! {
         biased;
         prepared = prepared => prepared?,
         failure = wait_until_lost(&mut watched) => return Err(failure),
     };
+
     if is_announced {
         print_note(format_args!("remuda: pulled {}", prepared.image));
     }

@@ -112,11 +112,13 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let mut files = JobFiles::new(args.directory.as_deref(), &args.git, &args.fetch.paths)?;
     files.no_cache = args.no_cache;
     let root = args.wanted.root.options()?;
+
     let mut signals = TerminationSignals::new()?;
     let client = context.client()?.held_by(&user_at_host());
     let mut wanted = args.wanted;
     let trace_parent = TraceParent::inherit(&mut wanted.job_label)?;
     report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
+
     let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
     let lease = tokio::select! {
         lease = acquire_worker(&client, &wanted, &files, wait_timeout, args.ttl) => lease?,
@@ -126,6 +128,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         }
     };
     report.worker = Some(lease.worker().to_string());
+
     let cluster = client.endpoints().cluster_id();
     JobTrace::new(&cluster, &lease.worker().to_string(), lease.epoch(), trace_parent).pass_to_job(&mut env);
     let job = JobCommand {
@@ -134,9 +137,11 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         input: !args.no_input && !args.detach,
         terminal: args.terminal.is_wanted,
     };
+
     // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
     let stored = LeaseFileGuard::new(lease.key());
     let terms = LeaseTerms::new(&client, lease.worker());
+
     let mut start_attempted = false;
     let running = upload_and_run(
         &client,
@@ -151,6 +156,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         drop(stored);
         return report_detached(&client, &lease, report).await;
     };
+
     let fetched = match &end {
         Ok(JobEnd::Exited(exit)) => {
             if !exit.output_closed && job_exit_code(&exit.status).is_some_and(|code| code != 0) {
@@ -161,6 +167,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };
     drop(stored);
+
     let ended = match &end {
         Ok(JobEnd::Exited(JobExit { status: ended, .. }) | JobEnd::Signalled(_, Some(ended))) => Some(ended),
         Ok(JobEnd::Signalled(_, None)) | Err(_) => None,
@@ -172,6 +179,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     report.job_status = exit_code;
     report.out_of_memory = ended.and_then(|ended| ended.out_of_memory);
     report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
+
     let wait = if args.wait_clean { CleaningWaitMode::Clean } else { CleaningWaitMode::for_job_files(&files) };
     let result = start_attempted.then_some((outcome, exit_code));
     let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
@@ -180,6 +188,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     {
         return Err(stopped);
     }
+
     // Report the first failure. If the return failed too, print that as well.
     match (end, returned) {
         (Ok(_), Err(failure)) => terms.explain_expiry(Err(failure)).await,
@@ -232,11 +241,13 @@ async fn upload_and_run(
         prepared = prepare_root(client, &lease, root) => prepared?,
         signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
     }
+
     let sent = match files.send(client, &lease, signals).await {
         Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),
     };
     print_progress(&lease, &format!("{}{}", lease.key().job, sent.unwrap_or_default()));
+
     let execution = if job.terminal {
         // Agents only give a terminal to a command that has an ID.
         client.execution_with_id(lease.key(), new_execution_id("run"))?
@@ -245,6 +256,7 @@ async fn upload_and_run(
     };
     let execution = merge_output_if_shared(execution.in_folder(files.work_dir()).without_cache(files.no_cache));
     let execution = Arc::new(terminal::with_terminal_if(job.terminal, execution));
+
     *start_attempted = true;
     if detach {
         let started = tokio::select! {
@@ -260,6 +272,7 @@ async fn upload_and_run(
             "remuda: the agent of {worker} is too old for --detach, so this command waits for the job"
         ));
     }
+
     start_and_forward_command(&execution, client, lease, job, signals).await.map(Some)
 }
 
@@ -280,7 +293,8 @@ fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {
         (false, _) => crate::output::streams::print_note(format_args!(
-            "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available",
+            "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be \
+             available",
             lease.worker()
         )),
         (true, true) => print_progress(

@@ -40,6 +40,7 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
     let software = RunnerSoftware::find(args.software.as_deref(), &provider.program())?;
     let env = run::parse_env_args(&args.env)?;
     let job_labels = names::parse_labels(&args.job_label)?;
+
     // Validate the options now, because the first job may not arrive until nobody is watching.
     let mut violations = Violations::default();
     violations.take("--selector", selector::parse(&args.selector));
@@ -48,6 +49,7 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
     if let Some(violation) = violations.0.first() {
         return Err(Failure::usage(format!("{}: {}", violation.field, violation.description)));
     }
+
     let client = context.client()?.held_by(&user_at_host());
     let from = names::resolve_pool_or_worker(&client, args.pool.as_deref()).await?;
     let pool = from.split("/workers/").next().unwrap_or_default().to_owned();
@@ -59,6 +61,7 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
     };
     let acquire = args.root.image.iter().fold(acquire, Acquire::preferring_image);
     let root = args.root.options()?;
+
     let on_stop = match args.on_stop {
         OnStopArg::Leave => OnStop::Leave,
         OnStopArg::Finish => OnStop::Finish,
@@ -66,14 +69,17 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
     let CommonRunnerArgs { idle_timeout, state_dir, admin, .. } = args;
     let settings =
         EngineSettings { acquire, root, pool, env, software, min_idle, max, idle_timeout, on_stop, state_dir, admin };
+
     let spec = fetch_pool_spec(&client, &settings.pool).await?;
     if only_check {
         return crate::run_until_signal(check::check_runner_setup(&client, &provider, &settings, &spec)).await;
     }
+
     let has_own_network = spec.root.is_some_and(|root| !source(&root).is_empty() && root.network() != Network::Host);
     if has_own_network && provider.program().has_loopback_server() {
         tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK_ADVICE);
     }
+
     let stop = CancellationToken::new();
     daemon::shut_down_on_signal(&stop)?;
     if matches!(settings.on_stop, OnStop::Finish) {

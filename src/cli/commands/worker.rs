@@ -14,6 +14,7 @@ use crate::output::{self, handover, roots, streams, tables};
 pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand) -> Result<(), Failure> {
     let client = context.client()?;
     let format = context.output;
+
     match command {
         WorkerCommand::List(args) => {
             let listed = list_workers(&client, args).await?;

@@ -1,7 +1,7 @@
 //! Tests that the systemd units, Docker Compose file and Kubernetes manifests configure replicas correctly.
 //!
-//! The tests load the settings with the real configuration code, without starting anything. `make test-deployments` checks
-//! the files' syntax.
+//! The tests load the settings with the real configuration code, without starting anything. `make test-deployments`
+//! checks the files' syntax.
 
 use std::ffi::OsString;
 

@@ -12,8 +12,8 @@ use crate::error::{
 
 /// The advice appended to the error of a replica whose data is corrupt.
 const CORRUPT_DATA_ADVICE: &str = "\
-    If a majority of the replicas is running and this replica's release is at least as new as theirs, move the directory \
-    `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
+    If a majority of the replicas is running and this replica's release is at least as new as theirs, move the \
+    directory `replica` out of `data_dir` and restart this replica. It will fetch a new copy from the others";
 
 fn exit_status_for_new_cluster(error: &NewClusterError) -> u8 {
     match error {
@@ -39,7 +39,8 @@ fn new_cluster_reason(error: &NewClusterError) -> Option<(&'static str, &'static
         NewClusterError::ClockBehind(_) => Some((behind.0, behind.2)),
         NewClusterError::DiskLow { .. } => Some((
             "DISK_LOW",
-            "free up disk space, or choose another `data_dir`. To ignore the disk reserve, add `--set storage.disk_reserve_bytes=0`",
+            "free up disk space, or choose another `data_dir`. To ignore the disk reserve, add `--set \
+             storage.disk_reserve_bytes=0`",
         )),
         _ => None,
     }

@@ -126,13 +126,16 @@ impl SettingsFile {
             let new = !daemon.good.iter().any(|(good, _)| good == key);
             set.extend(value.filter(|_| new).map(|value| ((*key).to_owned(), value.to_owned())));
         }
+
         // If `workers` is set directly, omit its `[[workers]]` table.
         if changes.iter().any(|(key, _)| *key == "workers") {
             set.retain(|(key, _)| !key.starts_with("workers."));
         }
+
         let mut text = Self::default();
         let top: Vec<_> = set.iter().filter(|(key, _)| !key.contains('.')).cloned().collect();
         top.iter().for_each(|(key, value)| text.line(key, key, value));
+
         let sections: BTreeSet<_> = set.iter().filter_map(|(key, _)| Some(key.split_once('.')?.0.to_owned())).collect();
         for section in sections {
             let list = daemon.schema.keys.iter().any(|key| key.path == section);
@@ -198,6 +201,7 @@ fn mistyped_values(form: &Form) -> Vec<String> {
         ("list", "[[1]]"),
         ("table", "{ a = 1 }"),
     ];
+
     let fits = |kind: &str| match form {
         Form::Number { min, max } => kind == "integer" && (*min..=*max).contains(&7),
         Form::Flag => kind == "flag",
@@ -205,6 +209,7 @@ fn mistyped_values(form: &Form) -> Vec<String> {
             false
         }
     };
+
     let mut values: Vec<String> =
         kinds.iter().filter(|(kind, _)| !fits(kind)).map(|(_, value)| (*value).to_owned()).collect();
     match form {
@@ -319,6 +324,7 @@ fn reports_conflicting_keys_once() {
             let reported: Vec<_> = found.iter().map(ToString::to_string).collect();
             let named = found.iter().filter(|problem| problem.key == *blamed).count();
             assert!(found.len() == 1 && named == 1, "{blamed}: {reported:?}\n{}", text.lines.join("\n"));
+
             // A key that was not set is reported at the start of its section, if the file has that section.
             let place = text.key_lines.iter().find(|(key, _)| key == blamed).map(|(_, line)| *line);
             let section = blamed.split_once('.').map(|(section, _)| format!("[{section}]"));
@@ -330,6 +336,7 @@ fn reports_conflicting_keys_once() {
             assert_eq!(found[0].origin, expected, "{reported:?}");
         }
     }
+
     let twice = ["[[workers]]", "pool = \"ci\"", "name = \"w-1\""].map(str::to_owned);
     let mut text = SettingsFile::with_changes(&AGENT, &[]);
     text.lines.extend(twice);
@@ -353,10 +360,12 @@ fn errors_name_the_variable_or_flag() {
             let file = directory.path().join("settings.toml");
             std::fs::write(&file, SettingsFile::with_changes(daemon, &[]).lines.join("\n"))
                 .expect("a file can be written");
+
             let variable = format!("{}{}", daemon.schema.prefix, key.path.replace('.', "__").to_uppercase());
             let bad = "\u{1} nonsense".to_owned();
             let open = matches!(key.form, Form::Path);
             let bad = if open { "\0".to_owned() } else { bad };
+
             for flag in [false, true] {
                 let mut sources = Sources { file: Some(file.clone()), ..Sources::default() };
                 if flag {
@@ -364,6 +373,7 @@ fn errors_name_the_variable_or_flag() {
                 } else {
                     sources.environment.push((variable.clone().into(), bad.clone().into()));
                 }
+
                 let reported = (daemon.load)(&sources).expect_err(key.path).to_string();
                 let place = if flag { "flag".to_owned() } else { variable.clone() };
                 assert!(reported.starts_with(&format!("{place}: {}: ", key.path)), "{reported}");

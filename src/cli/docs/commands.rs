@@ -89,6 +89,7 @@ fn split_shell_lines(block: &str) -> Vec<(usize, Vec<String>)> {
     let mut read = Vec::new();
     let mut open = String::new();
     let mut first = 0;
+
     for (number, line) in block.lines().enumerate() {
         if open.is_empty() {
             if !line.contains("remuda") || (prompts && !line.starts_with("$ ")) {
@@ -96,10 +97,12 @@ fn split_shell_lines(block: &str) -> Vec<(usize, Vec<String>)> {
             }
             first = number;
         }
+
         if let Some(line) = line.strip_suffix('\\') {
             open.push_str(line);
             continue;
         }
+
         open.push_str(line);
         open.push('\n');
         if let Some(words) = shlex::split(&open) {
@@ -182,6 +185,7 @@ fn check_subcommands_and_flags_exist(line: &str) -> Result<(), String> {
     root.build();
     let mut command = &root;
     let mut words = line.split_whitespace().skip(1).take_while(|word| *word != "--");
+
     while let Some(word) = words.next() {
         let word = word.trim_matches(['[', ']']);
         if word.starts_with('-') {
@@ -192,6 +196,7 @@ fn check_subcommands_and_flags_exist(line: &str) -> Result<(), String> {
             };
             let argument = command.get_arguments().find(is);
             let argument = argument.ok_or_else(|| format!("{} has no {flag}", command.get_name()))?;
+
             if value.is_none() && argument.get_num_args().is_some_and(|number| number.takes_values()) {
                 words.next();
             }
@@ -212,6 +217,7 @@ fn extracts_and_checks_commands_from_shell_lines() {
             .flat_map(|(line, words)| remuda_invocations(&words).into_iter().map(move |c| (line, c)));
         lines.map(|(line, command)| format!("{line} {}", command.join(" "))).collect::<Vec<_>>()
     };
+
     assert_eq!(commands("ls\nremuda dev &   # it's a cluster\n"), ["1 remuda dev"]);
     assert_eq!(
         commands("A=b target/debug/remuda worker \\\n  list -o json | jq . > remuda\n"),
@@ -222,6 +228,7 @@ fn extracts_and_checks_commands_from_shell_lines() {
         ["0 remuda a", "0 /usr/bin/remuda b"]
     );
     assert_eq!(commands("apt install remuda\nremuda run -- sh -c 'a\nb'\n"), ["1 remuda run -- sh -c a\nb"]);
+
     for (line, good) in [
         ("remuda pool create p --set lease.ttl=4s", true),
         ("remuda pool create p --set lease.colour=4s", false),
@@ -234,6 +241,7 @@ fn extracts_and_checks_commands_from_shell_lines() {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
         assert_eq!(check_command_line(&words).is_ok(), good, "{line}");
     }
+
     for (line, good) in [
         ("remuda pool unfence POOL KEY", true),
         ("remuda run --wait-clean", true),

@@ -103,6 +103,7 @@ fn accepts_valid_examples_and_rejects_invalid_ones() {
     ] {
         assert_eq!(check_example(text).is_ok(), good, "{text}");
     }
+
     // Check that the constants above cover every required setting.
     for (schema, required_settings) in [
         (remuda_server::config::SCHEMA, REQUIRED_REPLICA_SETTINGS),

@@ -103,6 +103,7 @@ fn every_variable_that_is_named_exists() {
         schema.keys.iter().map(|key| format!("{}{}", schema.prefix, key.path.to_uppercase().replace('.', "__")))
     });
     let mut known: BTreeSet<String> = settings.collect();
+
     let root = repo_root();
     let mut sources: Vec<_> =
         SOURCE_DIRS.iter().flat_map(|directory| files_with_extension(&root.join(directory), true, "rs")).collect();
@@ -116,6 +117,7 @@ fn every_variable_that_is_named_exists() {
             code.flat_map(|line| find_identifiers(line, "REMUDA_", is_variable_char)).map(|(_, name)| name.to_owned()),
         );
     }
+
     let mut found = Vec::new();
     for page in read_pages() {
         for (line, name) in find_identifiers(&page.text, "REMUDA_", is_variable_char) {
@@ -150,11 +152,13 @@ fn every_metric_that_is_named_exists() {
     let series: BTreeSet<&str> = catalogue.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     let families = catalogue.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let metrics: BTreeSet<&str> = families.chain(series).collect();
+
     let crates = std::fs::read_to_string(repo_root().join("Cargo.toml"))
         .expect("the workspace has a manifest")
         .replace('-', "_");
     let plugin = repo_root().join("src/clients/python/pytest_remuda.py");
     let plugin = std::fs::read_to_string(plugin).expect("there is a pytest plugin");
+
     let mut found = Vec::new();
     let alerts = "cluster/alerts.yml".to_owned();
     let text = std::fs::read_to_string(repo_root().join(&alerts)).expect("there are alert rules");

@@ -86,6 +86,7 @@ fn parse_page(path: String, text: String) -> Page {
     let mut block = None::<(String, PageFragment)>;
     let mut heading = None::<String>;
     let mut in_table = false;
+
     let options = Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
     for (event, range) in Parser::new_ext(&text, options).into_offset_iter() {
         let line = text[..range.start].matches('\n').count() + 1;
@@ -127,6 +128,7 @@ fn parse_page(path: String, text: String) -> Page {
             _ => {}
         }
     }
+
     page.text = text;
     page
 }

@@ -22,6 +22,7 @@ impl Tabular for v1::GetPoolStatsResponse {
         );
         let made_way = s.teams.iter().map(|team| team.made_way).sum::<u64>();
         let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, format_rough_duration(host.idle_for));
+
         let summary = key_value_list(vec![
             ("pool", s.pool.clone()),
             ("workers", format_worker_counts(s.workers.as_ref())),
@@ -36,6 +37,7 @@ impl Tabular for v1::GetPoolStatsResponse {
             ("short", describe_shortage(&s.shortages)),
             ("to spare", formatting::join_names_with_limit(s.idle_hosts.iter().map(idle), MAX_HOSTS_LISTED)),
         ]);
+
         if s.teams.iter().all(|team| team.team.is_empty()) {
             return summary;
         }

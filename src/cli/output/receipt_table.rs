@@ -83,10 +83,12 @@ fn format_measurements(m: &v1::Measures) -> String {
     let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
     let or_not_measured = |value: Option<String>| value.unwrap_or_else(|| "not measured".to_owned());
     let number = |value: Option<u64>| or_not_measured(value.map(|value| value.to_string()));
+
     let skew = m.clock_skew_ms.map(|least| match m.clock_skew_uncertainty_ms {
         Some(more) => format!("{least} to {} ms", least.saturating_add(more)),
         None => format!("{least} ms"),
     });
+
     key_value_list(vec![
         ("disk free", format!("{}, {}", mebibytes(m.disk_free_bytes), percent(m.disk_free_permille))),
         ("inodes free", percent(m.inodes_free_permille)),
@@ -138,6 +140,7 @@ mod tests {
             }],
             ..Default::default()
         };
+
         let shown = format_health_results(&receipt);
         for line in ["Unknown", "who knows", "3 MiB", "4 to 7 ms", "12.05 %"] {
             assert!(shown.contains(line), "{line:?} is not in {shown}");

@@ -46,18 +46,21 @@ pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec
     let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };
     let mut workers = client.list(request).await.map(|list| list.workers).unwrap_or_default();
     workers.retain(|worker| !matches!(worker.state(), State::Retired | State::Lost));
+
     // Use each host's most recently cleaned worker. A worker that is still being cleaned has no receipt yet.
     workers.sort_by_key(|worker| {
         let run = worker.last_return.rsplit('/').next().and_then(|run| run.parse::<u64>().ok());
         (worker.state() != State::Cleaning, run)
     });
     let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
+
     let statuses = stream::iter(hosts)
         .map(async |(host, worker)| (describe_root_status(fetch_step_result(client, worker, step).await), host));
     let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (status, host) in statuses.buffered(RECEIPT_FETCH_CONCURRENCY).collect::<Vec<_>>().await {
         hosts_by_status.entry(status).or_default().push(host.clone());
     }
+
     let line = |(status, hosts): (String, Vec<String>)| {
         format!(
             "root on {} ({}): {status}",

@@ -40,6 +40,7 @@ pub(crate) fn summarize_worker_state(worker: &v1::Worker) -> String {
         let marks: String = marks.iter().filter(|(on, _)| *on).map(|(_, word)| *word).collect();
         return format!("job {}{marks}", lease.job_id);
     }
+
     if let Some(waiting) = delaying_handover(worker) {
         return handover::describe_wait(waiting);
     }
@@ -56,7 +57,8 @@ pub(crate) fn summarize_worker_state(worker: &v1::Worker) -> String {
     worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()
 }
 
-/// Returns the handover that delays a worker's current cleaning. In other states, ending the wait would not free the worker.
+/// Returns the handover that delays a worker's current cleaning. In other states, ending the wait would not free the
+/// worker.
 pub(crate) fn delaying_handover(worker: &v1::Worker) -> Option<&v1::Handover> {
     worker.handover.as_ref().filter(|_| worker.state() == v1::worker::State::Cleaning)
 }
@@ -442,6 +444,7 @@ impl Tabular for v1::GetClusterStatusResponse {
         };
         let header =
             ["REPLICA", "ROLE", "CLIENTS", "PEERS", "LOG", "APPLIED", "LAST CONTACT", "DIGEST", "VERSION", "LEVEL"];
+
         let term = self.header.as_ref().map_or(0, |h| h.term);
         let head = key_value_list(vec![
             ("cluster", self.header.as_ref().map(|h| h.cluster_id.clone()).unwrap_or_default()),
@@ -450,6 +453,7 @@ impl Tabular for v1::GetClusterStatusResponse {
             ("feature level", self.feature_level.to_string()),
             ("version", self.version.clone()),
         ]);
+
         let replicas = format_table(&header, self.replicas.iter().map(row));
         let parts = [head, replicas, crate::commands::cluster::format_health_problems(&self.checks)];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")

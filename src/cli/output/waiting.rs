@@ -74,6 +74,7 @@ pub(crate) async fn acquire_with_status<T>(
             acquired => acquired,
         }
     };
+
     let error = tokio::select! {
         acquired = acquired => match acquired {
             Ok(acquired) => return Ok(acquired),
@@ -81,10 +82,12 @@ pub(crate) async fn acquire_with_status<T>(
         },
         never = show_queue_status(client, request) => match never {},
     };
+
     if error.is(remuda_wire::reasons::REQUEST_CANCELLED.name) {
         let message = format!("{} was stopped while it waited for a worker", request.job);
         return Err(Error::local(error.reason(), error.code(), error.outcome(), message).into());
     }
+
     let Ok(Some(why)) =
         timeout(limits::EXPLANATION_FETCH_TIMEOUT, explain_failed_acquire(client, request, count, &error)).await
     else {
@@ -98,15 +101,18 @@ async fn show_queue_status(client: &Client, request: &Acquire) -> Infallible {
     if !terminal::stderr_is_terminal() {
         return std::future::pending().await;
     }
+
     let mut line = StatusLine::default();
     let pool = requested_pool(request);
     let begin = format!("waiting for a worker of {}", formatting::short_name(pool));
     let holder = crate::commands::worker::user_at_host();
     let read = Some(ReadOptions { consistency: Consistency::Stale.into(), ..Default::default() });
     let mut ahead = 0;
+
     loop {
         let interval = limits::STATUS_LINE_INTERVAL * (1 + ahead / limits::JOBS_AHEAD_PER_INTERVAL);
         sleep(interval.min(limits::MAX_STATUS_LINE_INTERVAL)).await;
+
         let pool = pool.to_owned();
         let job_id = request.job.to_string();
         let asked = ListWaitersRequest { pool, job_id, read, page_size: limits::PAGE_SIZE, ..Default::default() };
@@ -179,6 +185,7 @@ async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, 
     if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
         return None;
     }
+
     if let Some(why) = explain_blocking_limit(client, request).await {
         return Some(why);
     }
@@ -188,6 +195,7 @@ async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, 
             Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned()),
         };
     }
+
     let (workers, is_complete) = first_page_of_workers(client, &request.pool, &request.selector, "state").await?;
     let count_in = |state| u32::try_from(workers.iter().filter(|worker| worker.state() == state).count()).unwrap_or(0);
     let fits = WorkerCounts {
@@ -199,10 +207,12 @@ async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, 
         lost: count_in(State::Lost),
         retired: 0,
     };
+
     // Only the cluster knows whether free workers are reserved for another job.
     if let Some(why) = error.fact(WHY_FACT).filter(|_| fits.available > 0) {
         return Some(why.to_owned());
     }
+
     let pool = request.pool.clone();
     let selector = request.selector.clone();
     let stuck = fits.available + fits.busy + fits.cleaning < count;

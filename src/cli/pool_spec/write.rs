@@ -25,6 +25,7 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
         breaker.suspend_probes.get_or_insert(true);
     }
     let spec = &spec;
+
     let mut message = to_dynamic_message(spec);
     if all {
         // Omit the steps that are derived from hooks, because a file must not specify both.
@@ -34,6 +35,7 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
     } else {
         drop_defaults(&mut message, spec, may_be_implied);
     }
+
     let mut tables: Vec<(String, Vec<String>)> =
         vec![(String::new(), vec![format!("name = {}", quote_toml_string(name))])];
     for (path, value) in flatten_settings(&message, "") {
@@ -44,6 +46,7 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
             None => tables.push((table.to_owned(), vec![line])),
         }
     }
+
     let head = |table: &str| if table.is_empty() { "[[pool]]".to_owned() } else { format!("[pool.{table}]") };
     tables
         .iter()

@@ -136,6 +136,7 @@ pub(super) fn list_files(top: &Path) -> Result<WorkTreeFiles, Failure> {
     let mut found = Vec::new();
     let mut repositories = Vec::new();
     let mut pending = vec![Vec::new()];
+
     while let Some(repository) = pending.pop() {
         let args = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
         let listed = git_stdout(&top.join(as_path(&repository)), &args)?;
@@ -156,6 +157,7 @@ pub(super) fn list_files(top: &Path) -> Result<WorkTreeFiles, Failure> {
                 found.push(path);
             }
         }
+
         repositories.push(repository);
     }
     Ok(WorkTreeFiles { paths: found, repositories })
@@ -180,7 +182,8 @@ pub(super) fn list_committed(top: &Path) -> HashSet<Vec<u8>> {
     while let Some(repository) = pending.pop() {
         let directory = top.join(as_path(&repository));
         let Ok(listed) = git_stdout(&directory, &["ls-files", "-z", "-t", "--stage"]) else { continue };
-        // Unlike the paths of `ls-files`, those of `status` start at the root of the work tree, which may be above `top`.
+        // Unlike the paths of `ls-files`, those of `status` start at the root of the work tree, which may be above
+        // `top`.
         let Ok(within) = git_stdout(&directory, &["rev-parse", "--show-prefix"]) else { continue };
         let within = within.strip_suffix(b"\n").unwrap_or(&within);
         let Ok(changes) = list_changes(&Git::new(&directory)) else { continue };

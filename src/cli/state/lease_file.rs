@@ -3,7 +3,7 @@
 //! ```text
 //!   leases/default.w-1.json            the newest lease on a worker with this name
 //!   leases/default.w-1.3fa90c1e.json   a lease from another cluster that has a worker with the same name
-//!   jobs/1885601122667724807.json      an ended or detached lease, kept for a month so that `remuda logs` can read its job
+//!   jobs/1885601122667724807.json      an ended or detached lease, kept for a month for `remuda logs`
 //! ```
 //!
 //! Only its owner can read a lease file. It is replaced atomically, so a crash leaves either the old lease or the new
@@ -37,7 +37,8 @@ use crate::state::atomic_file;
 const USER_HELD_FILE_MODE: u32 = 0o600;
 /// The permissions of a lease file whose worker a running command, such as `remuda run`, will return itself.
 const COMMAND_HELD_FILE_MODE: u32 = 0o400;
-/// The permissions of such a file if the worker is lease-only, so that only the running command can stop the work on it.
+/// The permissions of such a file if the worker is lease-only, so that only the running command can stop the work on
+/// it.
 const LOCAL_COMMAND_FILE_MODE: u32 = 0o500;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.
@@ -191,7 +192,8 @@ impl Drop for LeaseFileGuard {
     }
 }
 
-/// Returns `true` if `remuda acquire -- CMD` has stored this file for a lease-only worker, which CMD may still be using.
+/// Returns `true` if `remuda acquire -- CMD` has stored this file for a lease-only worker, which CMD may still be
+/// using.
 pub(crate) fn is_used_by_local_command(path: &Path) -> bool {
     file_mode(path).is_some_and(|mode| mode & 0o700 == LOCAL_COMMAND_FILE_MODE)
 }
@@ -237,6 +239,7 @@ pub(crate) fn list_stored_leases(worker: Option<&str>) -> Result<Vec<StoredLease
         if path.extension().is_none_or(|end| end != "json") {
             continue;
         }
+
         let name = entry.file_name().to_string_lossy().into_owned();
         let key = match read(&path) {
             Ok(key) => key,
@@ -246,6 +249,7 @@ pub(crate) fn list_stored_leases(worker: Option<&str>) -> Result<Vec<StoredLease
             }
             Err(_) => continue,
         };
+
         // Skip duplicates, because a file has two names while it is being moved aside.
         if worker.map_or(Ok(true), |worker| name_refers_to_worker(worker, &key.worker))?
             && found.iter().all(|one| one.key != key)
@@ -255,6 +259,7 @@ pub(crate) fn list_stored_leases(worker: Option<&str>) -> Result<Vec<StoredLease
             found.push(StoredLease { path, key, is_running });
         }
     }
+
     found.sort_by(|one, other| one.key.worker.cmp(&other.key.worker));
     Ok(found)
 }
@@ -284,7 +289,8 @@ fn read(path: &Path) -> Result<LeaseKey, Failure> {
     let text = files::read(path).map_err(|e| match e.kind() {
         // The user passed the lease itself as a path. Do not echo it, because the message may be logged.
         _ if path.to_string_lossy().contains("\"secret\"") => Failure::usage(
-            "expected a file name but got the contents of a lease; use `--lease-file -` to read a lease from standard input",
+            "expected a file name but got the contents of a lease; use `--lease-file -` to read a lease from standard \
+             input",
         ),
         std::io::ErrorKind::NotFound => Failure::NotFound(format!("no lease file {}", path.display())),
         _ => to_failure(&e),

@@ -63,6 +63,7 @@ pub(crate) async fn find_lease(
             Ok(true) | Err(_) => Ok((path.to_owned(), key)),
         };
     }
+
     let mut stored = lease_file::list_stored_leases(worker)?;
     stored.retain(|candidate| worker.is_some() || purpose == LeaseLookupPurpose::Work || !candidate.is_running);
     let mut candidates = Vec::new();
@@ -74,9 +75,11 @@ pub(crate) async fn find_lease(
             Err(error) => return Err(unverified_lease_error(&candidate, &error)),
         }
     }
+
     if candidates.len() > 1 {
         candidates = retain_active_leases(client, candidates).await;
     }
+
     match (candidates.len(), worker) {
         (1, _) => Ok(candidates
             .pop()
@@ -108,6 +111,7 @@ async fn belongs_to_cluster(client: &Client, key: &LeaseKey, timeouts: CallOptio
     if key.secret.is_for_cluster(&cluster) {
         return Ok(true);
     }
+
     // The lease may come from an earlier release or predate a restore from backup. It may also belong to another
     // cluster, and this cluster must then not learn its secret. So only send the secret if the cluster has a matching
     // lease.
@@ -121,6 +125,7 @@ async fn belongs_to_cluster(client: &Client, key: &LeaseKey, timeouts: CallOptio
             _ => return Err(error),
         },
     }
+
     let renewed = client.renew(key, None).await?;
     Ok(renewed.refused.is_empty() || renewed.interrupted)
 }
@@ -165,7 +170,8 @@ fn lease_not_in_cluster_error(path: &Path, key: &LeaseKey) -> Failure {
 /// Returns the error for a lease whose cluster could not be verified.
 fn unverified_lease_error(lease: &StoredLease, error: &Error) -> Failure {
     let message = format!(
-        "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it anyway",
+        "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it \
+         anyway",
         lease.path.display(),
         error.message()
     );

@@ -42,8 +42,8 @@ impl InviteTemplate {
             (None, Some(replica)) => replica.read_ca()?,
             (None, None) => read_ca_of_socket(&client)?,
         };
-        // Hosts are usually in the replicas' network, whereas colleagues connect the way that the admin does. The first response
-        // would add the leader to the client's endpoints.
+        // Hosts are usually in the replicas' network, whereas colleagues connect the way that the admin does. The first
+        // response would add the leader to the client's endpoints.
         let own = if args.role == RoleArg::Join { Vec::new() } else { client.endpoints().urls() };
         let status = client.request_with(CallOptions::within(CLUSTER_TIMEOUT), GetClusterStatusRequest {}).await;
         let replicas = status.map_err(|error| explain_failure(error, local.is_some()))?.answer.replicas;
@@ -79,8 +79,8 @@ impl InviteTemplate {
     }
 }
 
-/// Returns the endpoints for an invite. These are the caller's `own` if they all lead to the replicas indirectly, as through a
-/// load balancer. A local socket or tunnel would be useless on another machine.
+/// Returns the endpoints for an invite. These are the caller's `own` if they all lead to the replicas indirectly, as
+/// through a load balancer. A local socket or tunnel would be useless on another machine.
 fn choose_endpoints(own: &[String], replicas: Vec<String>) -> Vec<String> {
     let own = own.iter().map(|url| url.split_once("://").map_or(url.as_str(), |(_, rest)| rest).trim_end_matches('/'));
     let own: Vec<String> = own.map(str::to_owned).collect();
@@ -147,8 +147,8 @@ fn read_ca_of_socket(client: &Client) -> Result<String, Failure> {
 
 fn missing_ca_error() -> Failure {
     Failure::usage(
-        "an invite needs the CA certificate of a cluster that uses TLS: select a saved login with --cluster, pass --ca, \
-         or run this command as root on a replica",
+        "an invite needs the CA certificate of a cluster that uses TLS: select a saved login with --cluster, pass \
+         --ca, or run this command as root on a replica",
     )
 }
 

@@ -16,8 +16,8 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::output::streams::print_note;
 
-/// How long the removal of an agent's account waits for the agent to end its jobs. It covers the default time that jobs get to
-/// stop, and is short because the host may be compromised.
+/// How long the removal of an agent's account waits for the agent to end its jobs. It covers the default time that jobs
+/// get to stop, and is short because the host may be compromised.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -26,11 +26,13 @@ pub(super) async fn remove_account(client: &Client, name: &str, stop: bool) -> R
     let name = name.strip_prefix("accounts/").unwrap_or(name);
     let remove =
         || client.request_with(CallOptions::default().with_effect(), RemoveAccountRequest { name: name.to_owned() });
+
     let Some(agent) = name.strip_prefix("agents/").filter(|_| stop) else {
         let removed = remove().await?;
         stop_or_report_account_jobs(client, name, stop).await?;
         return Ok(removed.answer);
     };
+
     let mut workers = client.list(ListWorkersRequest { page_size: 1000, ..Default::default() }).await?.workers;
     workers.retain(|worker| worker.agent == agent && worker.state() != State::Retired);
     let uncordoned = || workers.iter().filter(|worker| worker.cordon.is_none()).map(|worker| worker.name.clone());
@@ -45,20 +47,24 @@ pub(super) async fn remove_account(client: &Client, name: &str, stop: bool) -> R
         stop_or_report_account_jobs(client, name, true).await?;
         Ok::<_, Failure>(wait_until_cleaned(client, &workers).await?)
     };
+
     // Revoking access matters more than stopping the jobs, so try it in any case.
     let stopped = stopped.await;
     let removed = remove().await;
+
     for worker in uncordoned() {
         let request = UncordonWorkerRequest { name: worker.clone(), actor: user_at_host(), ..Default::default() };
         if let Err(error) = client.write(request).await {
             print_note(format_args!("warning: {worker} may still be cordoned: {}", error.message()));
         }
     }
+
     let removed = removed?;
     stopped.map(|()| removed.answer)
 }
 
-/// Waits until none of the workers is being cleaned, which shows that their jobs have ended. Warns if that takes too long.
+/// Waits until none of the workers is being cleaned, which shows that their jobs have ended. Warns if that takes too
+/// long.
 async fn wait_until_cleaned(client: &Client, workers: &[Worker]) -> Result<(), Error> {
     let deadline = Instant::now() + AGENT_STOP_TIMEOUT;
     for Worker { name, .. } in workers {

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * A token from an existing file never creates an account. Clusters below feature level 5 would accept it even if it had
-//!   been revoked.
+//! * A token from an existing file never creates an account. Clusters below feature level 5 would accept it even if it
+//!   had been revoked.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -39,8 +39,8 @@ pub(crate) async fn ensure_account_with_token_file(
 
 /// Creates an account and stores its access token in the file at `path`, or its invite if there is a `template`.
 ///
-/// If the file exists, this confirms that its token belongs to a valid account with the requested settings. An invite keeps its
-/// token, and gets the current endpoints.
+/// If the file exists, this confirms that its token belongs to a valid account with the requested settings. An invite
+/// keeps its token, and gets the current endpoints.
 pub(super) async fn create_with_secret_file(
     client: &Client,
     request: CreateAccountRequest,
@@ -71,6 +71,7 @@ async fn confirm_existing_file(
     let name = &request.name.clone();
     let token = read_token(path, template).filter(|token| token.account().as_str() == name);
     let token = token.ok_or_else(|| Failure::usage(format!("{file} already exists: choose another file")))?;
+
     let invalid = |advice: &str| {
         let kind = if template.is_some() { "an invite" } else { "a token" };
         Failure::usage(format!("{file} contains {kind} that is no longer valid: {advice}"))
@@ -78,6 +79,7 @@ async fn confirm_existing_file(
     let Some(account) = find_account(client, name).await? else {
         return Err(invalid("delete it, or choose another file"));
     };
+
     let start_over = format!("run `remuda account remove {name}` and delete the file first");
     if is_used_up(&account) {
         return Err(invalid(&start_over));
@@ -87,12 +89,14 @@ async fn confirm_existing_file(
             "account {name} already exists with another value of {flag}, and accounts cannot be changed: {start_over}"
         )));
     }
+
     // The account exists, so this only checks that it has the same token.
     match create_account(client, request, &token).await {
         // The cluster's clock decides whether the account has expired, and it may be slightly ahead of this machine's.
         Err(error) if error.is(reasons::TOKEN_REVOKED.name) => return Err(invalid(&start_over)),
         confirmed => confirmed?,
     }
+
     if let Some(invite) = template.map(|template| template.encode(&token))
         && !files::read(path).is_ok_and(|text| text.trim() == invite)
     {
@@ -142,8 +146,8 @@ pub(super) fn first_difference(
     comparisons.into_iter().find(|(_, is_same)| !is_same).map(|(flag, _)| flag)
 }
 
-/// Returns `true` if the account may have been created with this lifetime. Time without a leader does not count toward a
-/// lifetime, so the expiry can be anywhere between one lifetime after the creation and one lifetime from now.
+/// Returns `true` if the account may have been created with this lifetime. Time without a leader does not count toward
+/// a lifetime, so the expiry can be anywhere between one lifetime after the creation and one lifetime from now.
 fn has_lifetime(account: &Account, lifetime: Option<Duration>, now: SystemTime) -> bool {
     let (Some(expiry), Some(lifetime)) = (system_time(account.expires_at), lifetime) else {
         return account.expires_at.is_none() && lifetime.is_none();

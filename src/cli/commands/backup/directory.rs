@@ -35,6 +35,7 @@ pub(super) fn list_backups(directory: &Path) -> Result<Vec<BackupFile>, Failure>
         if fs::metadata(&path).is_ok_and(|file| !file.is_file()) || name.ends_with(PARTIAL_BACKUP_SUFFIX) {
             continue;
         }
+
         match super::open_backup(&path) {
             Ok((archive, _)) => {
                 let cluster = archive.manifest().cluster.clone();
@@ -45,6 +46,7 @@ pub(super) fn list_backups(directory: &Path) -> Result<Vec<BackupFile>, Failure>
             Err(failure) => print_note(format!("skipped: {}", failure.message())),
         }
     }
+
     found.sort_by(|a, b| b.revision.cmp(&a.revision).then_with(|| a.path.cmp(&b.path)));
     if found.is_empty() {
         return Err(Failure::NotFound(format!("{} contains no backups", directory.display())));

@@ -133,9 +133,11 @@ impl SimulatedFleet {
             refused: Mutex::default(),
             sessions: AtomicU64::new(0),
         });
+
         let links: Result<Vec<_>, _> =
             (0..config.connections).map(|_| config.client.clone().build().map(Link::over)).collect();
         let links = links?;
+
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         let joins = (0..config.agents).map(|number| {
@@ -252,6 +254,7 @@ impl SimulatedAgent {
                 () = self.send_heartbeats(session, interval) => {}
                 () = self.watch(session) => {}
             }
+
             // The registry replaces the ended session's runs with new ones.
             self.state.lock().open.clear();
             let mut backoff = link::BACKOFF;
@@ -331,9 +334,11 @@ impl SimulatedAgent {
                 }
                 Err(refusal) => (String::new(), refusal),
             };
+
             if error.is(SESSION_ENDED.name) {
                 return;
             }
+
             self.link.failed(&replica);
             if self.state.lock().watch_position > before {
                 backoff = self.link.backoff();
@@ -384,6 +389,7 @@ impl SimulatedAgent {
         if !time.is_zero() {
             tokio::time::sleep(time).await;
         }
+
         let plan = run.plan.unwrap_or_default();
         let report = v1::ReportCleaningRequest {
             agent_id: self.open_request.agent_id.clone(),
@@ -392,11 +398,13 @@ impl SimulatedAgent {
             run: run.run,
             receipt: Some(receipt::successful_receipt(&plan, self.shared.measures, began.elapsed())),
         };
+
         // Do not report a run that a newer one has replaced, because nothing waits for it.
         let replaced = || self.state.lock().latest_runs.get(&worker) != Some(&run.run);
         if replaced() {
             return;
         }
+
         let response =
             if self.shared.streamed { self.link.report(&report).await } else { self.link.ask(&report).await };
         let response = match response {
@@ -405,6 +413,7 @@ impl SimulatedAgent {
             Err(_) if replaced() => return,
             Err(refusal) => Err(refusal.reason().to_owned()),
         };
+
         let mut state = self.state.lock();
         if state.open.get(&worker) == Some(&run.run) {
             state.open.remove(&worker);

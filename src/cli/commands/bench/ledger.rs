@@ -136,6 +136,7 @@ fn check_responses(held: &[HeldLease]) -> Vec<String> {
     for lease in held {
         by_worker.entry(&lease.worker).or_default().push(lease);
     }
+
     let mut violations = Vec::new();
     for (worker, mut leases) in by_worker {
         leases.sort_by_key(|lease| (lease.epoch, lease.granted));
@@ -150,6 +151,7 @@ fn check_responses(held: &[HeldLease]) -> Vec<String> {
                     one.0, one.1, one.2, other.0, other.1, other.2
                 )
             };
+
             if a.epoch == b.epoch {
                 violations.push(describe("was leased twice under one epoch"));
             } else if b.granted <= a.granted {
@@ -169,6 +171,7 @@ fn check_events(events: &[LeaseEvent]) -> Vec<String> {
     let mut open: BTreeMap<&str, u64> = BTreeMap::new();
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
     let mut violations = Vec::new();
+
     for event in events {
         let worker = event.worker.as_str();
         let epoch = event.epoch;
@@ -214,6 +217,7 @@ fn check_responses_match_events(
         of(EventKind::Begun).map(|e| ((e.worker.as_str(), e.epoch), e)).collect();
     let ended: BTreeMap<(&str, u64), u64> =
         of(EventKind::Ended).map(|e| ((e.worker.as_str(), e.epoch), e.revision)).collect();
+
     let mut ours = BTreeSet::new();
     let mut violations = Vec::new();
     for lease in held {
@@ -223,18 +227,21 @@ fn check_responses_match_events(
             Some(event) if event.revision == lease.granted && event.job == lease.job => {}
             found => violations.push(format!("acked_is_durable: {lease:?} was granted; the events say {found:?}")),
         }
+
         match (lease.ended, ended.get(&key)) {
             (Some(answered), Some(event)) if answered == *event => {}
             // The return got no response, so there is nothing to compare the event with.
             (None, Some(_)) => {}
             (answered, event) => {
                 violations.push(format!(
-                    "no_lost_worker: {} epoch {}: its return was acknowledged at {answered:?}, its event is at {event:?}",
+                    "no_lost_worker: {} epoch {}: its return was acknowledged at {answered:?}, its event is at \
+                     {event:?}",
                     lease.worker, lease.epoch
                 ));
             }
         }
     }
+
     for (key, event) in &begun {
         if !ours.contains(key) && !unanswered_jobs.contains(&event.job) {
             violations.push(format!("exactly_once: {event:?} was not requested by this run"));

@@ -37,6 +37,7 @@ pub(super) async fn run_measurement(
     let tally = Arc::new(Tally::default());
     let mut broken = Vec::new();
     let mut cpu = CpuMeter::new();
+
     let result = match operation {
         Benchmark::Cycle => cpu.measure(workload, measure_lease_cycles(workload, &tally, load)).await,
         Benchmark::Watch => {
@@ -69,6 +70,7 @@ pub(super) async fn run_measurement(
             cpu.measure(workload, seconds).await
         }
     };
+
     let processor = cpu.cpu_time_per_call(result.made);
     Ok((
         MeasurementReport { processor, ..MeasurementReport::from_tally(operation.name(), load, result, &tally) },
@@ -127,27 +129,32 @@ async fn measure_acquires_or_returns(
     let (acquiring, returning) = if measure_acquires { (tally, &unmeasured) } else { (&unmeasured, tally) };
     let all = workload.workers.len() as u64;
     let mut sum = LoadResult { took: Duration::ZERO, made: 0, not_begun: 0 };
+
     loop {
         let time = load.time.saturating_sub(sum.took);
         let left = load.count.map_or(all, |count| count.saturating_sub(sum.made).min(all));
         if time.is_zero() || left == 0 || sum.not_begun > 0 {
             return Ok(sum);
         }
+
         let whole = Load { arrival: Arrival::Closed, time: UNTIMED_PHASE_TIMEOUT, count: Some(left), ..load };
         let measured = Load { time, count: Some(left), ..load };
         let leases = Arc::new(LeaseQueue::default());
         let first = acquire_workers(workload, acquiring, if measure_acquires { measured } else { whole }, &leases);
         let first = if measure_acquires { cpu.measure(workload, first).await } else { first.await };
+
         let held = Some(leases.len());
         let then = if measure_acquires { Load { count: held, ..whole } } else { Load { count: held, ..measured } };
         let second = return_workers(workload, returning, then, &leases);
         let second = if measure_acquires { second.await } else { cpu.measure(workload, second).await };
         // Return any leases that were still held when the measured time ran out.
         return_workers(workload, &unmeasured, Load { count: Some(leases.len()), ..whole }, &leases).await;
+
         let part = if measure_acquires { first } else { second };
         sum.took += part.took;
         sum.made += part.made;
         sum.not_begun += part.not_begun;
+
         workload.return_unresolved_leases().await?;
         pool::wait_until_available(workload, workload.workers.len()).await?;
     }
@@ -211,6 +218,7 @@ async fn measure_renewals(
         let lease = workload.acquire(caller, workload.next_job_name().1).await;
         held.push(lease.map_err(|why| Failure::other(format!("cannot acquire a lease to renew: {why}")))?);
     }
+
     let held = Arc::new(held);
     let result = {
         let renewing = Arc::clone(workload);
@@ -228,6 +236,7 @@ async fn measure_renewals(
         });
         cpu.measure(workload, load).await
     };
+
     for (caller, lease) in Arc::into_inner(held).into_iter().flatten().enumerate() {
         // A failed return is retried after the leg.
         let _ = workload.return_lease(caller, lease).await;

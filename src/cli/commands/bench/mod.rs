@@ -132,6 +132,7 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     if agents < min_agents || agents > workers {
         return Err(Failure::usage(format!("{workers} workers need {min_agents} to {workers} agents, not {agents}")));
     }
+
     if let Some(rate) = args.rate
         && !(rate > 0.0 && rate <= remuda_measure::limits::PER_SECOND)
     {
@@ -144,6 +145,7 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     if args.duration.is_zero() || args.count == Some(0) {
         return Err(Failure::usage("--duration and --count must not be zero"));
     }
+
     let run = format!("{:08x}", rand::random::<u32>());
     let hosts = args.hosts.map_or(agents, |hosts| usize::try_from(hosts).unwrap_or(agents).min(agents));
     let client = Client::builder([""; 0]);
@@ -153,8 +155,8 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     Ok(FleetConfig { client, pool, workers, agents, connections: agents, hosts, clean_time, streamed, run })
 }
 
-/// Returns the number of connections for `agents` simulated agents: one each, unless this process may not open that many
-/// files next to those of `clients` clients.
+/// Returns the number of connections for `agents` simulated agents: one each, unless this process may not open that
+/// many files next to those of `clients` clients.
 fn agent_connection_count(agents: usize, clients: usize) -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_or(current, |()| maximum);
@@ -190,11 +192,13 @@ async fn run_measurements(
     let arrival = args.rate.map_or(Arrival::Closed, Arrival::Open);
     let mut legs = Vec::new();
     let mut violations = Vec::new();
+
     let joined = pool::wait_until_available(workload, workload.workers.len());
     events::run_with_periodic_read(joined, events::STARTUP_EVENT_READ_INTERVAL, async || {
         events.read_to(workload.last_revision()).await
     })
     .await??;
+
     'legs: for operation in &args.operations {
         for clients in &args.clients {
             let callers = usize::try_from(*clients).unwrap_or(1);
@@ -205,9 +209,11 @@ async fn run_measurements(
                 events.read_to(workload.last_revision()).await
             });
             let ended = ended.await?;
+
             workload.return_unresolved_leases().await?;
             let back = pool::wait_until_available(workload, workload.workers.len()).await;
             events.read_to(workload.last_revision()).await?;
+
             match ended {
                 Ok((leg, found)) => {
                     legs.push(leg);
@@ -227,6 +233,7 @@ async fn run_measurements(
             }
         }
     }
+
     violations.extend(workload.ledger.check(events.events_read()));
     violations.extend(pool::find_unavailable_workers(workload).await?);
     Ok((legs, build_consistency_report(workload, &events, violations)))
@@ -243,11 +250,13 @@ fn build_consistency_report(
     if reports_told < reports {
         violations.push(format!("acked_is_durable: {reports} reports were accepted, {reports_told} are in the events"));
     }
+
     let all = violations.len();
     violations.truncate(MAX_VIOLATION_LINES);
     if all > MAX_VIOLATION_LINES {
         violations.push(format!("and {} more", all - MAX_VIOLATION_LINES));
     }
+
     ConsistencyReport {
         leases: leases as u64,
         leases_told: events.count_of_kind(EventKind::Begun),

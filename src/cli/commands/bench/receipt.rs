@@ -22,6 +22,7 @@ pub(super) fn successful_receipt(
         evidence: "simulated".to_owned(),
         ..Default::default()
     };
+
     let probe = |probe: &v1::Probe| v1::ProbeResult {
         name: probe.name.clone(),
         passed: true,
@@ -29,6 +30,7 @@ pub(super) fn successful_receipt(
         took: Some(prost_types::Duration::default()),
         detail: "simulated".to_owned(),
     };
+
     v1::CleaningReceipt {
         version: 1,
         generation: plan.generation,

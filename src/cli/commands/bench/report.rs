@@ -120,11 +120,13 @@ impl BenchmarkReport {
             "MAX",
             "FAILED",
         ]);
+
         for measurement in &self.legs {
             for summary in &measurement.figures {
                 table.add_row(format_row(measurement, summary));
             }
         }
+
         let mut lines: Vec<String> = table.to_string().lines().map(|line| line.trim().to_owned()).collect();
         lines.extend(self.legs.iter().filter_map(MeasurementReport::cpu_summary));
         lines.extend(self.legs.iter().filter(|measurement| measurement.not_begun > 0).map(|measurement| {

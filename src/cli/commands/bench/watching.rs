@@ -42,10 +42,12 @@ impl EventWatchers {
     pub(super) async fn open(workload: &SharedWorkload, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
         let now = workload.clients[0].request(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
+
         let sent = Arc::default();
         let received = (0..count).map(|_| Arc::default()).collect();
         let mut watchers =
             Self { sent, received, leases: workload.ledger.lease_and_return_counts().0 as u64, tasks: JoinSet::new() };
+
         for (number, received) in watchers.received.iter().enumerate() {
             let options =
                 WatchOptions { parent: workload.pool.clone(), from: WatchStart::Revision(from), ..Default::default() };
@@ -57,6 +59,7 @@ impl EventWatchers {
                 Arc::clone(tally),
             ));
         }
+
         // Run one unmeasured cycle. A watcher that receives its event is known to be ready.
         let unmeasured = Tally::default();
         workload

@@ -104,6 +104,7 @@ impl Workload {
         } else {
             CallOptions::waiting(self.wait.max(limits::MIN_WAITING_ACQUIRE_TIMEOUT))
         };
+
         let answer = match self.client(caller).write_with(timeouts, request).await {
             Ok(answered) => answered.answer,
             Err(error) => {
@@ -114,12 +115,14 @@ impl Workload {
                 return Err(error.reason().to_owned());
             }
         };
+
         let granted = if answer.leases.is_empty() { answer.lease.into_iter().collect() } else { answer.leases };
         let taken: Vec<ClientLease> =
             granted.into_iter().map(|lease| self.record_grant(&job, &secret, lease)).collect();
         if taken.len() == count as usize {
             return Ok(taken);
         }
+
         // Replicas of release 0.1.0 ignore the count and grant a single lease.
         self.unreturned.lock().extend(taken);
         Err("BAD_ANSWER".to_owned())
@@ -139,7 +142,8 @@ impl Workload {
         ClientLease { entry, worker: lease.worker, job: job.to_owned(), epoch: lease.epoch, secret: secret.clone() }
     }
 
-    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for [`return_unresolved_leases`](Self::return_unresolved_leases).
+    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for
+    /// [`return_unresolved_leases`](Self::return_unresolved_leases).
     pub(super) async fn return_lease(&self, caller: usize, taken: ClientLease) -> Result<(), FailureReason> {
         self.ledger.record_return_sent(taken.entry, Instant::now());
         match self.client(caller).write(taken.return_request()).await {
@@ -209,6 +213,7 @@ impl Workload {
             _ => ("acquire", 1),
         };
         let taken = record_outcome(tally, name, call.due, self.acquire_all(call.caller, job, count).await)?;
+
         let mut returned = Vec::with_capacity(taken.len());
         let mut ended = Ok(());
         for taken in taken {
@@ -223,6 +228,7 @@ impl Workload {
                 }
             }
         }
+
         let mut last = call.due;
         for (epoch, sent, back) in returned {
             if let Ok(Ok(at)) = tokio::time::timeout(limits::WORKER_AVAILABLE_TIMEOUT, back).await {
@@ -233,6 +239,7 @@ impl Workload {
                 ended = Err("NOT_BACK_IN_TIME".to_owned());
             }
         }
+
         ended?;
         tally.succeeded("cycle", last.saturating_duration_since(call.due));
         Ok(())

@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! * The CA's key is in no bundle, and an existing CA is never replaced.
-//! * Only the bundles of a cluster that shows no sign of having run can create a cluster. Otherwise a second cluster could form,
-//!   whose replicas the first one's clients would trust.
+//! * Only the bundles of a cluster that shows no sign of having run can create a cluster. Otherwise a second cluster
+//!   could form, whose replicas the first one's clients would trust.
 
 use std::path::{Path, PathBuf};
 
@@ -106,9 +106,9 @@ fn check_cluster_is_new(args: &ClusterInitArgs, login_path: &Path, ca_directory:
     let name = &args.name;
     if login_path.exists() || args.change {
         return Err(Failure::File(format!(
-            "the CA of the cluster {name} is not in {}, and its replicas and hosts would not trust a new one. Restore that \
-             directory from your backup. If it is lost, follow \"Replace the CA\" in the manual's security page, which keeps \
-             all data. For a new cluster, choose another name",
+            "the CA of the cluster {name} is not in {}, and its replicas and hosts would not trust a new one. Restore \
+             that directory from your backup. If it is lost, follow \"Replace the CA\" in the manual's security page, \
+             which keeps all data. For a new cluster, choose another name",
             ca_directory.display()
         )));
     }
@@ -136,8 +136,8 @@ fn check_change_is_confirmed(args: &ClusterInitArgs, record: &ClusterRecord) -> 
         )))
     } else {
         Err(Failure::File(format!(
-            "the cluster {name} was created with other replicas ({}). To add, replace or remove replicas, list all that it \
-             should have and add --change. For a new cluster, or if this one never ran, choose another name",
+            "the cluster {name} was created with other replicas ({}). To add, replace or remove replicas, list all \
+             that it should have and add --change. For a new cluster, or if this one never ran, choose another name",
             format_addresses(&record.replicas)
         )))
     }
@@ -154,14 +154,19 @@ fn prepare_bundle(
     let replica = &record.replicas[replica_id - 1];
     let hosts: Vec<String> = std::iter::once(&replica.host).chain(&record.tls_names).cloned().collect();
     let Pair { cert, key } = make::replica(ca, &hosts, REPLICA_NAME, validity)?;
+
     let path = atomic_file::resolve_target(&args.dir.join(replica.bundle_file_name()))?;
-    let is_earlier_bundle = |text: String| matches!(Credentials::decode(&text), Ok(Credentials::Bundle(old)) if invite::is_same_ca(&old.ca, &ca.cert));
+    let is_earlier_bundle = |text: String| matches!(
+        Credentials::decode(&text),
+        Ok(Credentials::Bundle(old)) if invite::is_same_ca(&old.ca, &ca.cert)
+    );
     if path.exists() && !files::read(&path).is_ok_and(is_earlier_bundle) {
         return Err(Failure::File(format!(
             "{} already exists and is not a bundle of this cluster: remove it, or choose another directory with --dir",
             path.display()
         )));
     }
+
     let bundle = Bundle {
         replica_id,
         replicas: record.replicas.clone(),

@@ -84,7 +84,8 @@ async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> 
         members.extend(status.replicas.iter().map(|replica| replica.id).filter(|id| ids.contains(id)));
         if !notified {
             print_note(
-                "added; waiting until the new replicas have caught up and become voters (this continues if you interrupt the command)",
+                "added; waiting until the new replicas have caught up and become voters (this continues if you \
+                 interrupt the command)",
             );
             notified = true;
         }

@@ -1,5 +1,5 @@
-//! The record that `remuda cluster init` keeps next to a cluster's CA, so that later runs know the replicas and the names in
-//! their certificates.
+//! The record that `remuda cluster init` keeps next to a cluster's CA, so that later runs know the replicas and the
+//! names in their certificates.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -80,8 +80,8 @@ impl ClusterRecord {
         }
     }
 
-    /// Returns the validity period for the next certificates. It starts later than that of all earlier ones, even within one
-    /// second, because `remuda join` tells by the start which bundle is newer.
+    /// Returns the validity period for the next certificates. It starts later than that of all earlier ones, even
+    /// within one second, because `remuda join` tells by the start which bundle is newer.
     pub(super) fn next_validity(&mut self, days: u32) -> Validity {
         let validity = Validity::days(days);
         let from = validity.from.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();

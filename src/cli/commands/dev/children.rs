@@ -147,6 +147,7 @@ impl ChildSupervisor {
         let pipe = child.stdin.take();
         let pid = child.id().unwrap_or_default();
         self.update_process_list(|running| running.push(process_entry(spec, pid)));
+
         let status = tokio::select! {
             status = child.wait() => Some(status),
             () = stop.cancelled() => None,
@@ -156,8 +157,10 @@ impl ChildSupervisor {
             let extra_time = self.group(spec).extra_stop_time.get().copied().unwrap_or_default();
             terminate(spec, &mut child, limits::STOP_TIMEOUT + extra_time).await;
         }
+
         drop(pipe);
         self.update_process_list(|running| running.retain(|entry| entry.pid != pid));
+
         if let Some(status) = status {
             let exit_status = status.map_or_else(|e| e.to_string(), |s: ExitStatus| s.to_string());
             let log = log_path(&self.directory, spec);

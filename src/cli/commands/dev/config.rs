@@ -66,11 +66,13 @@ pub(super) fn configure_replica(
         ("admin", ports.admin_address(id)),
     ]);
     let listen = endpoints.iter().map(|(key, address)| ((*key).to_owned(), toml_string(address))).collect::<Table>();
+
     let mut table = Table::new();
     table.insert("replica_id".to_owned(), Value::Integer(i64::from(id)));
     table.insert("data_dir".to_owned(), toml_string(&directory.join(format!("replica-{id}")).display()));
     table.insert("cluster".to_owned(), Value::Array(cluster.map(Value::String).collect()));
     table.insert("listen".to_owned(), Value::Table(listen));
+
     if let Some(Certificates { ca, replica }) = secure {
         let files = [("cert", &replica.cert), ("key", &replica.key), ("ca", ca)];
         let files = files.map(|(key, path)| (key.to_owned(), toml_string(&path.display())));
@@ -81,9 +83,11 @@ pub(super) fn configure_replica(
         let owner = ("owner_token_file".to_owned(), toml_string(&directory.join(OWNER_TOKEN_FILE).display()));
         table.insert("access".to_owned(), Value::Table(Table::from_iter([owner])));
     }
+
     // Allow changes from the console, because nobody else's jobs run on a development cluster.
     let console = Table::from_iter([("write".to_owned(), Value::Boolean(true))]);
     table.insert("console".to_owned(), Value::Table(console));
+
     let file = write_config_file(directory, &format!("replica-{id}.toml"), &table)?;
     Ok(ChildSpec { role: "replica", id, endpoints, arguments: daemon_args("server", &file) })
 }
@@ -101,22 +105,26 @@ pub(super) fn configure_agent(
     let mut served = Table::new();
     served.insert("pool".to_owned(), toml_string(&POOL_NAME));
     served.insert("name".to_owned(), toml_string(&worker_id(id)));
+
     let mut table = Table::new();
     let urls = replicas.iter().map(|endpoint| toml_string(&format!("http://{endpoint}")));
     table.insert("endpoints".to_owned(), Value::Array(urls.collect()));
     table.insert("state_dir".to_owned(), toml_string(&directory.join(format!("agent-{id}")).display()));
     table.insert("listen".to_owned(), toml_string(&ports.execution_address(id)));
     table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
+
     let directories = tools.directories.iter().map(|directory| toml_string(&directory.display()));
     table.insert("tools".to_owned(), Value::Array(directories.collect()));
     let variables = tools.variables.iter().map(|(name, value)| (name.clone(), toml_string(value)));
     table.insert("env".to_owned(), Value::Table(variables.collect()));
+
     if let Some(Certificates { ca, .. }) = secure {
         table.insert("ca".to_owned(), toml_string(&ca.display()));
         table.insert("join_file".to_owned(), toml_string(&directory.join(JOIN_TOKEN_FILE).display()));
         // On loopback, TLS is only used if the advertised URL asks for it.
         table.insert("advertise".to_owned(), toml_string(&format!("https://{}", ports.execution_address(id))));
     }
+
     let file = write_config_file(directory, &format!("agent-{id}.toml"), &table)?;
     let mut arguments = daemon_args("agent", &file);
     arguments.push("--drain".to_owned());

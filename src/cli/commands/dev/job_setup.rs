@@ -1,4 +1,5 @@
-//! Decides whether the jobs of `remuda dev` get the user's tools and network settings, and tells the user what they get.
+//! Decides whether the jobs of `remuda dev` get the user's tools and network settings, and tells the user what they
+//! get.
 //!
 //! By default they only get them when the command runs in a terminal, so that a cluster that a script starts does not
 //! depend on who runs the script.

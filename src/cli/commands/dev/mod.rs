@@ -2,8 +2,8 @@
 //! agents.
 //!
 //! ```text
-//!   remuda dev ──pipe──> remuda server x N  ──log──> D/logs/replica-i.log    D/dev.json: running processes, replaced atomically
-//!       │ └──────pipe──> remuda agent  x M  ──log──> D/logs/agent-j.log      D/config/*.toml: each child's configuration
+//!   remuda dev ─pipe─> remuda server x N ─> D/logs/replica-i.log   D/dev.json: running processes, replaced atomically
+//!       │ └─────pipe─> remuda agent  x M ─> D/logs/agent-j.log     D/config/*.toml: each child's configuration
 //!       └─ stdout: the client endpoints, then `ready`; on a terminal, suggested commands
 //! ```
 //!
@@ -174,12 +174,14 @@ async fn start_cluster(
     for id in 1..=args.replicas {
         children.start(config::configure_replica(directory, ports, id, args.replicas, secure.as_ref())?);
     }
+
     let endpoints: Vec<String> = (1..=args.replicas).map(|id| ports.client_address(id)).collect();
     // Programs read the endpoints followed by `ready`. An interactive user gets suggested commands instead.
     let is_interactive = terminal::stdout_is_terminal();
     for endpoint in endpoints.iter().filter(|_| !is_interactive) {
         print_line(endpoint);
     }
+
     let mut variables = Vec::from_iter(
         endpoints_env_assignment(&endpoints).filter(|_| is_interactive || terminal::stderr_is_terminal()),
     );
@@ -187,6 +189,7 @@ async fn start_cluster(
         // The suggested commands would otherwise go to the saved login's cluster.
         variables.push("REMUDA_CLUSTER=".to_owned());
     }
+
     let mut client = Client::builder(&endpoints);
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     if let Some(ca) = ca {
@@ -195,9 +198,11 @@ async fn start_cluster(
         variables.push(format!("REMUDA_CACERT='{}' REMUDA_TOKEN_FILE='{}'", ca.display(), token.display()));
         client = client.ca_file(ca).token_file(token);
     }
+
     if !variables.is_empty() && !is_interactive {
         log::say(&format!("clients need: export {}", variables.join(" ")));
     }
+
     let client = client.build()?;
     wait_for_replica(&client, args.replicas, deadline).await?;
     let mut root =
@@ -206,12 +211,14 @@ async fn start_cluster(
     if is_interactive && root.is_ok() {
         log::say("preparing the jobs' root file systems, which is slow the first time; `--root off` skips this");
     }
+
     root::share_root_templates(directory, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     let job_setup = job_setup::prepare(args.tools, &root, directory);
     for id in 1..=args.workers {
         children.start(config::configure_agent(directory, ports, id, &endpoints, &job_setup.tools, secure.as_ref())?);
     }
+
     if let Some(reason) = wait_for_workers(&client, args.workers, directory).await? {
         // Only fall back to running without a fresh root if the user did not ask for or customize one.
         if args.root.is_some()
@@ -223,6 +230,7 @@ async fn start_cluster(
         set_fresh_root_source(&client, None).await?;
         wait_for_workers(&client, args.workers, directory).await?;
     }
+
     children.mark_ready();
     let console = format!("http://{}/console/", ports.admin_address(1));
     let jobs = [vec![root::describe_fresh_root(&root)], job_setup.description].concat();
@@ -252,8 +260,9 @@ fn welcome_message(args: &DevArgs, console: &str, jobs: &str, variables: &[Strin
     let path = directory.map(|directory| format!("PATH='{}':\"$PATH\"", directory.display()));
     let exports: String = path.iter().chain(variables).map(|variable| format!("  export {variable}\n")).collect();
     format!(
-        "{replicas} and {workers} are ready on this machine. Press Ctrl-C to stop.\n{jobs}\nConsole: {console}\nIn another terminal:\n{exports}  \
-         remuda run -- echo hello\n  remuda run --git . -- make test    # in one of your projects"
+        "{replicas} and {workers} are ready on this machine. Press Ctrl-C to stop.\n{jobs}\nConsole: {console}\n\
+         In another terminal:\n{exports}  remuda run -- echo hello\n  \
+         remuda run --git . -- make test    # in one of your projects"
     )
 }
 
@@ -303,9 +312,11 @@ async fn create_pool(
             Err(error) => pause_before_retry(error, deadline).await?,
         }
     }
+
     if root_was_requested {
         set_fresh_root_source(client, root.as_ref().ok().map(|root| root.from.clone())).await?;
     }
+
     let pool = client.request(GetPoolRequest { name: format!("pools/{POOL_NAME}"), read: None }).await?.pool;
     let none = || root.err().unwrap_or_else(|| "use --root host to enable it".to_owned());
     Ok(pool.and_then(|pool| pool.spec?.root).ok_or_else(none))
@@ -333,6 +344,7 @@ async fn wait_for_workers(client: &Client, workers: u16, directory: &Path) -> Re
         (1..=workers).map(|id| format!("pools/{POOL_NAME}/workers/{}", config::worker_id(id))).collect();
     let mut reported = BTreeSet::new();
     let mut seen_in_service = BTreeSet::new();
+
     loop {
         let deadline = worker_deadline.update(Instant::now());
         let request =
@@ -346,21 +358,25 @@ async fn wait_for_workers(client: &Client, workers: u16, directory: &Path) -> Re
                 if wanted.iter().all(available) {
                     return Ok(None);
                 }
+
                 let mut out = list.workers.iter().filter_map(|worker| worker.maintenance.as_ref());
                 if let Some(out) = out.find(|out| out.reason == "CLEANING_FAILED" && out.subject == "root") {
                     return Ok(Some(escape::line(&out.evidence).into_owned()));
                 }
+
                 for maintenance_notice in list.workers.iter().filter_map(maintenance_notice) {
                     if !reported.contains(&maintenance_notice) {
                         log::say(&maintenance_notice);
                         reported.insert(maintenance_notice);
                     }
                 }
+
                 if Instant::now() > deadline {
                     let late: Vec<_> = wanted.into_iter().filter(|name| !available(name)).collect();
                     let late = late.join(", ");
                     return Err(Failure::Unhealthy(format!(
-                        "workers not available after {STARTUP_TIMEOUT:?}: {late}; see the logs in {}, which --data-dir keeps",
+                        "workers not available after {STARTUP_TIMEOUT:?}: {late}; see the logs in {}, which --data-dir \
+                         keeps",
                         directory.join("logs").display()
                     )));
                 }

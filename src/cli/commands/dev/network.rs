@@ -85,15 +85,18 @@ fn expose_certificates(search: &ToolSearch<'_>, name: &str, path: &str, tools: &
         tools.directories.extend(directories.map(Path::to_owned));
         return Ok(path.to_owned());
     }
+
     let real = fs::canonicalize(path).map_err(|error| format!("{path} cannot be read ({error})"))?;
     if search.is_part_of_system(&real) {
         return Ok(real.display().to_string());
     }
+
     // The file is copied because its directory may hold anything.
     let content = remuda_daemon::files::read(&real).map_err(|error| format!("{path} cannot be read ({error})"))?;
     if content.contains("PRIVATE KEY") {
         return Err(format!("{path} contains a private key"));
     }
+
     let directory = search.data_directory.join(CERTIFICATES_DIRECTORY);
     let copy = directory.join(format!("{name}.pem"));
     fs::create_dir_all(&directory)

@@ -36,7 +36,8 @@ pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Resu
     Ok(())
 }
 
-/// Returns the link that signs the user in to the console, and creates the account for it unless the cluster `is_secure`.
+/// Returns the link that signs the user in to the console, and creates the account for it unless the cluster
+/// `is_secure`.
 pub(super) async fn sign_in_link(
     client: &Client,
     directory: &Path,

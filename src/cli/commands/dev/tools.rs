@@ -78,6 +78,7 @@ impl ToolSearch<'_> {
             // A link may also point to a script in a project, which is no reason to expose that project.
             pending.extend(link_target_directories(&directory).filter(|target| self.installation(target).is_some()));
         }
+
         for name in TOOLCHAIN_VARIABLES {
             if let Some(directory) = self.directory_in(name) {
                 self.add(&directory, None, &mut tools);
@@ -86,6 +87,8 @@ impl ToolSearch<'_> {
         }
         let versions = VERSION_VARIABLES.iter().filter_map(|name| self.environment.get_key_value(*name));
         tools.variables.extend(versions.map(|(name, value)| (name.clone(), value.clone())));
+
+        // Exposing a directory also exposes everything below it.
         let all = tools.directories.clone();
         tools.directories.retain(|directory| !directory.ancestors().skip(1).any(|parent| all.contains(parent)));
         tools
@@ -198,6 +201,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let home = directory.path().canonicalize().unwrap();
         let home_text = home.display().to_string();
+
         for file in files.iter().chain(&["dev/agent-1/host.json"]) {
             let (name, target) = file.split_once(" -> ").map_or((*file, None), |(name, target)| (name, Some(target)));
             let path = home.join(name);
@@ -207,6 +211,7 @@ mod tests {
                 None => fs::write(path, "").unwrap(),
             }
         }
+
         let environment = variables.iter().map(|(name, value)| ((*name).to_owned(), value.replace('~', &home_text)));
         let search = ToolSearch {
             environment: &environment.collect(),
@@ -214,6 +219,7 @@ mod tests {
             data_directory: &home.join("dev"),
         };
         let tools = search.run();
+
         let short = |text: String| text.replace(&home_text, "~");
         (
             tools.directories.iter().map(|directory| short(directory.display().to_string())).collect(),
@@ -272,6 +278,7 @@ mod tests {
             ],
             &[("PATH", "~/.local/bin:~/go/bin:~/sdk/go/bin")],
         );
+
         let expected = [
             "~/.local/bin",
             "~/.local/lib/node_modules",

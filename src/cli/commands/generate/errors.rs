@@ -6,12 +6,12 @@ use tonic::Code;
 use super::page::{Page, inline_code, to_markdown_sentence};
 
 const PAGE_INTRO: &str = "\
-This page lists every reason for which a call to a cluster or an agent can fail, grouped by gRPC status code. You can find the \
-reason in the status's `google.rpc.ErrorInfo`, in the Rust client's `Error::reason()`, and on the last line of an error that \
-`remuda` prints. `remuda explain REASON` shows the entry for one reason.
+This page lists every reason for which a call to a cluster or an agent can fail, grouped by gRPC status code. You can \
+find the reason in the status's `google.rpc.ErrorInfo`, in the Rust client's `Error::reason()`, and on the last line \
+of an error that `remuda` prints. `remuda explain REASON` shows the entry for one reason.
 
-The outcome tells you whether the call had an effect. `absent` means that it had none and never will. `unknown` means that it may \
-have had one, or may still have one. If the outcome depends on the call, each error reports its own. \
+The outcome tells you whether the call had an effect. `absent` means that it had none and never will. `unknown` means \
+that it may have had one, or may still have one. If the outcome depends on the call, each error reports its own. \
 [Rust and gRPC](../guides/rust-and-grpc.md#absent-and-unknown) explains how to retry.";
 
 /// Returns the error reference page as Markdown.

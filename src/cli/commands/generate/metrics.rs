@@ -3,10 +3,11 @@
 use super::page::{Page, inline_code, to_markdown_sentence};
 
 const PAGE_INTRO: &str = "\
-This page lists every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve at `/metrics` \
-in the OpenMetrics text format. A histogram `NAME` is scraped as `NAME_bucket`, `NAME_sum` and `NAME_count`. The Aggregation column \
-shows how to combine values across replicas: `sum` means that each replica reports its own share, and `max` means that each reports \
-the value for the whole cluster. [Monitoring](../operations/monitoring.md) shows how to collect and query them.";
+This page lists every metric that replicas (`listen.admin`), agents (`admin`) and `remuda runners` (`--admin`) serve \
+at `/metrics` in the OpenMetrics text format. A histogram `NAME` is scraped as `NAME_bucket`, `NAME_sum` and \
+`NAME_count`. The Aggregation column shows how to combine values across replicas: `sum` means that each replica \
+reports its own share, and `max` means that each reports the value for the whole cluster. \
+[Monitoring](../operations/monitoring.md) shows how to collect and query them.";
 
 /// The name prefix and section title of each group of replica metrics. A metric goes into the first group that matches.
 const METRIC_SECTIONS: [(&str, &str); 4] = [
@@ -77,6 +78,7 @@ fn parse_metrics(text: &str) -> Vec<MetricFamily> {
             });
             continue;
         }
+
         let Some(metric) = metrics.last_mut() else { continue };
         if let Some((_, kind)) = line.strip_prefix("# TYPE ").and_then(|line| line.split_once(' ')) {
             metric.kind = kind.to_owned();

@@ -19,9 +19,9 @@ use crate::output::{API_DESCRIPTORS, NamedMessage as _};
 use crate::pool_spec::{self, DURATION_TYPE_NAME};
 
 const PAGE_INTRO: &str = "\
-This page lists every pool setting. `remuda pool apply -f FILE` reads them from the `[[pool]]` tables of a TOML file, while \
-`remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such as `\"45s\"` or \
-`\"2m 30s\"`. [Pools](../operations/pools.md) explains the settings with examples.";
+This page lists every pool setting. `remuda pool apply -f FILE` reads them from the `[[pool]]` tables of a TOML file, \
+while `remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such \
+as `\"45s\"` or `\"2m 30s\"`. [Pools](../operations/pools.md) explains the settings with examples.";
 
 /// Sample pools from which the default settings are discovered. Together they contain every kind of settings table,
 /// with only the required keys, so whatever a replica adds to them is a default. The first pool that has a setting
@@ -69,6 +69,7 @@ pub(super) fn render_page() -> String {
     let tables = settings_tables();
     let defaults = default_values();
     let names = build_proto_to_toml_names(&tables);
+
     for table in &tables {
         let title = table.places.join(", ");
         if !title.is_empty() {
@@ -78,12 +79,14 @@ pub(super) fn render_page() -> String {
                 &names,
             )));
         }
+
         let mut rows: Vec<_> =
             table.message.fields().map(|field| setting_row(table, &field, &defaults, &names)).collect();
         if title.is_empty() {
             rows.insert(0, pool_name_row());
         }
         page.table(["Setting", "Value", "Default", "Meaning"], &rows);
+
         for field in table.message.fields() {
             if let Kind::Enum(choice) = field.kind() {
                 page.paragraph(&format!("Values of `{}`:", field.name()));
@@ -99,6 +102,7 @@ pub(super) fn render_page() -> String {
             }
         }
     }
+
     page.finish()
 }
 
@@ -123,6 +127,7 @@ fn setting_row(
         [place] if !place.is_empty() && !place.contains('[') => format!("{place}.{}", field.name()),
         _ => field.name().to_owned(),
     };
+
     let filled = defaults.get(field.full_name()).map(format_default).unwrap_or_default();
     let comment = field_comment(field);
     let (stated, meaning) = split_default_from_comment(&comment);
@@ -134,6 +139,7 @@ fn setting_row(
     let default =
         if default.starts_with(|character: char| character.is_ascii_digit()) { default } else { inline_code(&default) };
     let meaning = if default.is_empty() { &comment } else { &meaning };
+
     [
         inline_code(&path),
         describe_value_type(field),
@@ -204,12 +210,13 @@ fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     message
 }
 
-/// Records as defaults the fields that are set in `answered` but were omitted from `given`.
+/// Records as defaults the fields that are set in `with_defaults` but were omitted from `given`.
 fn collect_defaults(given: &DynamicMessage, with_defaults: &DynamicMessage, defaults: &mut DefaultValues) {
     for field in with_defaults.descriptor().fields() {
         if field.supports_presence() && !with_defaults.has_field(&field) {
             continue;
         }
+
         match (given.get_field(&field).as_ref(), with_defaults.get_field(&field).as_ref()) {
             (Value::Message(given), Value::Message(with_defaults))
                 if given.descriptor().full_name() != DURATION_TYPE_NAME =>

@@ -5,17 +5,20 @@ use remuda_daemon::settings::{Form, Key, Schema, Unset};
 use super::page::{Page, format_choices, inline_code, to_markdown_sentence};
 
 const PAGE_INTRO: &str = "\
-This page lists every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config FILE`). You can \
-set each one in the TOML file, in an environment variable, or with `--set KEY=VALUE`. A flag overrides a variable, and a variable \
-overrides the file. [Install](../operations/install.md) shows complete files and recommends values.";
+This page lists every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config \
+FILE`). You can set each one in the TOML file, in an environment variable, or with `--set KEY=VALUE`. A flag overrides \
+a variable, and a variable overrides the file. [Install](../operations/install.md) shows complete files and recommends \
+values.";
 
 /// Returns the settings reference page as Markdown.
 pub(super) fn render_page() -> String {
     let mut page = Page::new("Settings of replicas and agents", PAGE_INTRO);
     page.section(2, "Replica");
     add_schema_tables(&mut page, &remuda_server::config::SCHEMA);
+
     page.section(2, "Agent");
     add_schema_tables(&mut page, &remuda_agent::config::SCHEMA);
+
     page.section(2, "Logs");
     page.paragraph(
         "Replicas and agents log to standard error. Logging can only be configured through environment variables.",
@@ -48,6 +51,7 @@ fn add_schema_tables(page: &mut Page, schema: &Schema) {
             list if in_list => page.section(3, &format!("`[[{list}]]`")),
             section => page.section(3, &format!("`[{section}]`")),
         }
+
         let row = |key: &Key| {
             let in_file_only = in_list || matches!(key.form, Form::Table | Form::Tables);
             let variable = format!("{}{}", schema.prefix, key.path.to_uppercase().replace('.', "__"));

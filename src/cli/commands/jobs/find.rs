@@ -117,6 +117,7 @@ pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<J
             && number.is_none_or(|number| number == job.number())
             && query.team.as_ref().is_none_or(|team| job.labels().get(TEAM_LABEL) == Some(team))
     });
+
     let mut request = ListEndedJobsRequest {
         parent: query.pool.clone(),
         job_id: name.unwrap_or_default().to_owned(),
@@ -124,6 +125,7 @@ pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<J
         failed: query.failed,
         ..Default::default()
     };
+
     let mut ended: Vec<Job> = Vec::new();
     while ended.len() < query.ended {
         let wanted = if number.is_some() { usize::MAX } else { query.ended - ended.len() };
@@ -138,6 +140,8 @@ pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<J
         }
         request.at_page(page.next_page_token);
     }
+
+    // A job that ended between the two listings appears in both, so keep only its final state.
     let epochs: std::collections::HashSet<u64> = ended.iter().map(|job| job.epoch).collect();
     jobs.retain(|job| !epochs.contains(&job.number()));
     jobs.extend(ended.into_iter().map(|job| JobEntry::Leased(job, String::new())));
@@ -264,8 +268,8 @@ pub(crate) async fn resolve_single_job(client: &Client, name: &str) -> Result<Jo
     single_job(find_jobs_by_name(client, name, "").await?, name)
 }
 
-/// Works like [`resolve_single_job`], but accepts several running jobs if they are the leases of one request. Returns one of
-/// them and the others.
+/// Works like [`resolve_single_job`], but accepts several running jobs if they are the leases of one request. Returns
+/// one of them and the others.
 pub(crate) async fn resolve_request(client: &Client, name: &str) -> Result<(JobEntry, Vec<JobEntry>), Failure> {
     let jobs = find_jobs_by_name(client, name, "").await?;
     let mut live: Vec<_> = jobs.iter().filter(|job| job.is_live()).cloned().collect();

@@ -43,8 +43,8 @@ pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), F
     failed.map_or(Ok(()), Err)
 }
 
-/// Stops the named job, with all leases of its request. Returns their exact names, which are none if the job had already
-/// finished, along with a message for the user.
+/// Stops the named job, with all leases of its request. Returns their exact names, which are none if the job had
+/// already finished, along with a message for the user.
 async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(Vec<String>, String), Failure> {
     let mut tries = 0;
     loop {
@@ -62,11 +62,13 @@ async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(
             }
             JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),
         };
+
         tries += 1;
         match request_stop(client, &job, reason).await {
             Err(error) if error.is(reasons::JOB_NOT_FOUND.name) && tries < MAX_STOP_ATTEMPTS => continue,
             result => result?,
         }
+
         for other in &others {
             stop_unless_finished(client, other, reason).await?;
         }
@@ -103,9 +105,11 @@ pub(crate) async fn stop_or_report_account_jobs(
     };
     let names = formatting::join_names_with_limit(jobs.iter().map(|job| job.name().to_owned()), MAX_LISTED_NAMES);
     let names = remuda_daemon::escape::line(&names);
+
     for job in jobs.iter().filter(|_| should_stop) {
         stop_unless_finished(client, job, "its account was removed").await?;
     }
+
     match (jobs.is_empty(), should_stop) {
         (true, _) => {}
         (false, true) if jobs.iter().any(|job| matches!(job, JobEntry::Leased(job, _) if job.commands_disabled)) => {

@@ -29,8 +29,8 @@ pub(super) fn check_certificate(bundle: &Bundle) -> Result<(), Failure> {
     })
 }
 
-/// Returns the key and certificate files to write. Returns `None` if the installed certificate was issued after the bundle's,
-/// so that an old bundle cannot undo a renewal.
+/// Returns the key and certificate files to write. Returns `None` if the installed certificate was issued after the
+/// bundle's, so that an old bundle cannot undo a renewal.
 pub(super) fn plan_certificate(
     layout: &Layout,
     bundle: &Bundle,
@@ -50,7 +50,8 @@ pub(super) fn plan_certificate(
     Ok(Some(vec![key, cert]))
 }
 
-/// Returns `true` if the installed certificate is usable, is not about to expire and has the same names as the bundle's.
+/// Returns `true` if the installed certificate is usable, is not about to expire and has the same names as the
+/// bundle's.
 pub(super) fn is_installed_certificate_sufficient(layout: &Layout, bundle: &Bundle) -> Result<bool, Failure> {
     let path = cert_path(layout);
     let (Some(cert), Some(key)) = (read_if_present(&path)?, read_if_present(&key_path(layout))?) else {
@@ -70,7 +71,8 @@ fn describe(pem: &str) -> Option<make::Description> {
     make::describe_text(Path::new("the certificate"), pem).ok()?.0.into_iter().next()
 }
 
-/// Fails if the bundle's certificate lacks a name of the installed one by accident. Clients that use the name would be locked out.
+/// Fails if the bundle's certificate lacks a name of the installed one by accident. Clients that use the name would be
+/// locked out.
 fn check_no_name_is_lost(installed: &str, bundle: &Bundle) -> Result<(), Failure> {
     let names = |pem: &str| describe(pem).map(|first| first.names).unwrap_or_default();
     let covered = [names(&bundle.cert), bundle.removed_tls_names.clone()].concat();

@@ -61,9 +61,10 @@ impl Layout {
             None => Ok(Some(NewFile { path, text: ca.to_owned(), mode: PUBLIC_FILE_MODE, owner: None })),
             Some(installed) if invite::is_same_ca(&installed, ca) => Ok(None),
             Some(_) => Err(Failure::File(format!(
-                "the {source} belongs to another cluster than this machine, whose CA is in {}. If the cluster's CA has been \
-                 replaced since, get a new {source}. If the CA was lost, restore its directory from your backup, or follow \
-                 \"Replace the CA\" in the manual's security page. Keep {}, which may hold the cluster's only data",
+                "the {source} belongs to another cluster than this machine, whose CA is in {}. If the cluster's CA has \
+                 been replaced since, get a new {source}. If the CA was lost, restore its directory from your backup, \
+                 or follow \"Replace the CA\" in the manual's security page. Keep {}, which may hold the cluster's \
+                 only data",
                 path.display(),
                 self.data_root.display()
             ))),

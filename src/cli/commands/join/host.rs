@@ -125,7 +125,8 @@ fn token_path(layout: &Layout) -> PathBuf {
     layout.settings_dir.join("join.token")
 }
 
-/// Returns the account that the invite's cluster has given this host's agent, or `None` if it has not joined or was removed.
+/// Returns the account that the invite's cluster has given this host's agent, or `None` if it has not joined or was
+/// removed.
 async fn find_agent_account(invite: &Login, state_dir: &Path) -> Option<Account> {
     let identity: Identity = serde_json::from_slice(&std::fs::read(state_dir.join("agent.json")).ok()?).ok()?;
     let token = AccessToken::of_agent(&identity.id, identity.key);
@@ -137,7 +138,8 @@ async fn find_agent_account(invite: &Login, state_dir: &Path) -> Option<Account>
 fn check_can_serve(config: &AgentConfig, agent_account: Option<&Account>) -> Result<(), Failure> {
     if config.is_unreachable_for_remote_clients() {
         return Err(Failure::usage(format!(
-            "other machines cannot reach {}: choose another address with --listen, or add --advertise if it is forwarded",
+            "other machines cannot reach {}: choose another address with --listen, or add --advertise if it is \
+             forwarded",
             config.listen
         )));
     }
@@ -149,8 +151,8 @@ fn check_can_serve(config: &AgentConfig, agent_account: Option<&Account>) -> Res
     let Some(account) = agent_account.filter(|account| !account.pools.is_empty()) else { return Ok(()) };
     match config.workers.iter().find(|worker| !covers(&account.pools, &worker.pool)) {
         Some(worker) => Err(Failure::usage(format!(
-            "this host has joined for {}, so it cannot serve the pool {}. Run `remuda account remove {}`, and then join with an \
-             invite that was created afterward",
+            "this host has joined for {}, so it cannot serve the pool {}. Run `remuda account remove {}`, and then \
+             join with an invite that was created afterward",
             account.pools.join(", "),
             worker.pool,
             account.name
@@ -173,7 +175,8 @@ async fn verify_join_invite(invite: &Login) -> Result<Account, Failure> {
     let account = invite::verify(invite, VERIFY_TIMEOUT).await?;
     if account.role() != Role::Join {
         return Err(Failure::usage(
-            "this invite is for `remuda login`. A host needs one from `remuda account create NAME --role join --invite`",
+            "this invite is for `remuda login`. A host needs one from `remuda account create NAME --role join \
+             --invite`",
         ));
     }
     if account.uses == Some(0) {
@@ -215,8 +218,8 @@ pub(super) fn is_dual_stack() -> bool {
         && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 
-/// Returns the wildcard address to listen on. The agent advertises the address from which it reaches the replicas, so it listens
-/// in both families if it can, and otherwise in theirs.
+/// Returns the wildcard address to listen on. The agent advertises the address from which it reaches the replicas, so
+/// it listens in both families if it can, and otherwise in theirs.
 fn choose_wildcard(endpoints: &[String]) -> IpAddr {
     let has_ipv4 = |endpoint: &String| {
         without_scheme(endpoint).to_socket_addrs().map_or(true, |mut addresses| addresses.any(|it| it.is_ipv4()))
@@ -238,20 +241,24 @@ fn generate_settings(
 ) -> String {
     let listen = args.listen.map(|listen| listen.or_port(DEFAULT_PORT)).or(previous.map(|previous| previous.listen));
     let listen = listen.unwrap_or_else(|| SocketAddr::new(choose_wildcard(invite.endpoints()), DEFAULT_PORT));
+
     let advertise = args.advertise.as_deref().or(previous.and_then(|previous| previous.advertise.as_deref()));
     let advertise = advertise.map(without_scheme).map_or_else(String::new, |address| {
         let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         let address = if has_port { address.to_owned() } else { format!("{address}:{}", listen.port()) };
         format!("advertise = {}\n", toml::Value::from(address))
     });
+
     let admin = args.admin.map(|admin| admin.or_port(DEFAULT_ADMIN_PORT)).or(previous.and_then(|it| it.admin));
     let admin = admin.map_or_else(String::new, |admin| format!("admin = \"{admin}\"\n"));
+
     let previous_count = previous.and_then(|previous| previous.workers.first()?.count);
     let count = args.workers.or(previous_count).unwrap_or(1);
     let previous_labels = previous.and_then(|previous| Some(&previous.workers.first()?.labels));
     let labels = previous_labels.filter(|_| labels.is_empty()).unwrap_or(labels);
     let labels =
         if labels.is_empty() { String::new() } else { format!("labels = {}\n", toml::Value::from(labels.clone())) };
+
     let endpoints = toml::Value::from(invite.endpoints().to_vec());
     let ca = toml_path(&layout.ca_path());
     let join_file = toml_path(&token_path(layout));

@@ -1,13 +1,14 @@
 //! Makes a replica a member of an existing cluster, and removes the replicas that it replaces.
 //!
-//! A replica's machine has no account, so the calls go to the peer ports, with the bundle's certificate. The leader decides
-//! whether each change is safe.
+//! A replica's machine has no account, so the calls go to the peer ports, with the bundle's certificate. The leader
+//! decides whether each change is safe.
 //!
 //! # Invariants
 //!
-//! * A bundle changes the set of addresses only if it has not expired and knows every current member. An outdated bundle can
-//!   therefore do no more than reinstall a member.
-//! * A member is removed only if the bundle lists it as a former replica, and only when all the bundle's replicas can vote.
+//! * A bundle changes the set of addresses only if it has not expired and knows every current member. An outdated
+//!   bundle can therefore do no more than reinstall a member.
+//! * A member is removed only if the bundle lists it as a former replica, and only when all the bundle's replicas can
+//!   vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -80,8 +81,8 @@ impl ListedReplicas {
         }
         match members.find(|member| !self.wanted.contains(member) && !self.former.contains(member)) {
             Some(unknown) => Err(format!(
-                "this bundle is outdated or incomplete, because it does not list the cluster's replica with the peer port \
-                 {unknown}. Get a new one from `remuda cluster init --change`, with all replicas"
+                "this bundle is outdated or incomplete, because it does not list the cluster's replica with the peer \
+                 port {unknown}. Get a new one from `remuda cluster init --change`, with all replicas"
             )),
             None => Ok(()),
         }
@@ -120,6 +121,7 @@ impl Membership {
             let path = credentials.path().join(name);
             std::fs::write(&path, text).map(|()| path).map_err(failed)
         };
+
         // While the CA is being replaced, the installed file has both the old and the new one.
         let ca = read_if_present(&layout.ca_path())?.unwrap_or_else(|| bundle.ca.clone());
         let files = ReplicaFiles {
@@ -128,6 +130,7 @@ impl Membership {
             ca: write("ca.pem", &ca)?,
             name: REPLICA_NAME.to_owned(),
         };
+
         let peers = |replicas: &[ReplicaAddress]| replicas.iter().map(ReplicaAddress::peer_endpoint).collect();
         let replicas = ListedReplicas {
             own: bundle.address().peer_endpoint(),
@@ -135,6 +138,7 @@ impl Membership {
             former: peers(&bundle.former_replicas),
             is_expired: bundle.is_expired(),
         };
+
         let channels = Channels::new(Some(Dialer::to_replicas(&files, false)?));
         Ok(Self { replicas, local: listen.map(local_endpoint), channels, _credentials: credentials })
     }
@@ -144,19 +148,20 @@ impl Membership {
         Self { local: Some(local_endpoint(listen)), ..self }
     }
 
-    /// Fails if a replica with data runs at any of the cluster's addresses, because a restore would create a second cluster.
+    /// Fails if a replica with data runs at any of the cluster's addresses, because a restore would create a second
+    /// cluster.
     pub(super) async fn check_no_replica_runs(&self) -> Result<(), Failure> {
         match self.survey().await.into_iter().find(|(_, response)| !response.empty) {
             Some((endpoint, _)) => Err(Failure::File(format!(
-                "a replica of the cluster is running at {endpoint}. To add this machine to that cluster, omit --restore. To go back \
-                 to the backup, stop all replicas first"
+                "a replica of the cluster is running at {endpoint}. To add this machine to that cluster, omit \
+                 --restore. To go back to the backup, stop all replicas first"
             ))),
             None => Ok(()),
         }
     }
 
-    /// Looks for the cluster, and fails if this machine cannot join it with the bundle. `has_directory` tells whether a replica
-    /// has run here.
+    /// Looks for the cluster, and fails if this machine cannot join it with the bundle. `has_directory` tells whether a
+    /// replica has run here.
     pub(super) async fn check_can_join(&self, has_directory: bool) -> Result<Findings, Failure> {
         let has_others = self.others().next().is_some();
         let deadline = Instant::now() + LEADER_SEARCH_TIMEOUT;
@@ -196,6 +201,7 @@ impl Membership {
         if let Err(problem) = check_one_cluster(&responses) {
             return Progress::Refused(problem);
         }
+
         let Some((endpoint, leader)) = find_leader(&responses) else {
             let has_cluster = responses.values().any(|response| !response.empty || !response.cluster_id.is_empty());
             if has_cluster && self.others().next().is_none() && own.empty {
@@ -207,6 +213,7 @@ impl Membership {
                 self.describe_missing_cluster()
             });
         };
+
         let changed = async {
             let Some(member) = leader.members.iter().find(|member| member.store_id == own.store_id) else {
                 if let Err(problem) = self.replicas.check_may_install(leader) {
@@ -216,6 +223,7 @@ impl Membership {
                 self.call_leader(endpoint, leader, Call::Add(add)).await?;
                 return Ok(Progress::Advancing(CATCHING_UP.to_owned()));
             };
+
             let Some(Reply::Status(status)) =
                 self.call_leader(endpoint, leader, Call::Status(Default::default())).await?
             else {
@@ -226,6 +234,7 @@ impl Membership {
                 Some(own) if own.role == "LEARNER" => return Ok(Progress::Advancing(CATCHING_UP.to_owned())),
                 _ => return Ok(Progress::Waiting(format!("the leader cannot reach {}", self.replicas.own))),
             }
+
             match self.replicas.next_removal(&status) {
                 Ok(Some(former)) => {
                     self.call_leader(endpoint, leader, Call::Remove(v1::RemoveReplicaRequest { id: former.id }))
@@ -241,6 +250,7 @@ impl Membership {
             }
             Ok(Progress::Done)
         };
+
         changed.await.unwrap_or_else(|status| progress_after_error(&status))
     }
 
@@ -257,9 +267,9 @@ impl Membership {
         let others: Vec<&str> = self.others().map(String::as_str).collect();
         let place = if others.is_empty() { String::new() } else { format!(" at {}", others.join(", ")) };
         format!(
-            "this bundle is for a cluster that has already run, but none of its replicas responds{place}. Start them, or check \
-             the firewall. If all their data is lost, restore a backup on the first replica with --restore. For a new cluster, \
-             give `remuda cluster init` another name"
+            "this bundle is for a cluster that has already run, but none of its replicas responds{place}. Start them, \
+             or check the firewall. If all their data is lost, restore a backup on the first replica with --restore. \
+             For a new cluster, give `remuda cluster init` another name"
         )
     }
 
@@ -333,7 +343,8 @@ fn check_one_cluster(responses: &Responses) -> Result<(), String> {
     }
     let places: Vec<String> = clusters.iter().map(|(cluster, endpoint)| format!("{cluster} at {endpoint}")).collect();
     Err(format!(
-        "the replicas belong to different clusters ({}). After a restore, stop those of the old cluster and set their data aside",
+        "the replicas belong to different clusters ({}). After a restore, stop those of the old cluster and set their \
+         data aside",
         places.join(", ")
     ))
 }

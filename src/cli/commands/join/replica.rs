@@ -3,7 +3,7 @@
 //! | Bundle | Data on this machine | Result |
 //! |---|---|---|
 //! | For a cluster that has not run | Any | The replica creates the cluster together with the others. |
-//! | For an existing cluster, or expired | None | The replica joins the cluster, which must respond, or restores a backup. |
+//! | For an existing cluster, or expired | None | The replica joins the running cluster, or restores a backup. |
 //! | | A replica's | The certificate and the list of replicas are updated, even while the cluster is down. |
 //! | Older than the installed one | Any | Nothing changes. |
 
@@ -33,8 +33,8 @@ const SERVICE_USER: &str = "remuda";
 pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> Result<Plan, Failure> {
     if args.workers.is_some() || args.pool.is_some() || args.advertise.is_some() || !args.label.is_empty() {
         return Err(Failure::usage(
-            "--workers, --pool, --label and --advertise need a host invite, but this is a replica's bundle. To run jobs here too, \
-             join a second time with an invite",
+            "--workers, --pool, --label and --advertise need a host invite, but this is a replica's bundle. To run \
+             jobs here too, join a second time with an invite",
         ));
     }
     check_certificate(bundle)?;
@@ -79,8 +79,8 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     let is_renewal = findings.has_data && current.is_some_and(|current| current.cluster == cluster.members);
     cluster.bootstrap &= membership.is_none() || is_renewal;
     let (config, settings_file) = plan_settings(layout, bundle, args, &settings, &cluster, &mut notes)?;
-    // A running member learns about the others from the cluster, and restarting it could cost the quorum. But one that listed
-    // only itself keeps the cluster from growing until it has read the new list.
+    // A running member learns about the others from the cluster, and restarting it could cost the quorum. But one that
+    // listed only itself keeps the cluster from growing until it has read the new list.
     let can_keep_running = findings.is_running_member
         && current.is_some_and(|current| current.cluster.len() > 1 && current.listen == config.listen);
     let needs_restart = settings_file.is_some() && !can_keep_running;
@@ -151,8 +151,8 @@ fn check_outdated_bundle_changes_nothing(
         return Ok(());
     }
     Err(Failure::File(
-        "this bundle is outdated, because this machine has joined with a newer one. Get a new bundle by repeating `remuda cluster \
-         init`"
+        "this bundle is outdated, because this machine has joined with a newer one. Get a new bundle by repeating \
+         `remuda cluster init`"
             .to_owned(),
     ))
 }

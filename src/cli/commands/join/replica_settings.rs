@@ -1,4 +1,5 @@
-//! Generates a replica's settings from its bundle, and updates the list of replicas in settings that someone has edited.
+//! Generates a replica's settings from its bundle, and updates the list of replicas in settings that someone has
+//! edited.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -24,8 +25,8 @@ pub(super) struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// Applies a bundle's list of replicas to the current one. Replicas keep their IDs, because a founder's data directory
-    /// records its own. Replicas that the bundle has never heard of stay too.
+    /// Applies a bundle's list of replicas to the current one. Replicas keep their IDs, because a founder's data
+    /// directory records its own. Replicas that the bundle has never heard of stay too.
     pub(super) fn new(bundle: &Bundle, current: Option<&ServerConfig>, bootstrap: bool) -> Self {
         let mut members = current.map(|current| current.cluster.clone()).unwrap_or_default();
         let mut last_id = members.keys().next_back().copied().unwrap_or(0);
@@ -53,6 +54,7 @@ impl ClusterSettings {
             cluster: Spanned<toml::Value>,
             bootstrap: Option<Spanned<toml::Value>>,
         }
+
         let places: Places =
             toml::from_str(text).map_err(|error| Failure::File(format!("cannot update the settings: {error}")))?;
         let mut replacements = vec![(places.cluster.span(), self.to_toml().to_string())];
@@ -65,6 +67,8 @@ impl ClusterSettings {
                 replacements.push((line_end..line_end, "\nbootstrap = false".to_owned()));
             }
         }
+
+        // Replace from the end of the text, so that the earlier spans stay valid.
         replacements.sort_by_key(|(span, _)| std::cmp::Reverse(span.start));
         let mut text = text.to_owned();
         for (span, value) in replacements {
@@ -185,11 +189,13 @@ mod tests {
             former_replicas: addresses(&["a"]),
             ..Bundle::default()
         };
+
         let amended = |text: &str| {
             let cluster = ClusterSettings::new(&bundle, Some(&load(text)), false);
             assert_eq!(cluster.replica_id, 2);
             cluster.amend(text).unwrap()
         };
+
         let before = "[\n  '1=a:7401,7400',\n  '2=b:7401,7400',\n  '7=c:7401',\n]";
         let after = r#"["2=b:7401,7400", "7=c:7401", "8=d:7401,7400"]"#;
         let rest = "data_dir = '/data'\n[backup]\ndir = '/backups'\n";

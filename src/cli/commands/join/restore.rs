@@ -34,8 +34,8 @@ impl Restore {
         }
         if data_dir.join("replica").exists() {
             return Err(Failure::File(format!(
-                "{0}/replica holds a replica's data, which a restore never overwrites. If it is the restored data, omit --restore. \
-                 Otherwise stop the replica, and set the data aside: mv {0}/replica {0}/aside",
+                "{0}/replica holds a replica's data, which a restore never overwrites. If it is the restored data, \
+                 omit --restore. Otherwise stop the replica, and set the data aside: mv {0}/replica {0}/aside",
                 data_dir.display()
             )));
         }
@@ -50,7 +50,8 @@ impl Restore {
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         command.args(["backup", "restore", "-", "--config"]).arg(settings_path);
         command.args(self.lost.map(|lost| format!("--lost={}s", lost.as_secs())));
-        // The replica's user may not be allowed to open the file. The service will not see this process's variables either.
+        // The replica's user may not be allowed to open the file. The service will not see this process's variables
+        // either.
         command.stdin(File::open(&self.file).map_err(failed)?).stdout(Stdio::null()).env_clear().current_dir("/");
         if let Some(user) = user {
             command.uid(user.uid).gid(user.gid);

@@ -41,7 +41,8 @@ impl Service {
         let failed = |what: &str, problem: String| {
             let unit = &self.unit;
             Failure::other(format!(
-                "the files are in place, but {unit} {what}: {problem}\nsee `journalctl -u {unit}`, then repeat this command"
+                "the files are in place, but {unit} {what}: {problem}\nsee `journalctl -u {unit}`, then repeat this \
+                 command"
             ))
         };
         let verb = if plan.needs_restart { "restart" } else { "start" };

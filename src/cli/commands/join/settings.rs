@@ -6,7 +6,7 @@
 //! |---|---|
 //! | None, or the package's commented template | It is replaced. |
 //! | Generated and unchanged | It is regenerated, and options that were not given keep their values. |
-//! | Edited, and it uses the keys that `join` installs | It is kept or amended, unless the options ask for other settings. |
+//! | Edited, and uses the keys that `join` installs | It is kept or amended, unless options ask for other settings. |
 //! | A host's, from before its agent first ran | It is completed, as `preset.rs` describes. |
 //! | Anything else | The command fails. |
 
@@ -89,8 +89,8 @@ impl<C: Clone> SettingsFile<C> {
     ) -> Result<(C, Option<NewFile>), Failure> {
         if let Some((text, config)) = self.existing.as_ref().filter(|(text, _)| !is_unedited(text)) {
             let path = self.path.display();
-            // Repeating the command that generated the file is not a request for a change. That command took its omitted
-            // options either from the defaults or from the file.
+            // Repeating the command that generated the file is not a request for a change. That command took its
+            // omitted options either from the defaults or from the file.
             let is_original = |previous| generate(previous).map(|body| text.contains(&header_for(&body)));
             if has_options && !is_original(None)? && !is_original(Some(config))? {
                 return Err(Failure::File(format!(
@@ -101,6 +101,7 @@ impl<C: Clone> SettingsFile<C> {
             notes.push(format!("kept your edits to {path}"));
             return Ok((config.clone(), None));
         }
+
         let body = generate(self.current())?;
         let text = format!("{}\n{body}", header_for(&body));
         let config = self.validate(&text)?;
@@ -139,7 +140,8 @@ impl<C: Clone> SettingsFile<C> {
     }
 }
 
-/// Returns sources that consist of one file. This process's variables are left out, because the service will not see them.
+/// Returns sources that consist of one file. This process's variables are left out, because the service will not see
+/// them.
 fn sources(path: &Path) -> Sources {
     Sources { file: Some(path.to_owned()), ..Sources::default() }
 }

@@ -15,7 +15,8 @@ use crate::output::streams::print_note;
 
 /// How long a daemon may make no progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a refusal must last to count as final. An agent whose state directory was moved is refused for about ten seconds.
+/// How long a refusal must last to count as final. An agent whose state directory was moved is refused for about ten
+/// seconds.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait before telling the user what the command is waiting for.
 const QUIET_TIME: Duration = Duration::from_secs(3);
@@ -48,6 +49,7 @@ impl StartupCheck {
         if let Self::Serving(state_dir) = self {
             readiness_file::request_update(state_dir).map_err(|error| format!("{}: {error}", state_dir.display()))?;
         }
+
         let began = Instant::now();
         let mut advanced_at = began;
         let mut refused_since = None;
@@ -55,6 +57,7 @@ impl StartupCheck {
         loop {
             let progress = self.poll().await;
             check_running()?;
+
             let now = Instant::now();
             let refused_at = refused_since.take().unwrap_or(now);
             let (problem, deadline) = match progress {
@@ -69,6 +72,7 @@ impl StartupCheck {
                     (problem, (refused_at + REFUSAL_TIMEOUT).min(advanced_at + PROGRESS_TIMEOUT))
                 }
             };
+
             let problem = escape::line(&problem).to_string();
             if now >= deadline {
                 return Err(with_remedy(problem));
@@ -81,7 +85,8 @@ impl StartupCheck {
         }
     }
 
-    /// Completes the membership of a replica that the user runs without systemd, if it is running with its current settings.
+    /// Completes the membership of a replica that the user runs without systemd, if it is running with its current
+    /// settings.
     pub(super) async fn finish_without_service(&self, needs_restart: bool) -> Result<(), Failure> {
         let Self::Voting(membership) = self else { return Ok(()) };
         if needs_restart || !membership.is_running().await {

@@ -15,7 +15,8 @@ use crate::output::{self, Format, handover, tables};
 const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The most distant deadline of a former holder that `return` waits for.
 const MAX_HANDOVER_WAIT: Duration = CLEANING_TIMEOUT;
-/// How long to wait for a local command whose deadline is more distant. With the default TTL, it stops in half this time.
+/// How long to wait for a local command whose deadline is more distant. With the default TTL, it stops in half this
+/// time.
 const LOCAL_COMMAND_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The status of a returned worker's former holder, which decides how long the command waits.

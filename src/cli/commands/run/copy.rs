@@ -229,6 +229,7 @@ async fn download(execution: &Execution, paths: &CopyPaths, cleanup_guard: mpsc:
     if !execution.copy(FileCopy { direction: Some(Direction::Send(files)) }).await? {
         return Ok(false);
     }
+
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let to = paths.to.clone();
@@ -244,11 +245,13 @@ async fn download(execution: &Execution, paths: &CopyPaths, cleanup_guard: mpsc:
         let target = Target { path: to.into(), into_folder: several, confined: true };
         receive(&target, from, report)
     });
+
     // If the thread stops accepting data, it has either failed or received the whole copy.
     let sent = read_remote_output(execution, &errors, async |data| chunks.send(data).await.is_ok()).await;
     drop(chunks);
     let written = join_copy_thread(writing).await;
     let is_sent = sent?;
+
     match written {
         Ok(((), missing)) => errors.finish(missing > 0 || !is_sent).map(|()| true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::StdoutClosed),
@@ -297,6 +300,7 @@ async fn read_remote_output(
             Output::Exit(exit) => return Ok(shell_status(&exit) == 0),
         }
     }
+
     Err(Failure::other("the copy ended without an exit status"))
 }
 

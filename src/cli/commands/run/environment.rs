@@ -33,6 +33,7 @@ pub(crate) fn parse_env_args(assignments: &[String]) -> Result<HashMap<String, S
                 }
             },
         };
+
         if is_reserved_variable(name) {
             streams::print_note(format_args!(
                 "remuda: --env {name} has no effect: that variable is reserved for the agent"

@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn keeps_only_colors_wherever_the_input_is_split() {
-        let job = "\x1b[1;31mrö\tt\x1b[0m\x1b]0;title\x07\x1b]52;c;eA==\x1b\\\x1b[6n\x1b[2J\x1bc\u{9b}\x07\r\n\x1b]8;open\nnext";
+        let job = "\x1b[1;31mrö\tt\x1b[0m\x1b]0;title\x07\x1b]52;c;eA==\x1b\\\x1b[6n\x1b[2J\x1bc\u{9b}\x07\r\n\
+                   \x1b]8;open\nnext";
         for cut in 0..job.len() {
             let mut filter = EscapeFilter::default();
             let (first, second) = job.as_bytes().split_at(cut);

@@ -42,20 +42,25 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     let (place, directory) = args.place.split();
     let env = parse_env_args(&args.env)?;
     let mut files = JobFiles::new(directory.as_deref(), &args.git, &args.fetch.paths)?;
+
     let mut signals = TerminationSignals::new()?;
     let (client, lease) = tokio::select! {
         held = find_and_hold_lease(context, &place) => held?,
         signal = signals.next() => return Ok(exit_status_for_signal(signal)),
     };
+
     let id = args.id.clone().unwrap_or_else(|| new_execution_id("exec"));
     let execution = merge_output_if_shared(client.execution_with_id(lease.key(), id)?).in_folder(files.work_dir());
     let execution = Arc::new(with_terminal_if(args.terminal.is_wanted, execution));
+
     let began = Instant::now();
     if let Some(signal) = sync_project(&mut files, &client, &lease, &mut signals).await? {
         return Ok(exit_status_for_signal(signal));
     }
+
     let job = JobCommand { command: args.command, env, input: !args.no_input, terminal: args.terminal.is_wanted };
     let ended = start_and_forward_command(&execution, &client, lease.clone(), job, &mut signals).await;
+
     let should_kill = match &ended {
         Ok(JobEnd::Exited(_)) => false,
         // The grace period is over, so kill the command unless it has exited.
@@ -67,10 +72,12 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
         // Kill the command explicitly, because no return will follow to stop it.
         end_remote_command(&execution, SIGKILL, ended.as_ref().err(), &mut signals).await;
     }
+
     let ended = match ended? {
         JobEnd::Exited(exit) => exit.final_status(files.fetch(&client, &lease, &mut signals).await, "command")?,
         JobEnd::Signalled(signal, _) => exit_status_for_signal(signal),
     };
+
     let cleanup = async {
         if args.id.is_none() {
             remove_remote_output(&execution).await;

@@ -103,7 +103,8 @@ fn common_mistake_hint(program: &str) -> Option<&'static str> {
     }
     let exists_locally = program.contains('/') && Path::new(program).exists();
     exists_locally.then_some(
-        "that file exists only on this machine: upload its directory with `remuda run . -- ..`, or copy it with `remuda cp`",
+        "that file exists only on this machine: upload its directory with `remuda run . -- ..`, or copy it with \
+         `remuda cp`",
     )
 }
 

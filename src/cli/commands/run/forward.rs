@@ -75,12 +75,14 @@ pub(super) async fn forward_io(
     let mut attachment = execution.attach();
     let (outputs, mut errors) = output_writer::start_output_writer();
     let mut outputs = Some(outputs);
+
     let mut received = 0;
     let mut grace_period = None;
     let mut waiting = None;
     let mut exited = None;
     let mut output_closed = false;
     let mut missing = 0;
+
     loop {
         tokio::select! {
             output = attachment.next(), if waiting.is_none() && exited.is_none() => match output {
@@ -113,7 +115,10 @@ pub(super) async fn forward_io(
                     tokio::spawn(async move { execution.close_output(stdout, !stdout).await });
                 }
                 (Some(OutputError::Failed(error)), _) => {
-                    return Err(Failure::other(format!("cannot write the job's output: {}", std::io::Error::from(error))));
+                    return Err(Failure::other(format!(
+                        "cannot write the job's output: {}",
+                        std::io::Error::from(error)
+                    )));
                 }
                 (None, Some(status)) => return Ok(JobEnd::Exited(JobExit { status, output_closed, missing })),
                 (None, None) => return Err(Failure::other("the job's output writer stopped unexpectedly")),

@@ -105,6 +105,7 @@ async fn forward_input(execution: Arc<Execution>, mut messages: mpsc::Receiver<I
             next => next,
         };
         let Some(piece) = next else { break };
+
         let passed = match piece {
             InputMessage::Data(mut data) => {
                 following = batch_queued_data(&mut data, &mut messages);
@@ -114,11 +115,13 @@ async fn forward_input(execution: Arc<Execution>, mut messages: mpsc::Receiver<I
                 wait_until_job_reads(&execution).await.map(|()| notify.send(()).unwrap_or_default())
             }
         };
+
         // The job has exited or closed its input. Its exit status will report any problem.
         if passed.is_err() {
             return;
         }
     }
+
     let _ = execution.write(offset, &[], true).await;
 }
 
@@ -240,6 +243,7 @@ impl StdinReader {
         if first.is_empty() {
             return Ok(());
         }
+
         let given = first.len() as u64;
         if !self.record_unconsumed_input(UnconsumedInput::Pipe(given)) || !self.queue_chunk(first) {
             return Ok(());
@@ -247,11 +251,13 @@ impl StdinReader {
         if is_ready(self.stdin, PollFlags::HUP) && rustix::io::ioctl_fionread(self.stdin)? <= given {
             return Ok(());
         }
+
         // More data may follow, and it cannot be reached until this chunk is consumed. Wait for the job to read first.
         let (notify, notified) = std::sync::mpsc::channel();
         if self.send.blocking_send(InputMessage::Await(notify)).is_err() || notified.recv().is_err() {
             return Ok(());
         }
+
         {
             let mut lookahead = self.lookahead.lock();
             if *lookahead == UnconsumedInput::Over {

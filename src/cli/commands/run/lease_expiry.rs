@@ -1,12 +1,13 @@
-//! Watches the leases of `remuda acquire -- CMD` while they cannot be renewed: warns the user, and decides when CMD must stop.
+//! Watches the leases of `remuda acquire -- CMD` while they cannot be renewed: warns the user, and decides when CMD
+//! must stop.
 //!
 //! ```text
 //!   renewed ────── renewal due ── warning ────── SIGTERM ────── SIGKILL ── held_until
 //!                       └───────────────── the retry window ──────────────────┘
 //! ```
 //!
-//! The signals apply only with `--stop-before-expiry`, or after the cluster has denied access. Stopping takes at most the
-//! second half of the retry window, so even a short lease survives a slow renewal. All times are read from the boot
+//! The signals apply only with `--stop-before-expiry`, or after the cluster has denied access. Stopping takes at most
+//! the second half of the retry window, so even a short lease survives a slow renewal. All times are read from the boot
 //! clock, because leases keep expiring while this machine is suspended.
 
 use std::convert::Infallible;

@@ -1,7 +1,8 @@
 //! Sets the environment variables that tell the command of `remuda acquire -- CMD` what it has leased.
 //!
-//! Every lease is described by variables that carry its number, such as `REMUDA_2_WORKER`. The number comes first so that
-//! it cannot be confused with the end of a label's key. The first lease also has the unnumbered variables that jobs get.
+//! Every lease is described by variables that carry its number, such as `REMUDA_2_WORKER`. The number comes first so
+//! that it cannot be confused with the end of a label's key. The first lease also has the unnumbered variables that
+//! jobs get.
 //!
 //! # Invariants
 //!
@@ -44,8 +45,8 @@ pub(super) fn set_lease_variables(command: &mut Command, leases: &[(&v1::Lease, 
     }
 }
 
-/// Returns the file in which an enclosing `remuda acquire -- CMD` has passed this lease to CMD, or `None` if this process is
-/// not part of such a command.
+/// Returns the file in which an enclosing `remuda acquire -- CMD` has passed this lease to CMD, or `None` if this
+/// process is not part of such a command.
 pub(crate) fn inherited_lease_file(key: &LeaseKey) -> Option<PathBuf> {
     let mut files =
         (1..u32::MAX).map_while(|number| std::env::var_os(format!("{PREFIX}{number}_LEASE"))).map(PathBuf::from);

@@ -11,8 +11,8 @@
 //! # Invariants
 //!
 //! * The workers are returned however CMD ends, even if it could not be started.
-//! * If CMD is cancelled or loses a lease, its processes have exited before any worker is returned. For lease-only workers,
-//!   this also holds for the background processes of a CMD that exits normally.
+//! * If CMD is cancelled or loses a lease, its processes have exited before any worker is returned. For lease-only
+//!   workers, this also holds for the background processes of a CMD that exits normally.
 //! * CMD receives each signal once. Signals typed at a terminal reach it directly and are not forwarded.
 
 use std::ffi::OsString;
@@ -81,6 +81,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     // leases are useless without it.
     let directory = tempfile::Builder::new().prefix("remuda-lease-").tempdir();
     let directory = directory.map_err(|error| Failure::other(format!("cannot write a lease file: {error}")))?;
+
     let mut signals = TerminationSignals::new()?;
     let acquired = async {
         let wait = waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT);
@@ -96,6 +97,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
             return Ok(exit_status_for_signal(signal));
         }
     };
+
     let hold = |(number, (key, granted))| CommandLease {
         lease: client.hold(key),
         granted,
@@ -105,11 +107,13 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let Some(first) = leases.first() else {
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
+
     let terms = LeaseTerms::new(client, first.lease.worker());
     let mut spawned = false;
     let ended = terms
         .run_with_expiry_warning(run_with_lease_files(context, client, &mut leases, &args, &mut signals, &mut spawned))
         .await;
+
     let status = ended.as_ref().ok().copied();
     let outcome = if status == Some(0) { JobOutcome::Success } else { JobOutcome::Failure };
     match (&ended, return_workers(client, &leases, spawned.then_some((outcome, status)), &mut signals).await) {
@@ -120,8 +124,8 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     ended
 }
 
-/// Returns every worker that is still held, and every lease-only worker, whose cleaning may be waiting for that. `result`
-/// is as for [`return_worker`].
+/// Returns every worker that is still held, and every lease-only worker, whose cleaning may be waiting for that.
+/// `result` is as for [`return_worker`].
 async fn return_workers(
     client: &Client,
     leases: &[CommandLease],
@@ -136,6 +140,7 @@ async fn return_workers(
         if ended.is_some_and(|ended| !ended.is_access_denied()) && !granted.commands_disabled {
             continue;
         }
+
         match return_worker(client, lease, result, CleaningWaitMode::No, signals).await {
             Ok(_) => {}
             Err(Failure::Return(WorkerReturnError::Stale(_))) if has_ended => {}
@@ -280,8 +285,8 @@ async fn run_local_command(
     Err(failure)
 }
 
-/// Ends the background processes of a command that has exited, if they could still use a lease-only worker. Other workers'
-/// agents refuse them once the lease is over.
+/// Ends the background processes of a command that has exited, if they could still use a lease-only worker. Other
+/// workers' agents refuse them once the lease is over.
 async fn end_background_processes(processes: &LocalProcesses, leases: &[CommandLease], expiry: &ExpiryWatch<'_>) {
     let holds_resource = leases.iter().any(|held| held.granted.commands_disabled && held.file.exists());
     if holds_resource && !processes.running(Scope::ExceptDaemons).is_empty() {

@@ -1,10 +1,11 @@
-//! Tracks and ends the processes of the command of `remuda acquire -- CMD`, so that none of them uses a worker after its return.
+//! Tracks and ends the processes of the command of `remuda acquire -- CMD`, so that none of them uses a worker after
+//! its return.
 //!
-//! On Linux this process adopts the command's orphans, so all its processes stay our descendants. The command gets no process
-//! group of its own, because it must share the terminal with the rest of its pipeline.
+//! On Linux this process adopts the command's orphans, so all its processes stay our descendants. The command gets no
+//! process group of its own, because it must share the terminal with the rest of its pipeline.
 //!
-//! This process cannot act on SIGKILL, so it starts a watchdog that waits for it to disappear. By then the orphans have a new
-//! parent, and the watchdog recognizes them by the lease file in their environment.
+//! This process cannot act on SIGKILL, so it starts a watchdog that waits for it to disappear. By then the orphans have
+//! a new parent, and the watchdog recognizes them by the lease file in their environment.
 
 use std::collections::HashSet;
 use std::io::{Read as _, Write as _};
@@ -23,7 +24,8 @@ use crate::process_table::{Process, list_processes, with_descendants};
 const WATCHDOG_ARGUMENT: &str = "__acquire-watchdog";
 /// The time between SIGTERM and SIGKILL. The registry's `HOLDER_STOP_TIME_MIN` depends on it.
 pub(super) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// How long to wait for processes to disappear after SIGKILL. Those of other users, such as commands under `sudo`, never do.
+/// How long to wait for processes to disappear after SIGKILL. Those of other users, such as commands under `sudo`,
+/// never do.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -64,7 +66,8 @@ impl LocalProcesses {
         }
     }
 
-    /// Collects the status of adopted processes that have exited, except for `command`, whose status its owner collects.
+    /// Collects the status of adopted processes that have exited, except for `command`, whose status its owner
+    /// collects.
     pub(super) fn reap_orphans(&self, command: Option<u32>) {
         let is_orphan = |process: &&Process| self.is_child(process) && Some(process.id) != command;
         for process in list_processes().iter().filter(is_orphan).filter(|process| process.has_exited) {
@@ -140,20 +143,23 @@ fn start_watchdog(lease_file: &Path) -> std::io::Result<Child> {
 
 /// Runs this process as a watchdog if it was started as one, and otherwise returns `None`.
 ///
-/// Standard input delivers the command's process ID, and ends when `remuda acquire` has died. Nothing renews the lease from then
-/// on, so the command's processes are killed without a grace period.
+/// Standard input delivers the command's process ID, and ends when `remuda acquire` has died. Nothing renews the lease
+/// from then on, so the command's processes are killed without a grace period.
 pub(crate) fn run_as_watchdog() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     args.next().filter(|first| first == WATCHDOG_ARGUMENT)?;
     let lease_file = args.next()?;
+
     let mut input = String::new();
     let _ = std::io::stdin().read_to_string(&mut input);
     let mut command = input.parse::<u32>().ok();
+
     let marker = [b"_LEASE=", lease_file.as_bytes()].concat();
     let has_marker = |id: u32| {
         let environment = std::fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
         environment.split(|byte| *byte == 0).any(|variable| variable.ends_with(&marker))
     };
+
     let began = Instant::now();
     while began.elapsed() < KILL_TIMEOUT {
         let tree = with_descendants(&list_processes(), |process| Some(process.id) == command || has_marker(process.id));
@@ -161,6 +167,7 @@ pub(crate) fn run_as_watchdog() -> Option<ExitCode> {
         if running.is_empty() {
             return Some(ExitCode::SUCCESS);
         }
+
         running.iter().for_each(|process| send_signal(process.id, Signal::KILL));
         // The command's ID may be reused from now on.
         command = None;

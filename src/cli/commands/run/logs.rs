@@ -41,6 +41,7 @@ async fn print_logs(context: &Context, args: &LogsArgs) -> Result<u8, Failure> {
     let mut signals = TerminationSignals::new()?;
     let (outputs, mut errors) = output_writer::start_output_writer();
     let mut printer = JobOutputPrinter::new(outputs);
+
     let mut is_lost = false;
     let printed = async {
         let mut reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
@@ -48,6 +49,7 @@ async fn print_logs(context: &Context, args: &LogsArgs) -> Result<u8, Failure> {
         is_lost = args.follow && reader.is_lost();
         printer.reset_style().await.and(status)
     };
+
     let interrupted = tokio::select! {
         biased;
         signal = signals.next() => Ok(exit_status_for_signal(signal)),
@@ -71,6 +73,7 @@ async fn print_logs(context: &Context, args: &LogsArgs) -> Result<u8, Failure> {
             };
         }
     };
+
     if printer.assume_styled() {
         let reset = async {
             let _ = printer.reset_style().await;
@@ -104,6 +107,7 @@ async fn print_job_output(
         listed.commands.retain(|command| command.results.is_empty());
         let is_only_command = matches!(&listed.commands[..], [only] if only.id.is_empty());
         let new: Vec<_> = listed.commands.iter().filter(|command| seen.insert(command.id.clone())).collect();
+
         for command in &new {
             if !is_only_command || terminal::stderr_is_terminal() {
                 printer.note(&format!("$ {}", jobs::format_command(&command.command))).await?;
@@ -116,6 +120,7 @@ async fn print_job_output(
                 printed => printed?,
             }
         }
+
         // List the commands once more after the last output, to get their exit statuses.
         if !args.follow || (listed.over && new.is_empty()) {
             break listed.commands;
@@ -124,6 +129,7 @@ async fn print_job_output(
             tokio::time::sleep(if is_only_command { POLL_INTERVAL / 10 } else { POLL_INTERVAL }).await;
         }
     };
+
     let own = commands.iter().find(|command| command.id.is_empty()).and_then(|command| command.exit.as_ref());
     // Commands that ran concurrently report the same out-of-memory kills, so mention them only once.
     let any_oom =
@@ -132,10 +138,12 @@ async fn print_job_output(
     for note in own.into_iter().chain(other).flat_map(exit_notes) {
         printer.note(&note).await?;
     }
+
     let job = reader.job().await.filter(|job| job.state() != State::Running);
     if let Some(job) = job.as_ref().filter(|job| terminal::stderr_is_terminal() && job.state() != State::Succeeded) {
         printer.note(&format!("remuda: {}", jobs::describe_job_ending(job))).await?;
     }
+
     Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
         _ if !args.follow => 0,
         Some((State::Stopped | State::Lost | State::Expired, _)) => EXIT_REMUDA_FAILED,
@@ -154,10 +162,12 @@ async fn print_command_output(
     if !command.readable {
         return printer.note("remuda: this command's output was not kept; it went only to its caller").await;
     }
+
     let ends = [command.stdout_bytes, command.stderr_bytes];
     let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL_SEARCH_BYTES)) } else { [0; 2] };
     // With `--tail`, buffer the output until it is known which lines are the last.
     let mut tail = args.tail.map(|lines| (lines, Vec::new()));
+
     loop {
         let is_caught_up = offsets[0] >= ends[0] && offsets[1] >= ends[1];
         let is_enough = is_caught_up && command.running && !args.follow;
@@ -168,17 +178,20 @@ async fn print_command_output(
         };
         let (pieces, ended) = answer.map_or((Vec::new(), true), |answer| (answer.pieces, answer.ended));
         let has_no_data = pieces.is_empty();
+
         if let Some((lines, held)) = tail.take_if(|_| is_caught_up || has_no_data) {
             for (stream, data) in last_lines_of_each_stream(held, lines) {
                 printer.print(stream, data).await?;
             }
         }
+
         let chunks =
             pieces.into_iter().flat_map(|piece| [(Stream::Stdout, piece.stdout), (Stream::Stderr, piece.stderr)]);
         for (stream, chunk) in chunks.filter_map(|(stream, chunk)| Some((stream, chunk?))) {
             let offset = &mut offsets[usize::from(stream == Stream::Stderr)];
             let missed = chunk.offset.saturating_sub(*offset);
             *offset = chunk.offset + chunk.data.len() as u64;
+
             if let Some((_, held)) = &mut tail {
                 held.push((stream, chunk.data));
                 continue;
@@ -193,6 +206,7 @@ async fn print_command_output(
             }
             printer.print(stream, chunk.data).await?;
         }
+
         if ended || (has_no_data && !args.follow) {
             return Ok(());
         }
@@ -264,8 +278,8 @@ impl JobOutputPrinter {
         Ok(())
     }
 
-    /// Makes the next reset unconditional, because Ctrl-C discards output that the terminal has not shown yet, which may
-    /// include the job's own reset. Returns `false` if we do not write to a terminal.
+    /// Makes the next reset unconditional, because Ctrl-C discards output that the terminal has not shown yet, which
+    /// may include the job's own reset. Returns `false` if we do not write to a terminal.
     fn assume_styled(&mut self) -> bool {
         self.filters.iter_mut().flatten().for_each(|filter| filter.is_styled = true);
         self.filters.iter().any(Option::is_some)

@@ -39,6 +39,7 @@ pub(super) fn stdout_is_stderr() -> bool {
 pub(super) fn start_output_writer() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
     let (outputs, mut chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let (send, errors) = mpsc::channel(2);
+
     std::thread::spawn(move || {
         let mut stdout = Some(rustix::stdio::stdout());
         let mut stderr = Some(rustix::stdio::stderr());
@@ -49,6 +50,7 @@ pub(super) fn start_output_writer() -> (mpsc::Sender<Output>, mpsc::Receiver<Out
                 Output::Dropped(bytes) => (Stream::Stderr, &mut stderr, dropped_output_notice(bytes).into_bytes()),
                 Output::Exit(_) => continue,
             };
+
             let Some(Err(error)) = to.map(|to| write_all(to, &data)) else { continue };
             let problem = match (error, stream) {
                 (Errno::PIPE, _) => OutputError::Closed(stream),

@@ -59,10 +59,12 @@ fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>
     if !modes.local_modes.contains(LocalModes::ICANON) {
         return Ok(typed);
     }
+
     // From here on Ctrl-D is an ordinary character, so one that arrives before raw mode is not lost either.
     let mut without_eof = modes.clone();
     without_eof.special_codes[SpecialCodeIndex::VEOF] = 0;
     rustix::termios::tcsetattr(terminal, OptionalActions::Now, &without_eof)?;
+
     let mut line = [0; TERMINAL_READ_BYTES];
     // The terminal buffers no more than this, so the loop reads every line typed before the mode change.
     while typed.len() < TERMINAL_READ_BYTES {
@@ -71,6 +73,7 @@ fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>
         if ready.is_err() || polled[0].revents() != PollFlags::IN {
             break;
         }
+
         let Ok(count) = rustix::io::read(terminal, &mut line) else { break };
         typed.extend(&line[..count]);
         if !line[..count].ends_with(b"\n") {
@@ -148,6 +151,7 @@ fn read_keystrokes(
         }
         None
     };
+
     for typed in std::iter::once(typed_ahead).chain(std::iter::from_fn(next_keys)) {
         let Some(keys) = escape.filter_keys(&typed) else {
             let _ = leave.send(());

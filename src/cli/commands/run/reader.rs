@@ -102,6 +102,7 @@ impl JobReader {
         let mut line = StatusLine::default();
         let mut since = None;
         let mut is_renewed = false;
+
         loop {
             let logs = self.logs.take().map_or_else(|| self.client.logs(&self.key), Ok);
             let answer = match logs {
@@ -120,18 +121,21 @@ impl JobReader {
                     return Ok(answer?);
                 }
             };
+
             self.logs = None;
             let job = self.job().await;
             if let Some(job) = job.as_ref().filter(|job| job.host_deleted) {
                 self.is_lost = job.state() == State::Lost;
                 return Err(host_deleted_error(job));
             }
+
             let since = *since.get_or_insert_with(Instant::now);
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
             let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
             let is_connected = job.as_ref().is_some_and(|job| !job.execution_endpoint.is_empty());
             let has_no_route = is_connected && !self.has_responded && since.elapsed() > FAILURE_DETECTION_DELAY;
+
             if since.elapsed() > HOST_UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some() || has_no_route) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
                 let how = ended.map(|job| format!("; {}", jobs::describe_job_ending(job))).unwrap_or_default();
@@ -147,6 +151,7 @@ impl JobReader {
                 )
                 .into());
             }
+
             let address = cause.fact("agent_address").map(|address| format!(" at {address}")).unwrap_or_default();
             line.show(&format!("{host} has not answered{address} for {}s", since.elapsed().as_secs()));
             if let Some(job) = job {
@@ -162,6 +167,7 @@ impl JobReader {
 async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job, Failure> {
     let mut line = StatusLine::default();
     let mut waited_since = 0;
+
     loop {
         match find::find_jobs_by_name(client, name, "").await?.swap_remove(0) {
             // Tokens only increase, so this is an earlier job with the same name.

@@ -59,12 +59,14 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
     if !rustix::termios::isatty(rustix::stdio::stdin()) || !rustix::termios::isatty(rustix::stdio::stdout()) {
         return Err(Failure::usage("standard input and output must be a terminal; without one use `remuda exec`"));
     }
+
     let ShellArgs { place, git, pool, selector, root, wait, id, command } = args;
     let (place, directory) = place.split();
     let wants_new = pool.is_some() || !selector.is_empty() || wait.is_some() || root.is_set();
     if wants_new && place.worker.is_some() {
         return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
+
     let shell = ShellOptions { id, command, files: JobFiles::new(directory.as_deref(), &git, &[])? };
     let mut signals = TerminationSignals::new()?;
     if !wants_new {
@@ -82,6 +84,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
             return ended;
         }
     }
+
     let client = context.client()?.held_by(&user_at_host());
     let root_options = root.options()?;
     let wanted = LeaseRequestArgs {
@@ -91,14 +94,22 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         job: Some(names::generate_job_name("shell".as_ref())),
         ..LeaseRequestArgs::default()
     };
+
     let lease = tokio::select! {
-        lease = acquire_worker(&client, &wanted, &shell.files, waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT), None) => lease?,
+        lease = acquire_worker(
+            &client,
+            &wanted,
+            &shell.files,
+            waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT),
+            None,
+        ) => lease?,
         signal = signals.next() => {
             signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
         }
     };
     let stored = LeaseFileGuard::new(lease.key());
+
     let early_end = tokio::select! {
         biased;
         prepared = prepare_root(&client, &lease, &root_options) => prepared.err().map(Err),
@@ -111,6 +122,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         None => run_remote_shell(&client, lease.clone(), shell, &mut signals).await,
     };
     drop(stored);
+
     let returned = return_worker(&client, &lease, result, CleaningWaitMode::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),

@@ -2,7 +2,8 @@
 //! status 125 alone does not say why.
 //!
 //! ```text
-//! {"exitStatus":125,"failure":{"message":"..","reason":"NO_AVAILABLE_WORKER","status":5},"job":"build-17","jobStatus":null,..}
+//! {"exitStatus":125,"failure":{"message":"..","reason":"NO_AVAILABLE_WORKER","status":5},
+//!  "job":"build-17","jobStatus":null,..}
 //! ```
 //!
 //! # Invariants

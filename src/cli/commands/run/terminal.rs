@@ -23,8 +23,8 @@ use crate::signals::{SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_gr
 /// Set if a Ctrl-C that the user typed in raw mode has killed the command.
 static KILLED_BY_CTRL_C: AtomicBool = AtomicBool::new(false);
 
-/// Interrupts the script that runs this command if Ctrl-C killed the remote one, since that key went only to the worker.
-/// Call this just before exiting.
+/// Interrupts the script that runs this command if Ctrl-C killed the remote one, since that key went only to the
+/// worker. Call this just before exiting.
 pub(super) fn pass_on_ctrl_c() {
     if KILLED_BY_CTRL_C.load(Ordering::Relaxed) {
         interrupt_foreground_group();
@@ -58,14 +58,17 @@ pub(super) async fn start_and_forward_command(
     if !job.terminal {
         return start_and_forward(execution, client, lease, job, signals).await;
     }
+
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
         started = execution.start_os(job.command, with_terminal_type(job.env), false) => started?,
         signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
     };
+
     if job.input && isatty(rustix::stdio::stdin()) && isatty(rustix::stdio::stdout()) && is_in_foreground() {
         return forward_terminal(execution, client, lease, Some(signals), &mut relayed).await;
     }
+
     if !job.input {
         // A terminal cannot be closed, so this types Ctrl-D. If it fails, the output stream will report the problem.
         let execution = Arc::clone(execution);
@@ -87,6 +90,7 @@ pub(super) async fn forward_terminal(
 ) -> Result<JobEnd, Failure> {
     let (_raw, typed_ahead) =
         RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
+
     let (leave, left) = oneshot::channel();
     let typed_ctrl_c = Arc::new(AtomicBool::new(false));
     let forward_input = async {
@@ -94,11 +98,13 @@ pub(super) async fn forward_terminal(
         tokio::join!(typing, sync_terminal_size(Arc::clone(execution)));
         std::future::pending().await
     };
+
     let end = tokio::select! {
         end = forward_io(execution, client, lease, false, signals, relayed) => end?,
         Ok(()) = left => JobEnd::Signalled(SIGHUP, None),
         never = forward_input => never,
     };
+
     Ok(match end {
         JobEnd::Exited(exit) if exit.status.signal == SIGINT && typed_ctrl_c.load(Ordering::Relaxed) => {
             KILLED_BY_CTRL_C.store(true, Ordering::Relaxed);

@@ -50,18 +50,24 @@ pub(super) async fn return_worker(
             None => client.return_unused_or(lease.key(), JobOutcome::Failure).await,
         }
     });
+
     let name = tokio::select! {
         name = &mut begun => name?,
         _ = signals.next() => {
-            crate::output::streams::print_note(format_args!("remuda: returning {worker}; interrupt again to exit without returning it"));
+            crate::output::streams::print_note(format_args!(
+                "remuda: returning {worker}; interrupt again to exit without returning it"
+            ));
             tokio::select! {
                 name = &mut begun => name?,
                 _ = signals.next() => {
-                    return Err(Failure::other(format!("{worker} was not returned; it becomes free when its lease expires")));
+                    return Err(Failure::other(format!(
+                        "{worker} was not returned; it becomes free when its lease expires"
+                    )));
                 }
             }
         }
     };
+
     let waited = async {
         match wait {
             CleaningWaitMode::No => {}
@@ -74,7 +80,9 @@ pub(super) async fn return_worker(
         biased;
         ended = waited => Ok(ended.map(|()| None)?),
         signal = signals.next() => {
-            crate::output::streams::print_note(format_args!("remuda: no longer waiting for {name}; the worker's cleaning continues"));
+            crate::output::streams::print_note(format_args!(
+                "remuda: no longer waiting for {name}; the worker's cleaning continues"
+            ));
             Ok(Some(signal))
         }
     }

@@ -18,8 +18,8 @@ const CHECK_SCRIPT: &str = include_str!("check.sh");
 /// The maximum number of bytes of the check script's output to read.
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
-pub(super) const LOOPBACK_ADVICE: &str = "jobs with their own network cannot reach the host's loopback interface: use a server \
-    address that other machines can reach, or set the pool's root.network=host";
+pub(super) const LOOPBACK_ADVICE: &str = "jobs with their own network cannot reach the host's loopback interface: use \
+    a server address that other machines can reach, or set the pool's root.network=host";
 
 /// The result of one test that `remuda runners check` performs, such as whether a required program is installed.
 struct CheckResult {
@@ -43,12 +43,14 @@ impl CheckResult {
         if let Some(limitation) = program.limitation.as_ref().filter(|limitation| limitation.name == self.name) {
             return limitation.remedy.to_owned();
         }
+
         let has_root = spec.root.as_ref().is_some_and(|root| !source(root).is_empty());
         let install = if has_root {
             "install it on the hosts, or with the pool's root.prepare"
         } else {
             "install it on the hosts"
         };
+
         match &*self.name {
             "server" | "runner" => String::new(),
             "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
@@ -81,6 +83,7 @@ pub(super) async fn check_runner_setup(
 ) -> Result<(), Failure> {
     let program = provider.program();
     let pool = formatting::short_name(&settings.pool);
+
     let mut findings = Vec::new();
     if !program.server.is_empty() {
         findings.push(CheckResult::new("server", provider.connect().await.map_err(|error| error.to_string())));
@@ -90,15 +93,18 @@ pub(super) async fn check_runner_setup(
     let caches =
         (spec.cache_bytes > 0).then(|| format!("{} for each worker", formatting::format_size(spec.cache_bytes)));
     findings.push(CheckResult::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
+
     let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT_TIMEOUT);
     let acquire = Acquire { job: "runners-check".parse()?, wait, ..settings.acquire.clone() };
     let lease =
         waiting::acquire_with_status(client, &acquire, 1, async |asked| client.acquire_reachable(asked, |_| ()).await)
             .await?;
+    // Return the worker even if the inspection fails.
     let on_worker = inspect_worker(client, &lease, settings, &program).await;
     client.return_unused(lease.key()).await?;
     findings.extend(on_worker?);
     findings.extend(program.limitation.iter().map(|limit| CheckResult::new(limit.name, Err(limit.detail.clone()))));
+
     let mut lines = vec![format!("As a job on {}:", formatting::short_name(lease.worker().as_str()))];
     for finding in &findings {
         let word = match (finding.passed, finding.is_required(&program)) {
@@ -111,6 +117,7 @@ pub(super) async fn check_runner_setup(
         lines.extend(remedy.map(|remedy| format!("{:20} -> {remedy}", "")));
     }
     lines.iter().try_for_each(|line| output::print_line(&remuda_daemon::escape::line(line.trim_end())))?;
+
     match findings.iter().any(|finding| finding.is_required(&program) && !finding.passed) {
         true => Err(Failure::Unhealthy("runners cannot work until the failed checks are fixed".to_owned())),
         false => Ok(()),
@@ -127,6 +134,7 @@ async fn inspect_worker(
     if let Some(files) = settings.software.files()? {
         upload_software(client, lease, files).await?;
     }
+
     let (host, port) = program.server_address();
     let env = [
         ("RUNNER_SERVER", program.server.clone()),
@@ -136,6 +144,7 @@ async fn inspect_worker(
     ];
     let env = env.map(|(name, value)| (name.to_owned(), value)).into();
     let (command, env) = settings.software.script_command(CHECK_SCRIPT, env, &settings.env);
+
     let execution = client.execution(lease.key())?.merging_output();
     execution.start(command, env, false).await?;
     let mut attachment = execution.attach();
@@ -150,10 +159,12 @@ async fn inspect_worker(
             _ => {}
         }
     }
+
     let script_output = String::from_utf8_lossy(&script_output);
     if let Some(failure) = failure {
         return Ok(vec![CheckResult::new("runner", Err(format!("{script_output}{failure}")))]);
     }
+
     let finding = |line: &str| match line.splitn(3, '\t').collect::<Vec<_>>()[..] {
         ["runner", "ok", detail] => Some(CheckResult::new("runner", check_version(detail, program.min_version))),
         [name, "ok", detail] => Some(CheckResult::new(name, Ok(detail.to_owned()))),

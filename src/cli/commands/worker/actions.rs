@@ -75,10 +75,13 @@ impl WorkerAction {
                 let name = worker.name.clone();
                 let actor = args.actor.clone().unwrap_or_else(user_at_host);
                 let reason = args.reason.clone();
-                let answer = client.write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() }).await?;
+                let answer = client
+                    .write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() })
+                    .await?;
                 ActionResponse::new(answer.worker.clone(), answer)
             }};
         }
+
         Ok(match self {
             Self::Cordon => send!(CordonWorkerRequest {}),
             Self::Uncordon => send!(UncordonWorkerRequest {}),
@@ -182,6 +185,7 @@ async fn resolve_target_workers(
     if action.epoch() != 0 && args.workers.len() != 1 {
         return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
     }
+
     if args.workers.is_empty() {
         let workers = list_selected_workers(client, args).await?;
         if workers.is_empty() {
@@ -190,9 +194,11 @@ async fn resolve_target_workers(
         let targets = workers.into_iter().filter(|worker| action.applies_to(worker));
         return Ok(targets.map(|worker| (worker.name.clone(), worker)).collect());
     }
+
     let mut targets = BTreeMap::new();
     for name in &args.workers {
         let name = names::resolve_worker(client, name).await?.to_string();
+        // Check that every worker exists first, so that a typo does not leave the action half applied.
         if args.workers.len() > 1 {
             client.request(GetWorkerRequest { name: name.clone(), read: None }).await?;
         }

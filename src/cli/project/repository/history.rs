@@ -115,8 +115,8 @@ impl History {
         }
         if !history.record.cut.is_empty() {
             print_note(format_args!(
-                "remuda: the git history exceeds {}, so the job gets a shallow clone; to send all of it, run `git config \
-                 {SIZE_LIMIT_SETTING} 0` in {}",
+                "remuda: the git history exceeds {}, so the job gets a shallow clone; to send all of it, run `git \
+                 config {SIZE_LIMIT_SETTING} 0` in {}",
                 format_size(limit),
                 remuda_transfer::shown(uncut.directory.components().as_path()),
             ));
@@ -128,7 +128,8 @@ impl History {
         self.record.layers.iter().flat_map(|layer| layer.tips.iter().cloned()).collect()
     }
 
-    /// Drops the first layer that is missing from the store or has a commit that `tips` do not reach, and all later ones.
+    /// Drops the first layer that is missing from the store or has a commit that `tips` do not reach, and all later
+    /// ones.
     fn drop_unusable_layers(&mut self, tips: &BTreeSet<String>, store: &Store) {
         let packed = self.packed_tips();
         // Git fails if it has pruned one of the commits. The abandoned layers are then found one by one.

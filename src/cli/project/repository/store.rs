@@ -99,8 +99,8 @@ impl Store {
         written.map_err(|error| failure(&path, &error)).map(|()| path)
     }
 
-    /// Makes a built file the finished file `name`, unless that exists. The content is synced first, because a file that
-    /// a power cut had emptied would be trusted from then on.
+    /// Makes a built file the finished file `name`, unless that exists. The content is synced first, because a file
+    /// that a power cut had emptied would be trusted from then on.
     pub(super) fn keep(&self, built: &Path, name: &str) -> Result<(), Failure> {
         let path = self.path(name);
         if path.exists() {

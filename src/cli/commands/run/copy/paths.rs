@@ -63,6 +63,7 @@ impl CopyPaths {
     pub(super) fn new(from: &[OsString], to: &OsStr) -> Result<Self, Failure> {
         let sources: Vec<PathArg<'_>> = from.iter().map(|word| PathArg::new(word)).collect();
         let target = PathArg::new(to);
+
         // If one side is clearly local or remote, an ambiguous argument on the other side must be the opposite.
         let is_upload = if target.is_local() || sources.iter().any(|word| word.is_remote()) {
             false
@@ -71,11 +72,13 @@ impl CopyPaths {
         } else {
             sources.iter().all(|word| Path::new(word.typed).exists())
         };
+
         let invalid = || {
             let sources = "one side must be on a worker, written as WORKER:PATH, and the other must be local; prefix a \
                          local name that contains a colon with ./";
             Failure::usage(sources)
         };
+
         if is_upload {
             let (worker, path) = target.remote.ok_or_else(invalid)?;
             if sources.iter().any(|word| word.is_remote()) {
@@ -88,6 +91,7 @@ impl CopyPaths {
                 to: remote_path(path),
             });
         }
+
         if target.is_remote() {
             return Err(invalid());
         }
@@ -145,6 +149,7 @@ mod tests {
             let expected = Some((to_worker, worker.map(str::to_owned), from, to.to_owned()));
             assert_eq!(places(argument), expected, "{argument:?}");
         }
+
         for argument in [
             &["a", "b"][..],
             &["w-1:a", "w-1:b"],

@@ -116,23 +116,32 @@ impl JobFiles {
             self.began = SystemTime::now();
             listing = tokio::task::block_in_place(|| project.list_files())?;
         }
+
         let source = listing.source;
         let identity = (source.id.clone(), source.key);
         // The user may be sending the real `.git` through `.remudaignore`.
         let lacks_git = project.is_repository && !source.paths.iter().any(|path| is_in_git_directory(path));
+
         let began = Instant::now();
         let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
         let sent = tokio::select! {
-            sent = copy.run(async |execution, _| upload_project(execution, source, Arc::clone(&progress), warn_if_upload_is_large).await) => sent?,
+            sent = copy.run(async |execution, _| upload_project(
+                execution,
+                source,
+                Arc::clone(&progress),
+                warn_if_upload_is_large,
+            ).await) => sent?,
             never = show_progress(lease, &progress) => match never {},
         };
         let sent = sent.ok_or_else(|| agent_too_old_error(lease))?;
         let took = began.elapsed();
+
         let is_slow = sent.changed == sent.files && took > limits::MAX_FILE_LIST_AGE && terminal::stderr_is_terminal();
         if is_slow && caching_is_disabled(client, lease).await {
             print_note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
         }
+
         let mut summary = format_upload_summary(&sent, took);
         if project.sends_git {
             summary += &format!(", with .git ({} sent)", format_size(sent.external_bytes));
@@ -150,6 +159,7 @@ impl JobFiles {
             )),
             _ => {}
         }
+
         self.uploaded = sent.outcome.map(|outcome| UploadSummary { identity, outcome });
         Ok(Some(summary))
     }
@@ -162,8 +172,8 @@ impl JobFiles {
         }
     }
 
-    /// Tells a user at a terminal which project files the command has changed, unless they are fetched. Fails only if it
-    /// is interrupted.
+    /// Tells a user at a terminal which project files the command has changed, unless they are fetched. Fails only if
+    /// it is interrupted.
     async fn print_dropped_changes(
         &self,
         client: &Client,
@@ -200,12 +210,14 @@ impl JobFiles {
         if self.results.is_empty() {
             return Ok(());
         }
+
         let top = self.project.as_ref().map_or_else(|| PathBuf::from("."), |project| project.top.clone());
         let wanted =
             Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| download_results(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| agent_too_old_error(lease))?;
+
         let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
         if !fetched.is_empty() {
             print_progress(

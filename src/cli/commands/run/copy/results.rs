@@ -54,16 +54,19 @@ async fn download_results(
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
         return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
     }
+
     // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
     // trusted.
     let paths = results.results.iter().map(|path| resolve_fetch_path("", Path::new(&OsString::from_vec(path.clone()))));
     let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
     let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
+
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(cleanup_guard), &errors, move |report| {
         project::fetch(&wanted, ChunkReader::new(arrived), report)
     });
+
     let mut offsets = [0; 2];
     let mut stderr = Vec::new();
     loop {
@@ -88,9 +91,11 @@ async fn download_results(
         }
     }
     drop(chunks);
+
     String::from_utf8_lossy(&stderr)
         .lines()
         .for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
+
     let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
     let (fetched, missing) = join_copy_thread(writing).await.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof if was_interrupted => Failure::other(
@@ -114,7 +119,8 @@ async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, SystemT
             Some(results) => return Ok((results, began.unwrap_or(SystemTime::UNIX_EPOCH))),
             None if listed.over => {
                 let job = &reader.key.job;
-                let why = "files are only kept by `run --detach --fetch`, and older agents discard them if the job is stopped";
+                let why = "files are only kept by `run --detach --fetch`, and older agents discard them if the job is \
+                           stopped";
                 return Err(Failure::NotFound(format!("{job} has left no results: {why}")));
             }
             None => line.show(&format!("waiting for {} to finish", reader.key.job)),

@@ -141,6 +141,7 @@ async fn read_script_output(
             }
         }
     }
+
     Err(Failure::other("the copy ended without an exit status"))
 }
 
