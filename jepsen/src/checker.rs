@@ -127,6 +127,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     let endings = store.endings()?;
     let mut logs = replica_log::merge(&dumps);
     let mut watches = store.watches()?;
+
     if let Some(endings) = &endings {
         replica_log::name_agents(logs.events.iter_mut(), &endings.agents);
     }
@@ -139,12 +140,14 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
             replica_log::name_agents(watch.items.iter_mut().filter_map(batch_events).flatten(), agents);
         }
     }
+
     let mut ops = use_first_attempt_revisions(ops, &logs.events);
     let places = endings.as_ref().map(|endings| &endings.places);
     for op in &mut ops {
         // Faults identify a replica by its slot, so map the new id of a wiped replica back to that slot.
         op.served_by = places.and_then(|places| places.get(&op.served_by)).copied().unwrap_or(op.served_by);
     }
+
     let seen = coverage::collect_stats(&lines, &logs.events);
     let mut findings = vec![coverage::run_checker(&test, &lines, &dumps, &logs, endings.as_ref(), &seen)];
     let (progress, longest_gaps_ms) = progress::run_checker(&lines).unzip();
@@ -155,6 +158,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let voters = usize::try_from(test.replicas)?.saturating_sub(lost);
         findings.push(members::run_checker(&samples, &ids_kept_after_wipe(&lines), last_fault(&lines), voters));
     }
+
     let events = logs.events.len() as u64;
     let calls = ops.len() as u64;
     let mut placed = 0;
@@ -164,6 +168,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
     findings.extend(secrets::run_checker(recorded_details.as_deref().unwrap_or_default()));
     let mut criteria = CriterionCounts::new();
     let mut revocations = RevocationCounts::new();
+
     if !successions.is_empty() {
         let work = store.work()?;
         let details = recorded_details.unwrap_or_default();
@@ -174,6 +179,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let removals =
             plans(&test, Family::Access).then(|| guarantees::removals(recorded_details.as_deref().unwrap_or_default()));
         findings.extend([witness::run_checker(&interned), wgl::lease::run_checker(&interned)]);
+
         let input = acceptance::Input {
             events: &logs.events,
             ops: &ops,
@@ -183,12 +189,14 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let (acceptance, counts) = acceptance::run_checker(&input, &test.required_criteria);
         criteria = counts;
         findings.push(acceptance);
+
         findings.extend(by_job::run_checker(input.events, input.details));
         if test.stored_options().is_ok_and(|options| options.workload == Workload::Handover) {
             let (finding, counts) = handover::run_checker(input.events, input.ops, input.details);
             revocations = counts;
             findings.push(finding);
         }
+
         findings.extend(endings.as_ref().map(|endings| recovers::run_checker(&logs.events, &ops, &endings.workers)));
         findings.extend(
             recorded_details.map(|recorded_details| response_fields::run_checker(&interned, &recorded_details)),
@@ -201,10 +209,11 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         let isolated = test.required_faults.contains_key(Fault::IsolateLeader.name().as_str());
         findings.extend(guarantees::run_checker(logs, ops, watches, endings, BTreeSet::new(), isolated, removals));
     } else if !plans(&test, Family::Restore) {
-        // Only `wgl` needs no log, and `coverage` has reported that the logs are missing. A restore that was interrupted before it
-        // was recorded may have undone acknowledged calls.
+        // Only `wgl` needs no log, and `coverage` has reported that the logs are missing. A restore that was
+        // interrupted before it was recorded may have undone acknowledged calls.
         findings.push(wgl::lease::run_checker(&InternedHistory::new(&[], &ops, &[])));
     }
+
     let results = Results {
         validity: findings.iter().map(|finding| finding.validity).max().unwrap_or(Validity::Unknown),
         calls,
@@ -217,6 +226,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         longest_gaps_ms: longest_gaps_ms.unwrap_or_default(),
         findings,
     };
+
     store.write("results.json", &results)?;
     edn::write(&lines, &mut std::io::BufWriter::new(std::fs::File::create(store.file("history.edn"))?))?;
     Ok(results)
@@ -283,6 +293,7 @@ pub(crate) fn show(results: &Results) -> String {
     for (fault, millis) in &results.longest_gaps_ms {
         text.push_str(&format!("gap      {:<18} {millis:>9} ms at most\n", fault.name()));
     }
+
     for finding in &results.findings {
         let label = match finding.validity {
             Validity::Valid => "valid  ",
@@ -297,6 +308,7 @@ pub(crate) fn show(results: &Results) -> String {
             text.push_str(&format!("         and {more} more in results.json\n"));
         }
     }
+
     let Results { calls, calls_placed, events, seconds, validity, .. } = results;
     text.push_str(&format!(
         "{calls} calls ({calls_placed} at a revision), {events} events, judged in {seconds:.2} s\n"

@@ -13,8 +13,8 @@
 //! The number `i` is the replica's *slot*. It stays the same when the replica loses its disk and rejoins under a new
 //! id.
 //!
-//! The [`sandbox`] isolates all of this from the machine, and the [`fabric`] carries its packets. [`Cluster`] starts the
-//! processes from a [`config`], and offers the [`queries`] and [`operator_actions`] that the nemesis needs.
+//! The [`sandbox`] isolates all of this from the machine, and the [`fabric`] carries its packets. [`Cluster`] starts
+//! the processes from a [`config`], and offers the [`queries`] and [`operator_actions`] that the nemesis needs.
 
 mod admin_port;
 mod config;
@@ -152,17 +152,20 @@ impl Cluster {
         std::fs::create_dir_all(&config.logs)?;
         fabric.attach(CLIENTS, None)?;
         ProbeBehavior::Passing.install()?;
+
         let mut replicas = Vec::new();
         for id in 1..=config.replicas + config.spares {
             replicas.push(Replica::make(id, &config, fabric)?);
         }
         let spares = replicas.split_off(usize::try_from(config.replicas)?);
+
         let mut agents = Vec::new();
         for id in 1..=config.agents {
             let name = add_agent_namespace(id, fabric)?;
             config.write(&format!("agent-{id}"), &config.agent_config(id))?;
             agents.push(config.process(format!("agent-{id}"), &name, "agent", config.earlier.is_some()));
         }
+
         let mut health_agent = None;
         if config.scenarios {
             health_agent = Some(health_host::create(&config, &add_agent_namespace(health_host::AGENT, fabric)?)?);
@@ -171,11 +174,13 @@ impl Cluster {
         if config.handover {
             lease_only_agent = Some(resources::create(&config, &add_agent_namespace(resources::AGENT, fabric)?)?);
         }
+
         fabric.start();
         let all = 1..=config.replicas + config.spares;
         let client = config.client((1..=config.replicas).flat_map(|id| config.endpoints(id))).build()?;
         let replica_clients =
             all.map(|id| config.client(config.endpoints(id)).fixed().build()).collect::<Result<_, _>>()?;
+
         let places = Mutex::default();
         let restored = false;
         let inherited = BTreeSet::new();
@@ -192,6 +197,7 @@ impl Cluster {
             restored,
             inherited,
         };
+
         for id in 1..=cluster.config.replicas {
             cluster.start_replica(id)?;
         }
@@ -348,6 +354,7 @@ impl Cluster {
         let wanted = usize::try_from(self.config.agents * self.config.workers)?;
         let mut until = began + limits::SETTLE_TIMEOUT;
         let mut last = String::new();
+
         while Instant::now() < until {
             let request = v1::ListWorkersRequest { page_size: 1000, ..Default::default() };
             match tokio::time::timeout(limits::REQUEST_TIMEOUT, self.client.list(request)).await {
@@ -359,6 +366,7 @@ impl Cluster {
                     if free.count() == wanted && main_workers.len() == wanted && !leased {
                         return Ok(main_workers);
                     }
+
                     last = main_workers.iter().map(|worker| format!("{:?} ", worker.state())).collect();
                     if began.elapsed() < limits::INHERITED_LEASE_TIMEOUT
                         && only_inherited_are_leased(&main_workers, &self.inherited)
@@ -371,6 +379,7 @@ impl Cluster {
             }
             tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
+
         Err(StuckError(format!("after {} s not all of {wanted} workers are free: {last}", began.elapsed().as_secs()))
             .into())
     }

@@ -3,8 +3,8 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`run`], [`requirements`] | Execute one run for `test` or `replay`, and decide what it must cover. |
-//! | [`test_all`], [`soak`], [`long_runs`], [`mutants`], [`shrink`] | Execute a series of runs. `long_runs` is the `hours` command. |
-//! | [`child_run`], [`run_summaries`], [`build_id`] | Let a series isolate its runs, and resume after an interruption. |
+//! | [`test_all`], [`soak`], [`long_runs`] (the `hours` command), [`mutants`], [`shrink`] | Execute a series of runs. |
+//! | [`child_run`], [`run_summaries`], [`build_id`] | Let a series isolate its runs and resume if interrupted. |
 //! | [`agree`](mod@agree), [`bench`](mod@bench) | Test and time the checkers on synthetic histories. |
 //! | [`probe`](mod@probe) | Checks the machine's requirements. |
 
@@ -74,12 +74,12 @@ enum Command {
         /// four of them.
         #[arg(long)]
         quick: bool,
-        /// Require 20,000 calls of a quick run, and repeat its faults for up to four minutes to reach them. Without this,
-        /// it is enough that every checker has something to check.
+        /// Require 20,000 calls of a quick run, and repeat its faults for up to four minutes to reach them. Without
+        /// this, it is enough that every checker has something to check.
         #[arg(long, requires = "quick")]
         minimum_calls: bool,
-        /// End a quick run after one round of faults, even if it has not met its requirements. Its verdict is then unknown,
-        /// unless it found a violation.
+        /// End a quick run after one round of faults, even if it has not met its requirements. Its verdict is then
+        /// unknown, unless it found a violation.
         #[arg(long, requires = "quick")]
         no_repeat: bool,
         /// Duration of the fault phase in seconds; to test for longer, run several seeds.
@@ -282,6 +282,7 @@ fn run_command(command: Command) -> Result<Validity> {
                 "--quick supports only the workloads mixed and handover"
             );
             sandbox::enter(!quick)?;
+
             let (name, kinds) = if quick && is_handover {
                 ("handover".to_owned(), QUICK_HANDOVER_FAULTS.to_vec())
             } else if quick {
@@ -295,6 +296,7 @@ fn run_command(command: Command) -> Result<Validity> {
             // Explicitly selected faults must all occur. Without a selection, the run has as many as fit.
             let every_fault = quick || !family.is_empty() || !fault.is_empty();
             let schedule = schedule::schedule(Seed(seed), faults_for * 1_000, &kinds, every_fault);
+
             // Only upgrade runs start with the earlier release.
             let upgrades = schedule.iter().any(|planned| planned.fault.family() == Family::Upgrade);
             let earlier = earlier.filter(|_| upgrades).map(std::path::absolute).transpose()?;
@@ -302,6 +304,7 @@ fn run_command(command: Command) -> Result<Validity> {
             let full = !quick || is_handover;
             let extends = !full && !no_repeat;
             let minimum_calls = full || minimum_calls;
+
             test(&Options {
                 name,
                 full,
@@ -419,7 +422,8 @@ fn agree(seed: u64, histories: u64) -> Validity {
     match found.differs {
         Some(seed) => {
             println!(
-                "the checkers disagree on seed {seed}; reproduce it with: remuda-jepsen agree --seed {seed} --histories 1"
+                "the checkers disagree on seed {seed}; reproduce it with: remuda-jepsen agree --seed {seed} \
+                 --histories 1"
             );
             Validity::Invalid
         }

@@ -48,8 +48,8 @@ use damage::{Corruption, DamageTarget};
 /// How long to wait for a new leader after a fault removes the old one. Without one, the fault does not count as
 /// effective.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a gray or aimed fault waits for all replicas to recover from the preceding one, which may take a snapshot. Other
-/// faults do not wait, so that they also hit clusters that are still recovering.
+/// How long a gray or aimed fault waits for all replicas to recover from the preceding one, which may take a snapshot.
+/// Other faults do not wait, so that they also hit clusters that are still recovering.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Injects faults into a cluster and records their effects.
@@ -75,17 +75,20 @@ impl Nemesis<'_> {
     pub(crate) async fn run_fault(&mut self, planned: &PlannedFault) -> Result<()> {
         // A replica may exit some time after its files were corrupted.
         self.record_exits()?;
+
         let f = planned.fault.name();
         let needs_healthy_cluster = matches!(planned.fault.family(), Family::Gray | Family::Consensus);
         let timeout = if needs_healthy_cluster { HEALTH_TIMEOUT } else { Duration::ZERO };
         let all_healthy = self.cluster.await_all_healthy(timeout).await;
         let earlier_replicas = self.cluster.replicas.iter().filter(|replica| replica.settings.earlier).count();
         let leader = self.cluster.await_leader(None).await?;
+
         let start = json!({
             "begins": true, "leader": leader, "lastsMs": planned.lasts, "allHealthy": all_healthy,
             "earlierReplicas": earlier_replicas,
         });
         self.recorder.nemesis(&f, start)?;
+
         let mut effect = self.inject(planned, leader).await.with_context(|| f.clone())?;
         effect["outcome"] = json!(outcome(&effect));
         let is_effective = effect["effective"] == true;
@@ -93,6 +96,7 @@ impl Nemesis<'_> {
             eprintln!("{f} had no measurable effect: {effect}");
         }
         self.recorder.nemesis(&f, effect)?;
+
         self.record_exits()?;
         tokio::time::sleep(Duration::from_millis(planned.quiet)).await;
         Ok(())
@@ -102,6 +106,7 @@ impl Nemesis<'_> {
         let fault = planned.fault;
         let duration = Duration::from_millis(planned.lasts);
         let follower = self.follower(leader);
+
         match fault {
             Fault::KillLeader => self.kill(leader, Some(leader), duration, fault).await,
             Fault::KillFollower => self.kill(follower, None, duration, fault).await,
@@ -258,7 +263,8 @@ impl Nemesis<'_> {
         Ok(())
     }
 
-    /// Saves the log of every replica that is not lost, up to at least `revision`. Downloads `concurrency` logs at a time.
+    /// Saves the log of every replica that is not lost, up to at least `revision`. Downloads `concurrency` logs at a
+    /// time.
     pub(crate) async fn save_final_logs(&mut self, revision: u64, concurrency: usize) -> Result<()> {
         for replicas in self.live_replicas().chunks(concurrency) {
             let download = |id| self.cluster.dump(id, revision, &self.store.file(&format!("log-{id}.jsonl")));

@@ -85,6 +85,7 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
     let series = Series::of(&stored);
     let steps = series.steps.len();
     let lives = worker_timelines::of(&stored.events, &clock, series.length, steps);
+
     let drawing = Drawing { stored: &stored, faults: &faults, series: &series };
     let replicas = stored.test.as_ref().map_or(1, |test| test.replicas);
     let charts = [
@@ -98,10 +99,12 @@ fn write(store: &Store) -> Result<Vec<Fault>> {
     ];
     charts.iter().try_for_each(|(name, svg)| save(store, name, svg))?;
     export(store, &stored, &clock)?;
+
     let again = again(&stored);
     let head = "#!/bin/sh\n# Runs this run's schedule again, beside it.\ncd \"$(dirname \"$0\")/..\" || exit 2\n";
     save(store, REPRO_SCRIPT, &format!("{head}{again}\n"))?;
     std::fs::set_permissions(store.file(REPRO_SCRIPT), Permissions::from_mode(0o755))?;
+
     let evidence = evidence::of(&stored);
     let files = linked_files(store, &charts);
     let page = Page {

@@ -1,8 +1,9 @@
 //! Checks the acceptance criteria of a return, and counts how often a run exercised each one.
 //!
-//! The health scenarios record the true state of their host. This checker compares it with the events of the committed log, so it
-//! trusts neither the agent's receipts nor the registry's verdicts on them. The state sequence, the atomicity of a return and the
-//! delivery of events are only counted here: `one_door`, `resumed_return` and `faithful_events` check them.
+//! The health scenarios record the true state of their host. This checker compares it with the events of the committed
+//! log, so it trusts neither the agent's receipts nor the registry's verdicts on them. The state sequence, the
+//! atomicity of a return and the delivery of events are only counted here: `one_door`, `resumed_return` and
+//! `faithful_events` check them.
 
 mod metrics;
 #[cfg(test)]
@@ -51,7 +52,8 @@ pub(super) fn run_checker(input: &Input<'_>, required: &CriterionCounts) -> (Fin
     (Finding::new("acceptance", counts.values().sum(), violations, missing.collect()), counts)
 }
 
-/// Returns the criterion that a scenario's defect exercises, and the cause with which its workers must go to Maintenance.
+/// Returns the criterion that a scenario's defect exercises, and the cause with which its workers must go to
+/// Maintenance.
 fn expected_rejection(scenario: Scenario) -> Option<(Criterion, &'static str)> {
     match scenario {
         Scenario::Cpu => Some((Criterion::CpuThreshold, "LoadHigh")),
@@ -86,7 +88,8 @@ impl<'a> Checker<'a> {
         *self.counts.entry(criterion).or_default() += 1;
     }
 
-    /// Returns the grant of a lease and its worker's later transitions up to the next grant. The first of those ends the lease.
+    /// Returns the grant of a lease and its worker's later transitions up to the next grant. The first of those ends
+    /// the lease.
     fn lease(&self, worker: &str, epoch: u64) -> Option<(&'a Event, Vec<&'a Event>)> {
         let mut transitions = self.transitions.get(worker)?.iter().copied();
         let grant = transitions.find(|event| event.to == Some(Busy) && event.epoch == epoch)?;
@@ -121,7 +124,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Checks that a defective worker is rejected for the right reason and stays out, and that no threshold rejects a healthy one.
+    /// Checks that a defective worker is rejected for the right reason and stays out, and that no threshold rejects a
+    /// healthy one.
     fn check_health(&mut self, worker: &str, epoch: u64, healthy: bool, until: u64) {
         let Some((criterion, cause)) = Scenario::of_worker(worker).and_then(expected_rejection) else { return };
         let Some((_, mut transitions)) = self.lease(worker, epoch) else { return };
@@ -130,18 +134,21 @@ impl<'a> Checker<'a> {
         if transitions.first().is_none_or(|end| end.cause != "Returned") {
             return;
         }
+
         if !healthy && let Some(passed) = transitions.iter().find(|event| event.to == Some(Ready)) {
             self.violations.push(format!(
                 "{:?} {worker}: passed its check after epoch {epoch}, but should have been rejected with {cause}",
                 passed.position()
             ));
         }
+
         let Some(rejected) = transitions.iter().find(|event| event.to == Some(Maintenance)) else { return };
         if !healthy && rejected.cause == cause {
             self.count(criterion);
             self.count(Criterion::Maintenance);
         } else if THRESHOLD_CAUSES.contains(&rejected.cause.as_str()) {
-            // Other causes can be true: on an overloaded machine, even a healthy worker's probe or cleaning may time out.
+            // Other causes can be true: on an overloaded machine, even a healthy worker's probe or cleaning may time
+            // out.
             self.violations.push(format!(
                 "{:?} {worker}: was rejected with {}, but its host met that threshold",
                 rejected.position(),
@@ -181,7 +188,8 @@ impl<'a> Checker<'a> {
         let age = earlier.last().map_or(0, |event| event.log_time.saturating_sub(grant.log_time));
         if lasts > 0 && u128::from(age + lasts) > LEASE_MAX.as_millis() {
             self.violations.push(format!(
-                "{worker}: epoch {epoch} was renewed at {revision} for {lasts} ms after {age} ms, but lease.max is {LEASE_MAX:?}"
+                "{worker}: epoch {epoch} was renewed at {revision} for {lasts} ms after {age} ms, but lease.max is \
+                 {LEASE_MAX:?}"
             ));
         } else if u128::from(lasts) < LEASE_MAX.as_millis() {
             // The pool's time to live equals `lease.max`, so only the limit can have shortened this renewal.
@@ -237,22 +245,26 @@ impl<'a> Checker<'a> {
                 {
                     exercised.push(Criterion::AtomicUpdate);
                 }
+
                 quarantined |= is_rejection(event, JOBS_FAILED);
                 if event.to == Some(Available) && std::mem::take(&mut quarantined) {
                     exercised.push(Criterion::Quarantine);
                 }
             }
+
             let sequence = [Busy, Cleaning, Ready, Available].map(Some);
             let windows = transitions.windows(sequence.len());
             let sequences = windows.filter(|window| window.iter().map(|event| event.to).eq(sequence));
             exercised.extend(sequences.map(|_| Criterion::StateSequence));
         }
+
         for criterion in exercised {
             self.count(criterion);
         }
     }
 
-    /// Counts the times that a probe had taken every worker of the outage pool out of service and all of them came back.
+    /// Counts the times that a probe had taken every worker of the outage pool out of service and all of them came
+    /// back.
     fn count_outages(&mut self) {
         let mut rejected = BTreeSet::new();
         let mut is_outage = false;

@@ -4,8 +4,8 @@ use super::verdict::Finding;
 use crate::history::Line;
 use crate::plan::faults::Fault;
 
-/// Checks that votes survive a power cut, that a replaced leader serves no stale read, and that a follower applies only what is
-/// committed. Returns `None` if the run observed none of these.
+/// Checks that votes survive a power cut, that a replaced leader serves no stale read, and that a follower applies only
+/// what is committed. Returns `None` if the run observed none of these.
 pub(super) fn run_checker(lines: &[Line]) -> Option<Finding> {
     let effects = |fault: Fault| {
         let name = fault.name();
@@ -13,6 +13,7 @@ pub(super) fn run_checker(lines: &[Line]) -> Option<Finding> {
     };
     let mut judged = 0;
     let mut violations = Vec::new();
+
     for effect in effects(Fault::PowerAfterVote).filter(|effect| effect["effective"] == true) {
         judged += 1;
         let [before, after] = ["termBeforeVote", "termAfterRestart"].map(|field| effect[field].as_f64().unwrap_or(0.0));
@@ -23,6 +24,7 @@ pub(super) fn run_checker(lines: &[Line]) -> Option<Finding> {
             ));
         }
     }
+
     for effect in effects(Fault::LateAcks) {
         let Some(fresh) = effect["successorRevision"].as_u64() else { continue };
         judged += 1;
@@ -33,6 +35,7 @@ pub(super) fn run_checker(lines: &[Line]) -> Option<Finding> {
             ));
         }
     }
+
     for effect in effects(Fault::LateAppend).filter(|effect| effect["effective"] == true) {
         judged += 1;
         let [committed, applied] =
@@ -44,6 +47,7 @@ pub(super) fn run_checker(lines: &[Line]) -> Option<Finding> {
             ));
         }
     }
+
     (judged > 0).then(|| Finding::new("consensus", judged, violations, Vec::new()))
 }
 

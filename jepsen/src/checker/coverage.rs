@@ -6,7 +6,8 @@
 //!
 //! This checker also reports three violations of its own: a process that exited unexpectedly, a cluster that did not
 //! recover after the faults ended, and a retrying client's call that failed during planned maintenance. If the cluster
-//! could not even deliver its logs, as on an overloaded machine, the run was not checked and its failure to recover is unknown.
+//! could not even deliver its logs, as on an overloaded machine, the run was not checked and its failure to recover is
+//! unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,6 +40,7 @@ pub(super) fn run_checker(
     if without_revision > 0 {
         missing.push(format!("the revisions of {without_revision} refusals: they cannot be judged"));
     }
+
     let wiped = endings.map_or(&[][..], |endings| &endings.wiped);
     let last = endings.and_then(|endings| endings.revision).unwrap_or(logs.last);
     for replica in (1..=test.replicas).filter(|replica| !wiped.contains(replica)) {
@@ -50,12 +52,14 @@ pub(super) fn run_checker(
             Some(_) => {}
         }
     }
+
     if endings.is_none() {
         missing.push("the workers at the end: the run did not get there".to_owned());
     }
     for dump in dumps {
         missing.extend(dump.errors.iter().map(|error| format!("replica {} ended its log with {error}", dump.replica)));
     }
+
     // No injected fault should make a process exit on its own.
     let crashed = lines.iter().filter(|line| line.f == "crashed");
     let crashed = crashed.map(|line| format!("{} ended by itself: {}", line.value["process"], line.value["status"]));
@@ -130,7 +134,9 @@ mod tests {
     fn expired_waiter_is_not_a_failed_call() {
         let line = |reason: &str| -> Line {
             let value = serde_json::json!({ "call": "acquire", "reason": reason });
-            let line = serde_json::json!({ "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED_CALL, "value": value });
+            let line = serde_json::json!({
+                "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED_CALL, "value": value
+            });
             serde_json::from_value(line).unwrap()
         };
         let failed: Vec<_> = failed_calls(&[line("WAITER_EXPIRED"), line("NO_LEADER")]).collect();

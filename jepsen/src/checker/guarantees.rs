@@ -57,6 +57,7 @@ pub(super) fn run_checker(
     let ended = endings.is_some();
     let guests = removals.is_some();
     let endings = endings.unwrap_or_default();
+
     let first = logs.events.first().map_or(0, |event| event.revision);
     let last = logs.last;
     let history = History {
@@ -75,9 +76,11 @@ pub(super) fn run_checker(
         forgotten,
         ..History::default()
     };
+
     let mut verdicts = guarantees::judge(&history);
     let is_shared = history.events.iter().any(|event| pool_of(&event.worker) == SHARED_POOL);
     verdicts.extend(is_shared.then(|| guarantees::in_turn::judge(&history.events)));
+
     let applies = |verdict: &Verdict| match verdict.promise {
         NEEDS_SIMULATION => false,
         NEEDS_ISOLATION => isolated || verdict.judged > 0,

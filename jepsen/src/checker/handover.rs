@@ -125,7 +125,8 @@ pub(super) fn run_checker(events: &[Event], ops: &[Op], details: &[Detail]) -> (
         if used.late_writes > 0 {
             let Event { worker, epoch, cause, .. } = end;
             violations.push(format!(
-                "{:?} {worker}: the healthy holder of epoch {epoch} ({cause}) wrote {} times after the reset by run {run}",
+                "{:?} {worker}: the healthy holder of epoch {epoch} ({cause}) wrote {} times after the reset by run \
+                 {run}",
                 end.position(),
                 used.late_writes
             ));

@@ -216,6 +216,7 @@ impl InternedHistory {
         let pools = Names::of(events.iter().map(|event| pool_of(&event.worker)).chain(asked));
         let jobs = Names::of(events.iter().map(|event| event.job.as_str()).chain(ops.iter().map(job_in)));
         let agents = Names::of(events.iter().map(|event| event.agent.as_str()));
+
         let pool_of = (0..workers.len())
             .map(|index| {
                 pools.id(pool_of(
@@ -229,6 +230,7 @@ impl InternedHistory {
         let zones = zones.collect();
         let fake_agent_pool = pools.id(FAKE_AGENT_POOL);
         let mut interned = Self { workers, pools, jobs, agents, pool_of, zones, fake_agent_pool, ..Self::default() };
+
         interned.wanted_in = ops
             .iter()
             .filter_map(|op| match &op.call {
@@ -240,6 +242,7 @@ impl InternedHistory {
             .collect();
         interned.wants = interned.all_wants(ops, details);
         interned.facts = events.iter().map(|event| interned.fact(event)).collect();
+
         let mut first: HashMap<Cow<'_, str>, u64> = HashMap::new();
         for op in ops.iter().filter(|op| op.attempt > 1) {
             first.insert(op.request().unwrap_or_default(), u64::MAX);
@@ -252,6 +255,7 @@ impl InternedHistory {
             }
         }
         interned.calls = ops.iter().map(|op| interned.call(op, &first)).collect();
+
         // Only the first success of a retried request makes a claim; later ones repeat it.
         let mut answered: BTreeSet<Cow<'_, str>> = BTreeSet::new();
         for (op, call) in asked_again.iter().zip(&mut interned.calls) {
@@ -260,6 +264,7 @@ impl InternedHistory {
                 call.reply = Reply::Placed;
             }
         }
+
         interned.calls.sort_by_key(|call| call.asked);
         interned
     }
@@ -319,10 +324,12 @@ impl InternedHistory {
             _ if event.moves() => Kind::Moved,
             _ => Kind::Other,
         };
+
         let worker = self.workers.id(&event.worker);
         let job = self.jobs.id(&event.job);
         // A waiter has no worker yet, so use the pool in which its job requested one.
         let pool = self.pool_of.get(worker as usize).or_else(|| self.wanted_in.get(&job));
+
         Fact {
             revision: event.revision,
             ordinal: event.ordinal,

@@ -24,6 +24,7 @@ pub(super) fn run_checker((revision, listed): &(u64, Vec<ListedJob>), events: &[
     if by_epoch.len() != listed.len() || !listed.is_sorted_by(|newer, older| newer.return_id > older.return_id) {
         violations.push("the list has a job twice, or not the last one first".to_owned());
     }
+
     let is_complete = events.iter().filter(|event| event.kind == "ReturnEnded").count() <= RETAINED_RETURNS;
     let ends = |event: &&Event| event.from == Some(Condition::Busy) && event.to == Some(Condition::Cleaning);
     let mut ended = BTreeSet::new();
@@ -44,9 +45,11 @@ pub(super) fn run_checker((revision, listed): &(u64, Vec<ListedJob>), events: &[
             violations.push(format!("{job} ended at {revision} by {cause}, and is listed as {listed:?}"));
         }
     }
+
     let last = events.last().map_or(0, |event| event.revision);
     let unknown = listed.iter().filter(|job| last >= *revision && !ended.contains(&job.epoch));
     violations.extend(unknown.map(|job| format!("{job:?} is listed, and no such lease has ended")));
+
     for op in ops {
         let Call::Return { job, epoch, declared, .. } = &op.call else { continue };
         let Answer::Ok { effect: Effect::Returned { return_id }, .. } = &op.answer else { continue };
@@ -56,6 +59,7 @@ pub(super) fn run_checker((revision, listed): &(u64, Vec<ListedJob>), events: &[
             violations.push(format!("{job} was returned as {return_id}, and is listed as {:?}", by_epoch.get(epoch)));
         }
     }
+
     let missing = if listed.is_empty() { vec!["no job is listed".to_owned()] } else { Vec::new() };
     Finding::new("jobs", listed.len() as u64, violations, missing)
 }
@@ -85,6 +89,7 @@ mod tests {
             run: epoch + 1,
             ..Event::default()
         };
+
         let returned = Op {
             id: 1,
             process: "1".into(),
@@ -97,11 +102,13 @@ mod tests {
             call: Call::Return { worker: "p/w".into(), job: "j2".into(), epoch: 2, declared: true },
             answer: Answer::Ok { revision: 2, effect: Effect::Returned { return_id: 3 } },
         };
+
         let events = [end(2, "Returned"), end(4, "LeaseExpired")];
         let ops = [returned];
         let judged = |listed: &[ListedJob]| run_checker(&(4, listed.to_vec()), &events, &ops).validity;
         let second = job(4, "Expired");
         let first = job(2, "Failed");
+
         assert_eq!(judged(&[second.clone(), first.clone()]), Validity::Valid);
         for bad_list in [
             vec![second.clone()],

@@ -72,6 +72,7 @@ fn inherited_events(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
     let revision = first.revision.saturating_sub(1);
     let term = first.term;
     let log_time = first.log_time;
+
     let mut events = Vec::new();
     for InheritedWorker { worker, state, token, lease } in workers {
         let mut moved = |from, to, more: Event| {
@@ -82,10 +83,12 @@ fn inherited_events(workers: &[InheritedWorker], first: &Event) -> Vec<Event> {
             let to = Some(to);
             events.push(Event { revision, ordinal, term, log_time, kind, worker, from, to, ..more });
         };
+
         if let Some((epoch, job)) = lease {
             moved(Condition::Available, Condition::Busy, Event { epoch: *epoch, job: job.clone(), ..Event::default() });
             continue;
         }
+
         let run = Event { run: *token, attempt: 1, ..Event::default() };
         moved(Condition::Available, Condition::Cleaning, run.clone());
         if *state != Condition::Cleaning {
@@ -214,6 +217,7 @@ impl Lineage<'_> {
                 _ => None,
             })
             .collect();
+
         for InheritedWorker { worker, lease, .. } in &succession.workers {
             let Some((epoch, job)) = lease else { continue };
             let ended = |event: &&Event| event.worker == *worker && event.epoch == *epoch;
@@ -225,6 +229,7 @@ impl Lineage<'_> {
             let agent_knows =
                 before.get(worker.as_str()).and_then(|known| known.lease).is_some_and(|known| known.0 == *epoch);
             let holder_knows = job.starts_with(KEEPER_JOB_PREFIX) && !returned.contains(&(worker.as_str(), *epoch));
+
             match ended {
                 Some(event) if agent_knows && holder_knows && !is_deliberate_end(event) => violations.push(format!(
                     "{:?} {worker}: the lease of {job} ended by {}, though its holder and the agent both knew it",

@@ -190,6 +190,7 @@ impl<'a> Model<'a> {
         let held = |id: Id, epoch: u64| self.worker(id).is_some_and(|worker| worker.epoch == epoch && epoch > 0);
         let newest = |id: Id| self.worker(id).map_or(0, |worker| worker.token);
         let known = |id: Id, newer: Option<u64>| newer.is_none_or(|newer| newer <= newest(id));
+
         Some(match *reply {
             Reply::Granted { worker, epoch, job } => {
                 self.grants.get(job as usize).copied().flatten() == Some((revision, worker, epoch))

@@ -44,6 +44,7 @@ pub(super) fn run_checker(lines: &[Line]) -> Option<(Finding, LongestGaps)> {
     if starts.is_empty() {
         return None;
     }
+
     let checked = measure(lines);
     let mut gaps = LongestGaps::new();
     let mut violations = Vec::new();
@@ -52,11 +53,13 @@ pub(super) fn run_checker(lines: &[Line]) -> Option<(Finding, LongestGaps)> {
         *longest = u64::try_from(longest_gap.as_millis()).unwrap_or(u64::MAX).max(*longest);
         if *longest_gap > MAX_GAP {
             violations.push(format!(
-                "{} at {began:.1?}: no write was committed for {longest_gap:.1?} despite a healthy majority; the limit is {MAX_GAP:?}",
+                "{} at {began:.1?}: no write was committed for {longest_gap:.1?} despite a healthy majority; the limit \
+                 is {MAX_GAP:?}",
                 fault.name()
             ));
         }
     }
+
     // Gray failures exist for this checker, so a run that has them must check at least one.
     let is_gray = |fault: Fault| fault.family() == Family::Gray;
     let mut missing = Vec::new();
@@ -80,6 +83,7 @@ fn measure(lines: &[Line]) -> Vec<CheckedFault> {
     let mut writers = BTreeSet::new();
     let mut newest_revision = 0;
     let mut previous = Duration::ZERO;
+
     for line in lines {
         let now = Duration::from_nanos(line.time);
         if let Some(active) = active.as_mut().filter(|_| !writers.is_empty()) {
@@ -88,6 +92,7 @@ fn measure(lines: &[Line]) -> Vec<CheckedFault> {
             active.longest_gap = active.longest_gap.max(active.current_gap);
         }
         previous = now;
+
         match line.process {
             Process::Nemesis(_) if line.value["begins"] == true => {
                 active = covered_fault(line).filter(|_| line.value["allHealthy"] == true).map(|fault| CheckedFault {

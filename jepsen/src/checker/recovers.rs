@@ -1,8 +1,9 @@
-//! Checks the guarantee `recovers`: once faults stop, every healthy worker that no operator, job declaration or configured limit
-//! has removed is back in service within a bounded time.
+//! Checks the guarantee `recovers`: once faults stop, every healthy worker that no operator, job declaration or
+//! configured limit has removed is back in service within a bounded time.
 //!
-//! By the time the clients end, the harness has undone every fault and repaired every host, so all workers with a running agent
-//! are healthy. The pools' limits on retries, probation and flapping are out of reach, so they excuse no worker here.
+//! By the time the clients end, the harness has undone every fault and repaired every host, so all workers with a
+//! running agent are healthy. The pools' limits on retries, probation and flapping are out of reach, so they excuse no
+//! worker here.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,8 @@ pub(super) fn run_checker(events: &[Event], ops: &[Op], endings: &[Ending]) -> F
         match last.to {
             Some(Available) if u128::from(took) <= RECOVERY_TIMEOUT.as_millis() => {}
             Some(Available) => violations.push(format!(
-                "{:?} {worker}: came back {took} ms after the faults had stopped, but the limit is {RECOVERY_TIMEOUT:?}",
+                "{:?} {worker}: came back {took} ms after the faults had stopped, but the limit is \
+                 {RECOVERY_TIMEOUT:?}",
                 last.position()
             )),
             Some(Ready) if *cordoned => {}

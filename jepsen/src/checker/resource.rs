@@ -24,6 +24,7 @@ pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
     let returned_leases = events.iter().filter(|event| event.kind == "WorkerReturning" && event.cause == "Returned");
     let returned_leases: BTreeSet<(&str, u64)> =
         returned_leases.map(|event| (event.worker.as_str(), event.epoch)).collect();
+
     let mut newest: BTreeMap<&str, u64> = BTreeMap::new();
     let mut violations = Vec::new();
     let mut rejected = 0;
@@ -35,6 +36,7 @@ pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
             }
             continue;
         }
+
         let lease = leases.get(&(worker.as_str(), *token));
         if lease.is_none_or(|(_, holder)| holder != job) {
             violations.push(format!("{worker}: {job} worked with token {token}, which the log gives to {lease:?}"));
@@ -43,11 +45,13 @@ pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
             violations
                 .push(format!("{worker}: {job} got it with token {token} and what the work of token {older} had left"));
         }
+
         let before = newest.entry(worker).or_default();
         if *taken {
             *before = *token;
             continue;
         }
+
         rejected += 1;
         let by = leases.get(&(worker.as_str(), *before));
         if lease.is_some_and(|lease| by.is_none_or(|by| by.0 <= lease.0)) {
@@ -56,6 +60,7 @@ pub(super) fn run_checker(work: &[Work], events: &[Event]) -> Finding {
             ));
         }
     }
+
     let missing =
         if rejected == 0 { vec!["no holder was turned away: no old token was tried".to_owned()] } else { vec![] };
     Finding::new("resource", work.len() as u64, violations, missing)

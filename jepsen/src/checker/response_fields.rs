@@ -59,6 +59,7 @@ pub(super) fn run_checker(interned: &InternedHistory, details: &[Detail]) -> Fin
         details.iter().filter_map(|detail| Some((revision(detail)?, detail))).collect();
     pending.sort_by_key(|(revision, _)| *revision);
     let mut pending = pending.into_iter().peekable();
+
     let mut checker = DetailsChecker::new(interned);
     for entry in interned.facts.chunk_by(|a, b| a.revision == b.revision) {
         while let Some((_, detail)) = pending.next_if(|(revision, _)| *revision < entry[0].revision) {
@@ -71,6 +72,7 @@ pub(super) fn run_checker(interned: &InternedHistory, details: &[Detail]) -> Fin
         checker.model.end_revision();
     }
     pending.for_each(|(_, detail)| checker.check_detail(detail));
+
     let DetailsChecker { violations_found, checked, seen: (outlived, lists), .. } = checker;
     let mut missing = Vec::new();
     if outlived == 0 {
@@ -113,6 +115,7 @@ impl<'a> DetailsChecker<'a> {
             highest = highest.max(*revision);
             *revision = highest;
         }
+
         let model = Model::new(interned);
         let leases = BTreeMap::new();
         let drains = BTreeMap::new();
@@ -219,6 +222,7 @@ impl<'a> DetailsChecker<'a> {
         {
             self.returns.insert(worker.last_return, (fact.revision, to));
         }
+
         match fact.kind {
             Kind::Queued => {
                 let job = self.interned.jobs.name(fact.job);
@@ -371,6 +375,7 @@ mod tests {
                 let until = (revision + 4) * 1_000;
                 details.push(Detail::Drained { worker: worker.clone(), revision, until });
             }
+
             for _ in 1..after {
                 log.note(WORKER, "AgentBack", "");
             }
@@ -379,6 +384,7 @@ mod tests {
             log.end(WORKER, epoch, "Drained");
             violations(&log, &[], &details)
         };
+
         assert_eq!(drained(true, 4, None), [""; 0]);
         assert_found(&drained(true, 3, None), "though granted until");
         assert_eq!(drained(false, 1, None), [""; 0], "it may have been ordered to end at once");

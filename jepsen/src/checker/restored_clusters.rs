@@ -39,6 +39,7 @@ pub(super) fn run_checker(store: &Store, successions: &[Succession], run: Run) -
         .map(|number| Ok(replica_log::merge(&store.dumps_of(number)?)))
         .collect::<Result<Vec<_>>>()?;
     logs.push(last);
+
     for logs in &mut logs {
         let agents = endings.as_ref().map(|endings| &endings.agents);
         agents.into_iter().for_each(|agents| replica_log::name_agents(logs.events.iter_mut(), agents));
@@ -48,10 +49,12 @@ pub(super) fn run_checker(store: &Store, successions: &[Succession], run: Run) -
     for watch in &mut watches {
         replica_log::name_waiters(&mut waiting, watch.items.iter_mut().filter_map(batch_events).flatten());
     }
+
     let lineage = Lineage { logs: &logs, successions, ops: &ops };
     let mut findings = vec![lineage.run_checker()];
     let all: Vec<Event> = logs.iter().flat_map(|logs| logs.events.iter().cloned()).collect();
     findings.extend(work.map(|work| resource::run_checker(&work, &all)));
+
     for number in 0..logs.len() {
         let events = lineage.events(number);
         let ops = use_first_attempt_revisions(lineage.ops(number), &events);
@@ -61,6 +64,7 @@ pub(super) fn run_checker(store: &Store, successions: &[Succession], run: Run) -
             let interned = InternedHistory::new(&events, &ops, &details);
             found.extend([witness::run_checker(&interned), wgl::lease::run_checker(&interned)]);
         }
+
         if number < successions.len() {
             endings.workers.clear();
         }

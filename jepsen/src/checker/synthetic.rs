@@ -124,8 +124,10 @@ impl Generator {
         if let Some(worker) = self.callers[caller].left.take() {
             self.registry.expire(&worker);
         }
+
         let call = if caller < self.shape.clients { Some(self.client_call(caller)) } else { self.agent_call() };
         let Some(call) = call else { return self.later(now, caller, Step::Invoke, 2_000) };
+
         let id = self.ops.len() as u64;
         self.callers[caller].open = self.ops.len();
         self.ops.push(Op {
@@ -140,6 +142,7 @@ impl Generator {
             call,
             answer: Answer::Unknown { reason: "NONE".into() },
         });
+
         self.later(now, caller, Step::Effect, 1_000);
     }
 

@@ -32,7 +32,8 @@ fn public(event: &Event) -> Value {
         |state: Option<Condition>| state.map(|state| format!("STATE_{}", to_upper_snake_case(&format!("{state:?}"))));
     json!({
         "revision": event.revision.to_string(), "ordinal": event.ordinal, "term": event.term.to_string(),
-        "logTimeMs": event.log_time.to_string(), "kind": to_upper_snake_case(&event.kind), "cause": to_upper_snake_case(&event.cause),
+        "logTimeMs": event.log_time.to_string(), "kind": to_upper_snake_case(&event.kind),
+        "cause": to_upper_snake_case(&event.cause),
         "worker": event.worker.replace('/', "/workers/").replace("p/", "pools/p/"), "from": state(event.from),
         "to": state(event.to), "epoch": event.epoch.to_string(), "run": event.run.to_string(),
         "attempt": event.attempt, "jobId": event.job,
@@ -59,17 +60,20 @@ fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
         options: Value::Null,
     };
     std::fs::write(directory.join("test.json"), serde_json::to_vec(&test).unwrap()).unwrap();
+
     let recorder = Recorder::create(&directory.join("history.jsonl")).unwrap();
     for (process, op) in (0..).zip(&history.ops) {
         recorder.invoke(process, &op.call, &RequestInfo::default()).unwrap();
         recorder.complete(process, &op.call, op.served_by, &op.answer, 1).unwrap();
     }
+
     let process = history.ops.len() as u64;
     let asked = Call::Read { worker: "p/w-1".into(), stale: false };
     recorder.invoke(process, &asked, &RequestInfo::default()).unwrap();
     let answer = Answer::Absent { reason: "NO_LEADER".into() };
     recorder.complete(process, &asked, CUT_OFF.replica, &answer, 1).unwrap();
     recorder.flush().unwrap();
+
     let last = history.ops.iter().map(|op| revision(&op.answer)).max().unwrap_or(0);
     let last = last.max(history.events.last().unwrap().revision);
     let mut lines = String::new();
@@ -80,6 +84,7 @@ fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
             &format!("{}\n", json!({ "revision": entry[0].revision.to_string(), "events": events, "digest": "d" }));
         items.push(WatchItem::Batch(events.iter().map(crate::history::replica_log::event_from).collect()));
     }
+
     let step = json!({ "name": "files", "observed": true, "outcome": "OUTCOME_DONE" });
     let cleaned =
         json!({ "receipt": { "steps": [step] }, "result": { "verdict": "CLEAN", "worker": "pools/p/workers/w" } });
@@ -87,8 +92,10 @@ fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
     for replica in 1..=2 {
         std::fs::write(directory.join(format!("log-{replica}.jsonl")), &lines).unwrap();
     }
+
     let watched: String = items.iter().map(|item| serde_json::to_string(item).unwrap() + "\n").collect();
     std::fs::write(directory.join("watch-1.jsonl"), watched).unwrap();
+
     let mut ends: std::collections::BTreeMap<&str, Condition> = [].into();
     for event in &history.events {
         ends.insert(&event.worker, event.to.unwrap());
@@ -100,6 +107,7 @@ fn stored(directory: &Path, history: &SyntheticHistory, reads: u64) -> Store {
         agent_alive: false,
         holder_alive: true,
     };
+
     let store = Store::open(directory).unwrap();
     let workers = ends.iter().map(ending).collect();
     store.write("endings.json", &Endings { workers, cuts: vec![CUT_OFF], ..Endings::default() }).unwrap();

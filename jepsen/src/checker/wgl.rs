@@ -1,7 +1,7 @@
 //! A linearizability checker that trusts neither revisions nor the log, and reads only what the clients saw.
 //!
-//! The search is that of `porcupine-rs`, a port of the checker that etcd uses (Wing and Gong, with Lowe's cache). Its worst case
-//! is exponential, so it runs once per worker and with a timeout. [`lease`] and [`pool`] provide the models.
+//! The search is that of `porcupine-rs`, a port of the checker that etcd uses (Wing and Gong, with Lowe's cache). Its
+//! worst case is exponential, so it runs once per worker and with a timeout. [`lease`] and [`pool`] provide the models.
 
 pub(crate) mod lease;
 pub(crate) mod pool;
@@ -33,7 +33,8 @@ pub(crate) fn operation<M: Model>(invoked: u64, returned: u64, op: M::Op) -> Ope
 
 /// Searches for a linearization of `calls` for at most `timeout`.
 pub(crate) fn search<M: Model>(calls: &[Operation<M>], timeout: Duration) -> SearchResult {
-    // The verdict needs a search of its own: in version 0.3.0, the variant with partial orders reports a timeout as a violation.
+    // The verdict needs a search of its own: in version 0.3.0, the variant with partial orders reports a timeout as a
+    // violation.
     match porcupine_rs::check_operations_timeout(calls, timeout) {
         CheckResult::Ok => SearchResult::Exists,
         CheckResult::Unknown => SearchResult::Unknown,

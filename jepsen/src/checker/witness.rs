@@ -41,6 +41,7 @@ fn real_time(interned: &InternedHistory, violations: &mut Vec<String>) -> Vec<u6
     let mut responses: Vec<(u64, u64)> =
         interned.calls.iter().filter_map(|call| Some((call.returned, call.revision?))).collect();
     responses.sort_unstable();
+
     let mut floor = 0;
     let mut next = 0;
     let mut floors = Vec::with_capacity(interned.calls.len());
@@ -50,6 +51,7 @@ fn real_time(interned: &InternedHistory, violations: &mut Vec<String>) -> Vec<u6
             next += 1;
         }
         floors.push(floor);
+
         let stale = matches!(call.reply, Reply::Seen { stale: true, .. } | Reply::Missing { stale: true, .. });
         let Some(revision) = call.revision.filter(|_| !stale) else { continue };
         let late_enough = if call.writes { revision > floor || floor == 0 } else { revision >= floor };
@@ -68,6 +70,7 @@ fn replay<'a>(interned: &'a InternedHistory, violations: &mut Vec<String>) -> Mo
     let mut order: Vec<(u64, u32)> =
         (0..).zip(&interned.calls).filter_map(|(index, call)| Some((call.revision?, index))).collect();
     order.sort_unstable();
+
     let mut model = Model::new(interned);
     let mut next = 0;
     let mut at = 0;
@@ -79,11 +82,13 @@ fn replay<'a>(interned: &'a InternedHistory, violations: &mut Vec<String>) -> Mo
             check_at_revision(&model, &interned.calls[index as usize], named, violations);
             next += 1;
         }
+
         open.clear();
         while let Some((_, index)) = order.get(next).copied().filter(|(named, _)| *named == revision) {
             open.push(&interned.calls[index as usize]);
             next += 1;
         }
+
         // Reads are checked after the whole entry. A write passes if it holds at any point within it.
         open.retain(|call| !call.writes || model.holds(&call.reply, revision) == Some(false));
         for fact in entry {
@@ -93,9 +98,11 @@ fn replay<'a>(interned: &'a InternedHistory, violations: &mut Vec<String>) -> Mo
         for call in &open {
             check_at_revision(&model, call, revision, violations);
         }
+
         model.end_revision();
         at = revision;
     }
+
     while let Some((named, index)) = order.get(next).copied() {
         check_at_revision(&model, &interned.calls[index as usize], named.max(at), violations);
         next += 1;

@@ -242,11 +242,13 @@ impl ClusterConfig {
             settings::founder(id, &format!("{}:{peer}", address(node(id))), &client.to_string())
         };
         let founders: Vec<String> = (1..=self.replicas).map(founder).collect();
+
         // A spare is not a founding member, and has no id until it is added.
         let number = (id <= self.replicas).then_some(id);
         let own = address(node(id));
         let (peer, client) = ports(id);
         let listen = [format!("{own}:{client}"), format!("{own}:{peer}"), admin(id)];
+
         // Take a snapshot every few seconds and keep a short log, so that a stopped replica soon needs a snapshot.
         // Release 0.1.0 needs a longer log: its leader purges entries even while sending a snapshot, and would keep
         // sending new ones for as long as there is load.
@@ -255,6 +257,7 @@ impl ClusterConfig {
             (true, false) => "snapshot_entries = 200\nlog_keep_entries = 50\n",
             (true, true) => "snapshot_entries = 200\nlog_keep_entries = 5000\n",
         };
+
         let security = self.security.as_ref().map(|_| Security::replica_settings(id));
         format!(
             "insecure = {}\n{}[raft]\n{raft}{}",
@@ -294,10 +297,12 @@ impl ClusterConfig {
         if !self.full {
             return v1::PoolSpec { lease, maintenance: Some(unattended), priority_max, ..Default::default() };
         }
+
         let cleaning = v1::CleaningSettings { backoff: millis(200), backoff_max: millis(500), ..Default::default() };
         let retry_after = seconds(1);
         let retry_after_max = seconds(2);
         let maintenance = v1::MaintenanceSettings { retry_after, retry_after_max, retries: Some(100), ..unattended };
+
         let command = vec!["sh".to_owned(), scratch_directory().join(PROBE_SCRIPT).display().to_string()];
         let probe = v1::Probe {
             name: PROBE_NAME.into(),
@@ -307,6 +312,7 @@ impl ClusterConfig {
             ..Default::default()
         };
         let health = v1::HealthSettings { probes: vec![probe], check_timeout: seconds(2), ..Default::default() };
+
         v1::PoolSpec {
             lease,
             cleaning: Some(cleaning),

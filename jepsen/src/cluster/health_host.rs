@@ -1,9 +1,12 @@
-//! The host of the health scenarios: a real agent whose measurements, probed service and cleaning hook the harness controls.
+//! The host of the health scenarios: a real agent whose measurements, probed service and cleaning hook the harness
+//! controls.
 //!
-//! The agent runs in a mount namespace of its own, where files of the harness cover `/proc/stat` and `/proc/meminfo`. Its state
-//! directory is a tmpfs that the harness can shrink. The results therefore do not depend on how busy the real machine is.
+//! The agent runs in a mount namespace of its own, where files of the harness cover `/proc/stat` and `/proc/meminfo`.
+//! Its state directory is a tmpfs that the harness can shrink. The results therefore do not depend on how busy the real
+//! machine is.
 //!
-//! Each defect affects the whole host, but only the pool of its scenario has a threshold, probe or hook that notices it.
+//! Each defect affects the whole host, but only the pool of its scenario has a threshold, probe or hook that notices
+//! it.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -46,10 +49,11 @@ const RUNNABLE_TASKS: Levels = Levels { healthy: 2, threshold: 4, defective: 9 }
 const MEMORY_BYTES: Levels = Levels { healthy: 4_096 * MIB, threshold: 1_024 * MIB, defective: 512 * MIB };
 const DISK_BYTES: Levels = Levels { healthy: 4_096 * MIB, threshold: 1_024 * MIB, defective: 900 * MIB };
 
-/// Prepares the agent's mount namespace and starts the agent. `$1` is the directory of [`control_file`], and `$2` holds the disks.
+/// Prepares the agent's mount namespace and starts the agent. `$1` is the directory of [`control_file`], and `$2` holds
+/// the disks.
 ///
-/// A copy of a replica's mount would keep its filesystem alive across a power cut, and the cgroups of jobs would outlive the
-/// sandbox, so both are unmounted.
+/// A copy of a replica's mount would keep its filesystem alive across a power cut, and the cgroups of jobs would
+/// outlive the sandbox, so both are unmounted.
 const LAUNCH: &str = r#"set -e
 mount --bind "$1/stat" /proc/stat
 mount --bind "$1/meminfo" /proc/meminfo
@@ -154,7 +158,8 @@ pub(super) fn pool(scenario: Scenario) -> Result<v1::PoolSpec> {
     let mut lease = v1::LeaseSettings { ttl: seconds(5), stop_grace: millis(200), ..Default::default() };
     let mut cleaning = v1::CleaningSettings { backoff: millis(100), attempts: 2, ..Default::default() };
     let mut health = v1::HealthSettings::default();
-    // The scenarios break the same workers all the time, so the limits that would call for an operator are out of reach.
+    // The scenarios break the same workers all the time, so the limits that would call for an operator are out of
+    // reach.
     let maintenance = v1::MaintenanceSettings {
         retry_after: seconds(1),
         retry_after_max: seconds(1),
@@ -164,6 +169,7 @@ pub(super) fn pool(scenario: Scenario) -> Result<v1::PoolSpec> {
         ..Default::default()
     };
     let faults = v1::FaultSettings { worker_jobs: Some(QUARANTINE_STREAK), ..Default::default() };
+
     match scenario {
         Scenario::Cpu => health.runnable_per_cpu_permille = Some(u32::try_from(RUNNABLE_TASKS.threshold * 1_000)?),
         Scenario::Memory => health.memory_available_bytes = Some(MEMORY_BYTES.threshold),
@@ -185,6 +191,7 @@ pub(super) fn pool(scenario: Scenario) -> Result<v1::PoolSpec> {
         }
         Scenario::Leftovers | Scenario::FailingJobs | Scenario::Outlier => {}
     }
+
     Ok(v1::PoolSpec {
         lease: Some(lease),
         cleaning: Some(cleaning),

@@ -30,8 +30,8 @@ use crate::history::records::{Member, Sample};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of entries by which a caught-up replica may lag.
 ///
-/// Logs retain no more than this (see `ClusterConfig::replica_config`). A replica that lags further needs a snapshot, and until
-/// it has one the cluster cannot afford to lose another replica.
+/// Logs retain no more than this (see `ClusterConfig::replica_config`). A replica that lags further needs a snapshot,
+/// and until it has one the cluster cannot afford to lose another replica.
 const MAX_LAG: u64 = 50;
 
 /// Sends a request to every replica, and returns the responses that arrive in time.
@@ -221,6 +221,7 @@ impl MembershipSampler {
                 let store = |id: u64| stores.iter().find(|(of, _)| *of == id).map(|(_, store)| store.clone());
                 let members =
                     leader.replicas.iter().map(|replica| Member { store: store(replica.id), ..member(replica) });
+
                 let sample = Sample {
                     time: recorder.now(),
                     term: replica_and_term(leader).1,
@@ -231,6 +232,7 @@ impl MembershipSampler {
                 // Write each line in one call, so that cancellation cannot leave a partial line.
                 out.write_all(format!("{}\n", serde_json::to_string(&sample)?).as_bytes())?;
             }
+
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }

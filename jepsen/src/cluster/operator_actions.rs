@@ -49,6 +49,7 @@ impl Cluster {
                 let name = worker.name.clone();
                 let actor = ACTOR.to_owned();
                 let should_undo = |should_undo: &str| should_undo == ACTOR || (all && !should_undo.is_empty());
+
                 // A pending maintenance request is not visible on a Busy or Cleaning worker, so try resuming it and
                 // tolerate a refusal.
                 let in_maintenance =
@@ -61,12 +62,14 @@ impl Cluster {
                         self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await.is_ok();
                     remaining += usize::from(in_maintenance || (all && resumed));
                 }
+
                 if worker.cordon.as_ref().is_some_and(|cordon| should_undo(&cordon.actor)) {
                     let request = v1::UncordonWorkerRequest { name, actor, ..Default::default() };
                     let _ = self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await;
                     remaining += 1;
                 }
             }
+
             if remaining == 0 {
                 return Ok(());
             }

@@ -98,6 +98,7 @@ fn mutate(history: &mut SyntheticHistory, stream: &mut RandomStream) {
     let index = stream.index(history.ops.len());
     let other = history.ops[stream.index(history.ops.len())].answer.clone();
     let op = &mut history.ops[index];
+
     match stream.below(4) {
         0 => match &mut op.answer {
             Answer::Ok {
@@ -211,6 +212,7 @@ fn facts_for_reply(interned: &InternedHistory, reply: &Reply, revision: u64) -> 
         run: 0,
         attempt: 1,
     };
+
     use Condition::{Available, Busy, Cleaning, Ready};
     match *reply {
         Reply::Granted { worker, epoch, job } => vec![Fact { epoch, job, ..fact(worker, Available, Busy) }],

@@ -34,6 +34,7 @@ pub(crate) fn run(args: &[&str], store: &Path, mutant: &str, limit: Duration) ->
     }
     std::fs::create_dir_all(store)?;
     let out = std::fs::File::create(store.join("output"))?;
+
     let began = Instant::now();
     // The parent-death signal kills the run, and with it the sandbox, if this process dies.
     let mut child = Command::new("setpriv")
@@ -48,11 +49,13 @@ pub(crate) fn run(args: &[&str], store: &Path, mutant: &str, limit: Duration) ->
         .stderr(out)
         .spawn()
         .context("cannot run setpriv; install util-linux")?;
+
     if wait_at_most(&mut child, limit)?.is_none() {
         child.kill()?;
         child.wait()?;
     }
     let seconds = began.elapsed().as_secs_f64();
+
     let directory = find_run_directory(store)?;
     let results = directory.as_deref().map(results).transpose()?.flatten();
     Ok(RunOutcome { directory, results, seconds })

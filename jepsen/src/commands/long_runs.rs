@@ -154,17 +154,20 @@ fn side_by_side(
             // This thread must outlive the run, because the parent-death signal is tied to the spawning thread.
             let row = run(&part, &directory)?;
             eprintln!("{}: {} in {:.0} s {}", part.name(), row.verdict(), row.seconds, row.because.join("; "));
+
             if row.validity == Some(Validity::Valid) {
                 std::fs::remove_dir_all(&directory)?;
             } else {
                 eprintln!("{}: kept in {}", part.name(), directory.display());
             }
+
             let mut plan = lock(&plan);
             run_summaries::add(&store.join("rows.jsonl"), &row)?;
             plan.record_result(&part, row);
             std::fs::write(store.join("table.md"), plan.table())?;
         }
     };
+
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
         // Wait for all threads, even if one fails.
@@ -320,6 +323,7 @@ mod tests {
                 std::thread::sleep(Duration::from_millis(10));
             }
             now.fetch_sub(1, Ordering::SeqCst);
+
             let validity = match (part.family.as_str(), part.seed) {
                 ("member", 6) => None,
                 ("restore", 5) => Some(Validity::Invalid),
@@ -327,9 +331,11 @@ mod tests {
             };
             ended(part, directory, validity)
         };
+
         let plan =
             side_by_side(Plan::new(&options(&["member=2", "restore=0.5"]), vec![]), 3, store.path(), run).unwrap();
         assert_eq!(most.into_inner(), 3);
+
         let seeds = |family: &str| {
             let mut seeds: Vec<_> =
                 plan.rows.iter().filter(|row| row.family == family).map(|row| (row.seed, row.faults_for)).collect();
@@ -339,10 +345,12 @@ mod tests {
         assert_eq!(seeds("member"), (5..12).map(|seed| (seed, 1_200)).collect::<Vec<_>>(), "six were judged");
         assert_eq!(seeds("restore"), [(5, 1_200), (6, 600)]);
         assert_eq!(plan.verdict(), Validity::Invalid);
+
         let mut left: Vec<_> =
             std::fs::read_dir(store.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         left.sort_unstable();
         assert_eq!(left, ["member-6", "restore-5", "rows.jsonl", "table.md"]);
+
         let table = std::fs::read_to_string(store.path().join("table.md")).unwrap();
         assert!(table.contains("| member | 3 | 6 | wipe 2 | 7 | 9 | not run to its end | 1300 |"), "{table}");
         assert!(table.contains("member: 2.00 of 2.00 hours were judged, 0 run(s) broken"), "{table}");

@@ -98,9 +98,11 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     for name in &options.only {
         ensure!(BUGS.iter().any(|bug| bug.name == *name), "unknown bug {name}; jepsen/bugs.toml lists the bugs");
     }
+
     std::fs::create_dir_all(&options.store)?;
     let build = BuildId::of(&remuda)?;
     let mut rows = stored_rows(options, &build)?;
+
     for bug in BUGS.iter().filter(|bug| options.only.is_empty() || options.only.contains(&bug.name)) {
         for seed in options.seed..options.seed + if options.full { FULL_RUNS } else { 1 } {
             let found = rows.iter().any(|row| row.bug == bug.name && row.detection == Detection::Caught);
@@ -108,6 +110,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             if (options.full && found) || rows.iter().any(same) {
                 continue;
             }
+
             eprintln!("{}, seed {seed}", bug.name);
             let row = look_for_bug(bug, seed, &remuda, options, &build)?;
             eprintln!("  {:?} in {:.0} s {}", row.detection, row.seconds, row.found_by.join(", "));
@@ -115,6 +118,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             rows.push(row);
         }
     }
+
     print!("{}", matrix(&rows));
     let foreign = rows.iter().filter(|row| row.build != build).count();
     if foreign > 0 {
@@ -166,10 +170,12 @@ fn run_with_bug(
     let seed_arg = seed.to_string();
     let workload = value_name(bug.workload);
     let replicas = bug.replicas.map(|count| format!("--replicas={count}"));
+
     let mut args = vec!["test", "--workload", &workload];
     args.extend(replicas.as_deref());
     args.extend(flags);
     args.extend(["--seed", &seed_arg, "--remuda", remuda]);
+
     // Allow more time for these runs, because leases may last ten minutes after a restore.
     let limit = if options.full || !bug.faults.is_empty() {
         child_run::QUICK_RUN_TIMEOUT * 4
@@ -177,6 +183,7 @@ fn run_with_bug(
         child_run::QUICK_RUN_TIMEOUT
     };
     let outcome = child_run::run(&args, &store, mutant, limit)?;
+
     let triggered = outcome.directory.as_deref().map_or(Ok(false), |run| has_triggered(run, &bug.name))?;
     let results = outcome.results;
     let seconds = outcome.seconds;
@@ -236,6 +243,7 @@ fn matrix(rows: &[Row]) -> String {
             ));
         }
     }
+
     let names = |rows: &mut dyn Iterator<Item = &Row>| rows.map(|row| row.bug.clone()).collect::<BTreeSet<_>>();
     let planted = names(&mut rows.iter().filter(|row| row.bug != NO_BUG)).len();
     let caught = names(&mut rows.iter().filter(|row| row.detection == Detection::Caught)).len();

@@ -27,8 +27,8 @@ mod minimums {
     pub(super) const PER_MINUTE: f64 = 0.2;
     /// How many of every ten faults of one kind must have a measured effect. At least one always must.
     pub(super) const EFFECTIVE: u64 = 9;
-    /// A run other than the quick one must exercise the acceptance criteria if its schedule lasts this many milliseconds. Unlike the
-    /// quick run, it cannot continue until it has done so.
+    /// A run other than the quick one must exercise the acceptance criteria if its schedule lasts this many
+    /// milliseconds. Unlike the quick run, it cannot continue until it has done so.
     pub(super) const CRITERIA_FROM_MS: u64 = 300_000;
 }
 

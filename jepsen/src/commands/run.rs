@@ -2,7 +2,7 @@
 //! results.
 //!
 //! ```text
-//!   start ─> workers free ─> warm-up ─> scheduled faults ─> heal ─> cool-down ─> stop clients ─> settle ─> logs ─> check
+//!   start ─> workers free ─> warm-up ─> faults ─> heal ─> cool-down ─> stop clients ─> settle ─> logs ─> check
 //! ```
 //!
 //! In place of the cool-down, a quick run continues until every checker has something to check.
@@ -69,6 +69,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
             value_name(family)
         );
     }
+
     let remuda = executable(options.remuda.clone())?;
     let since =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).context("the system clock is before 1970")?.as_secs();
@@ -77,6 +78,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
     let test = required(options, &remuda)?;
     std::fs::write(directory.join("test.json"), serde_json::to_vec_pretty(&test)?)?;
     let store = Store::open(&directory)?;
+
     let changes = options.schedule.iter().any(|planned| planned.fault.changes_members());
     let config = ClusterConfig {
         replicas: options.replicas,
@@ -92,6 +94,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
         logs: store.file("nodes"),
         full: options.full,
     };
+
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let outcome = runtime.block_on(async {
         tokio::select! {
@@ -99,11 +102,13 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         }
     });
+
     // Check whatever was recorded, even after an error. An incomplete run is unknown at best.
     let results = checker::check(&store);
     report::write_best_effort(&store);
     let results = results?;
     runtime.shutdown_timeout(Duration::from_secs(1));
+
     let outcome = outcome.with_context(|| format!("the run in {} did not finish", directory.display()));
     match outcome {
         Err(error) if results.validity == Validity::Invalid => eprintln!("{error:#}"),
@@ -247,8 +252,8 @@ async fn run_faults(
     Ok(())
 }
 
-/// Saves the logs of the running replicas after a fault has failed, so that the calls until then can be checked. Fails if the
-/// cluster has no leader, because the logs may then be incomplete.
+/// Saves the logs of the running replicas after a fault has failed, so that the calls until then can be checked. Fails
+/// if the cluster has no leader, because the logs may then be incomplete.
 async fn collect_logs_after_failure(
     cluster: &Cluster,
     mut traffic: Traffic,

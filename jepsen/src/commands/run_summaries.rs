@@ -105,9 +105,11 @@ pub(crate) fn run(options: &RunOptions<'_>, store: &Path, build: &BuildId) -> Re
         );
     }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
+
     // Allow extra time, because faults can overrun their schedule, especially when runs share the machine.
     let limit = Duration::from_secs(options.faults_for * (1 + options.at_a_time)) + RUN_OVERHEAD;
     let ran = child_run::run(&args, store, "", limit)?;
+
     let mut row = Row { seconds: ran.seconds, ..Row::new(options, build) };
     if let Some(results) = ran.results {
         let worst = results.findings.iter().filter(|finding| finding.validity != Validity::Valid);

@@ -37,6 +37,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         options.run.display()
     );
     eprintln!("{} faults, found by {}", stored.schedule.len(), judges.join(", "));
+
     std::fs::create_dir_all(&options.store)?;
     let once = |schedule: &[PlannedFault]| broken(options, &stored, schedule, &judges);
     let shortest = shorten(stored.schedule.clone(), |schedule| {
@@ -48,10 +49,12 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         }
         Ok(false)
     })?;
+
     let mut times = 0;
     for _ in 0..options.tries {
         times += u32::from(once(&shortest)?);
     }
+
     let names: Vec<String> = shortest.iter().map(|planned| planned.fault.name()).collect();
     let scenario = json!({ "seed": stored.seed, "schedule": shortest, "judges": judges, "mutant": stored.mutant });
     let file = options.store.join("scenario.json");

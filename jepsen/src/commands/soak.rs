@@ -45,6 +45,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
     std::fs::create_dir_all(&store)?;
     let file = store.join("rows.jsonl");
     let build = BuildId::of(&remuda)?;
+
     let began = Instant::now();
     let mut worst = Validity::Valid;
     let mut failures = 0;
@@ -53,9 +54,11 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
         let number = run_summaries::read::<Row>(&file)?.len() as u64;
         let asked = asked(options, &remuda, number);
         eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, value_name(asked.workload));
+
         let directory = store.join("epoch");
         let row = run_summaries::run(&asked, &directory, &build)?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
+
         run_summaries::add(&file, &row)?;
         append_table_row(&options.table, &row)?;
         worst = worst.max(row.validity.unwrap_or(Validity::Unknown));
@@ -65,6 +68,7 @@ pub(crate) fn run(options: &Options) -> Result<Validity> {
             eprintln!("kept in {}", kept.display());
             break;
         }
+
         failures = if row.validity.is_none() { failures + 1 } else { 0 };
         ensure!(
             failures < MAX_INCONCLUSIVE_EPOCHS,
@@ -96,10 +100,12 @@ fn append_table_row(table: &Path, row: &Row) -> Result<()> {
     if !table.exists() {
         text.push_str(
             "# Soak\n\nOne line per epoch, as `remuda-jepsen soak` adds them.\n\n\
-             | seed | replicas | workload | faults | power cuts of all | failovers | calls | changes | verdict | minutes | version |\n\
+             | seed | replicas | workload | faults | power cuts of all | failovers | calls | changes | verdict | \
+             minutes | version |\n\
              |---|---|---|---|---|---|---|---|---|---|---|\n",
         );
     }
+
     let cuts = row.faults.get("power-all").copied().unwrap_or(0);
     text.push_str(&format!(
         "| {} | {} | {} | {} | {cuts} | {} | {} | {} | {} | {:.1} | {} |\n",
@@ -164,10 +170,12 @@ mod tests {
             seconds: 90.0,
             build: BuildId::sample("a"),
         };
+
         for _ in 0..2 {
             append_table_row(&table, &row).unwrap();
             run_summaries::add(&file, &row).unwrap();
         }
+
         let text = std::fs::read_to_string(&table).unwrap();
         assert!(text.ends_with(&"| 3 | 5 | drain | 5 | 2 | 7 | 9 | 8 | valid | 1.5 | v |\n".repeat(2)), "{text}");
         assert_eq!(text.matches("| seed |").count(), 1);

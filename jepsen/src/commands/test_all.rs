@@ -56,6 +56,7 @@ fn resume(
     std::fs::create_dir_all(&store)?;
     let file = store.join("rows.jsonl");
     let stored: Vec<Row> = run_summaries::read(&file)?;
+
     let mut rows = Vec::new();
     for family in options.families.iter().map(|family| value_name(*family)) {
         let name = format!("{family}-{}-{replicas}-{seed}-{faults_for}s-{}", value_name(workload), build.digest);
@@ -64,6 +65,7 @@ fn resume(
             rows.push(row.clone());
             continue;
         }
+
         eprintln!("{}, seed {seed}, {replicas} replicas, {faults_for} s", run_options.family);
         let row = run(&run_options, &store.join(name))?;
         eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));

@@ -1,8 +1,8 @@
 //! Records what clients observe that the call history has no fields for.
 //!
 //! The history is deliberately minimal, so that the guarantee checkers work the same way in every test setting.
-//! Anything else that a client may rely on is written to `details.jsonl`, and `checker/response_fields.rs` compares it with the
-//! log.
+//! Anything else that a client may rely on is written to `details.jsonl`, and `checker/response_fields.rs` compares it
+//! with the log.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -77,7 +77,8 @@ pub(crate) struct JobReturn {
 impl JobReturn {
     const ACTOR_PREFIX: &str = "scheduler-of-";
 
-    /// Returns the request's actor. It names the intended lease, so the log shows a mistake even if the response is lost.
+    /// Returns the request's actor. It names the intended lease, so the log shows a mistake even if the response is
+    /// lost.
     pub(crate) fn actor(&self) -> String {
         format!("{}{}", Self::ACTOR_PREFIX, self.epoch)
     }
@@ -138,10 +139,11 @@ pub(crate) struct ShownWorker {
 /// A fact that a scenario's client knows independently of the cluster, or a response that the history has no room for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Observation {
-    /// The host was healthy, or had the scenario's defect, from before the holder returned this lease until after revision
-    /// `until` was committed.
+    /// The host was healthy, or had the scenario's defect, from before the holder returned this lease until after
+    /// revision `until` was committed.
     Health { worker: String, epoch: u64, healthy: bool, until: u64 },
-    /// The job of this lease had left `before` when it was returned, and `after` remained once its worker was Available again.
+    /// The job of this lease had left `before` when it was returned, and `after` remained once its worker was Available
+    /// again.
     Cleanup { worker: String, epoch: u64, before: Leftovers, after: Leftovers },
     /// A return with this lease's epoch and secret, but another job id, was accepted or refused at `revision`.
     WrongJobId { worker: String, epoch: u64, accepted: bool, revision: u64 },

@@ -100,10 +100,12 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
     let mut retired: BTreeSet<u64> = BTreeSet::new();
     let mut ops = Vec::new();
     let mut time = 0;
+
     for (index, line) in (0..).zip(lines) {
         ensure!(line.index == index, "line {index} has index {}", line.index);
         ensure!(line.time >= time, "line {index}: time goes backward from {time} to {}", line.time);
         time = line.time;
+
         let Process::Client(process) = line.process else { continue };
         if line.kind == Kind::Invoke {
             ensure!(
@@ -120,6 +122,7 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
             if line.kind == Kind::Info {
                 retired.insert(process);
             }
+
             op.returned_at = (line.kind != Kind::Info).then_some(line.time);
             op.served_by = line.node.unwrap_or(0);
             op.attempt = line.attempt.unwrap_or(op.attempt);
@@ -127,6 +130,7 @@ pub(crate) fn ops(lines: &[Line]) -> Result<Vec<Op>> {
             ops.push(op);
         }
     }
+
     ops.extend(open.into_values());
     ops.sort_by_key(|op| op.id);
     Ok(ops)
@@ -191,6 +195,7 @@ mod tests {
             Answer::Absent { reason: "NO_LEADER".into() },
             Answer::Unknown { reason: "UNREACHABLE".into() },
         ];
+
         let request = RequestInfo { request_id: Some("c/1".into()), not_after: Some(60_000), attempt: 2 };
         let lines = written(|recorder| {
             for (process, answer) in (0..).zip(&answers) {
@@ -201,6 +206,7 @@ mod tests {
             }
             recorder.invoke(9, &renew, &RequestInfo::default())
         });
+
         let ops = ops(&lines).unwrap();
         assert_eq!(ops.len(), 5);
         for (op, answer) in ops.iter().zip(&answers) {

@@ -105,6 +105,7 @@ impl Dump {
             self.errors.push(error.to_owned());
             return;
         }
+
         let revision = number(&message["revision"]);
         self.last = self.last.max(revision);
         if let Some(hash) = message["entryHash"].as_str() {
@@ -116,6 +117,7 @@ impl Dump {
         if message["commandsUnknown"] == true {
             self.requests_from = self.requests_from.max(revision + 1);
         }
+
         let commands = || message["commands"].as_array().into_iter().flatten();
         let log_time = number(&message["logTimeMs"]);
         let requests: Vec<Committed> =
@@ -127,6 +129,7 @@ impl Dump {
         if !accepted.is_empty() {
             self.accepted.insert(revision, accepted);
         }
+
         for event in message["events"].as_array().into_iter().flatten() {
             let event = event_from(event);
             let entry = self.entries.entry(event.revision).or_default();
@@ -155,6 +158,7 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
     if result["verdict"] != "CLEAN" {
         return None;
     }
+
     let of = |part: &str, is_ok: fn(&Value) -> bool| {
         let all = receipt.get(part).and_then(Value::as_array).into_iter().flatten();
         all.filter(|one| !is_ok(one)).map(|one| one["name"].as_str().unwrap_or_default().to_owned()).collect()
@@ -162,6 +166,7 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
     let worker = short_name(result["worker"].as_str().unwrap_or_default());
     let mut unobserved_steps: Vec<String> =
         of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
+
     // Also require every step of the plan, because a run that only stops the job has a flawless receipt but has cleaned
     // nothing.
     let named = of("steps", |_| false);
@@ -169,6 +174,7 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
         unobserved_steps
             .extend(DEFAULT_CLEANING_STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
     }
+
     Some(AcceptedRun {
         revision,
         ordinal: u32::try_from(number(&command["firstEvent"])).unwrap_or(0),
@@ -185,6 +191,7 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
     let mut entries: BTreeMap<u64, &Vec<Event>> = BTreeMap::new();
     let mut requests: BTreeMap<u64, &Vec<Committed>> = BTreeMap::new();
     let mut accepted: BTreeMap<u64, &Vec<AcceptedRun>> = BTreeMap::new();
+
     for dump in dumps {
         logs.last = logs.last.max(dump.last);
         requests.extend(dump.requests.iter().map(|(revision, commands)| (*revision, commands)));
@@ -202,6 +209,7 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
             }
         }
     }
+
     // If one replica has events at a revision that another has passed without any, record that as a contradiction.
     for dump in dumps {
         let from = dump.entries.keys().next().copied().unwrap_or(u64::MAX);
@@ -213,6 +221,7 @@ pub(crate) fn merge(dumps: &[Dump]) -> Logs {
             }
         }
     }
+
     logs.events = entries.into_values().flatten().cloned().collect();
     // Name the waiters only after merging. A dump that starts late knows fewer jobs, and would appear to contradict the
     // others.
@@ -270,6 +279,7 @@ pub(crate) fn event_from(event: &Value) -> Event {
     };
     let waiter = if kind.starts_with("WAITER_") { detail } else { "" };
     let has_actor = kind == "WORKER_DRAINING" || (kind == "WORKER_RETURNING" && text("cause") == "RETURNED");
+
     Event {
         revision: number(&event["revision"]),
         ordinal: small("ordinal"),

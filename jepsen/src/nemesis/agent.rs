@@ -114,8 +114,8 @@ impl Nemesis<'_> {
     }
 }
 
-/// Returns the worker's name and run token if the agent that wrote `agent_log` has started its current cleaning. The cluster
-/// cannot tell, because it learns of a start only from the next heartbeat.
+/// Returns the worker's name and run token if the agent that wrote `agent_log` has started its current cleaning. The
+/// cluster cannot tell, because it learns of a start only from the next heartbeat.
 fn started_cleaning(worker: v1::Worker, agent_log: &str) -> Option<(String, u64)> {
     let run = worker.run?.run;
     let message = format!("{CLEANING_STARTED} worker={:?} run={run} ", worker.name);

@@ -1,7 +1,7 @@
 //! Faults that are aimed at a narrow window in the consensus layer, which random faults almost never hit.
 //!
-//! Each recreates the conditions of a bug in `bugs.toml`, and must be harmless otherwise. Where the clients could not notice the
-//! bug, the fault records what it observed, and the `consensus` checker examines that.
+//! Each recreates the conditions of a bug in `bugs.toml`, and must be harmless otherwise. Where the clients could not
+//! notice the bug, the fault records what it observed, and the `consensus` checker examines that.
 
 use std::time::{Duration, Instant};
 
@@ -21,13 +21,15 @@ use crate::plan::pools::POOL;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long calls that are in flight get to finish, and a late request gets to arrive.
 const SETTLE_DELAY: Duration = Duration::from_millis(150);
-/// The delay of the first follower's acknowledgements. A failover must fit into it, and the leader closes a stream after 1.2 s.
+/// The delay of the first follower's acknowledgements. A failover must fit into it, and the leader closes a stream
+/// after 1.2 s.
 const ACK_DELAY: Duration = Duration::from_millis(1_050);
 /// The additional delay of the other followers' acknowledgements.
 const ACK_STAGGER: Duration = Duration::from_millis(50);
 /// The number of writes that fill the leader's window of unacknowledged entries, and the pause between two of them.
 const WINDOW_WRITES: (usize, Duration) = (10, Duration::from_millis(3));
-/// How often a late message is tried. A busy machine may miss the window, for example by taking longer than [`ACK_DELAY`] to fail over.
+/// How often a late message is tried. A busy machine may miss the window, for example by taking longer than
+/// [`ACK_DELAY`] to fail over.
 const MAX_ATTEMPTS: u32 = 4;
 
 /// Polls `condition` until it holds. Returns `false` if it still does not after `timeout`.
@@ -80,7 +82,8 @@ impl Nemesis<'_> {
         value
     }
 
-    /// Cuts a follower's power after it has voted but before it stores anything else, and reads its term after the restart.
+    /// Cuts a follower's power after it has voted but before it stores anything else, and reads its term after the
+    /// restart.
     pub(super) async fn cut_power_after_vote(&mut self, leader: u64, voter: u64) -> Result<Value> {
         let Some(failpoints) = self.replica(voter).gates.clone() else {
             return Ok(skipped(voter, "it has no failpoints"));
@@ -90,17 +93,22 @@ impl Nemesis<'_> {
         if !self.cluster.await_all_healthy(HEALTH_TIMEOUT).await {
             return Ok(skipped(voter, "a replica is behind"));
         }
+
         let [vote, append] = [Failpoints::VOTE, Failpoints::APPEND];
         let [votes, appends] = [vote, append].map(|failpoint| failpoints.times_fired(failpoint));
         failpoints.open(vote)?;
         self.partition_pairs(&self.others(leader).map(|other| (leader, other)).collect::<Vec<_>>());
         let has_voted = wait_until(FAILOVER_TIMEOUT, async || failpoints.times_fired(vote) > votes).await;
-        // The log's writer is held at the vote. Once released, it reports the vote as stored and aborts at the next entry.
+
+        // The log's writer is held at the vote. Once released, it reports the vote as stored and aborts at the next
+        // entry.
         failpoints.open(append)?;
         failpoints.close(vote)?;
         let has_aborted = wait_until(FAILOVER_TIMEOUT, async || failpoints.times_fired(append) > appends).await;
         let is_cut = self.cut_power(&[voter])? == 1;
         failpoints.close(append)?;
+
+        // Restart the voter in isolation, so that it can learn its term only from its own disk.
         self.partition_pairs(&self.others(voter).map(|other| (voter, other)).collect::<Vec<_>>());
         self.restore_power(&[voter])?;
         let mut term_after = None;
@@ -110,20 +118,24 @@ impl Nemesis<'_> {
         })
         .await;
         self.fabric.heal();
+
         let effective = has_voted && has_aborted && is_cut && term.is_some() && term_after.is_some();
         Ok(json!({ "target": voter, "effective": effective, "termBeforeVote": term, "termAfterRestart": term_after }))
     }
 
-    /// Cuts the leader's power while its followers hold entries that it has not synced, and restarts it before any election.
+    /// Cuts the leader's power while its followers hold entries that it has not synced, and restarts it before any
+    /// election.
     pub(super) async fn cut_power_before_sync(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         let Some(failpoints) = self.replica(leader).gates.clone() else {
             return Ok(skipped(leader, "it has no failpoints"));
         };
+
         // Followers that reach only the leader cannot replace it while it is down.
         let followers: Vec<u64> = self.others(leader).collect();
         for follower in &followers {
             self.partition_pairs(&self.others(leader).map(|other| (*follower, other)).collect::<Vec<_>>());
         }
+
         let follower = self.follower(leader);
         let holds = failpoints.times_fired(Failpoints::COMMITTED);
         failpoints.open(Failpoints::COMMITTED)?;
@@ -132,9 +144,11 @@ impl Nemesis<'_> {
         let synced_at_most = self.gauge(leader, "raft_last_log_index").await;
         let is_follower_ahead = async || self.gauge(follower, "raft_last_log_index").await > synced_at_most;
         let is_ahead = wait_until(duration, is_follower_ahead).await;
+
         let is_cut = self.cut_power(&[leader])? == 1;
         failpoints.close(Failpoints::COMMITTED)?;
         self.restore_power(&[leader])?;
+
         let next = self.cluster.successor(None, FAILOVER_TIMEOUT).await;
         sleep(duration).await;
         self.fabric.heal();
@@ -169,8 +183,8 @@ impl Nemesis<'_> {
             client.run(async |client| read_revision(&client, ACK_DELAY).await).await?;
         }
 
-        // Clients and agents are cut off, so that no other read occupies the leader and the failover is quick. The leader receives
-        // only responses, so that no successor can call it.
+        // Clients and agents are cut off, so that no other read occupies the leader and the failover is quick. The
+        // leader receives only responses, so that no successor can call it.
         let is_replica = |other| self.cluster.replicas.iter().any(|replica| node(replica.id) == other);
         for other in self.fabric.nodes().iter().filter(|other| !is_replica(**other)) {
             self.cluster.replicas.iter().for_each(|replica| self.fabric.set(*other, node(replica.id), DROP_ALL));
@@ -182,7 +196,8 @@ impl Nemesis<'_> {
 
         let index_before = self.gauge(leader, "raft_last_log_index").await;
 
-        // The first acknowledgement makes the leader send a new commit index, and it may mistake the next for the response.
+        // The first acknowledgement makes the leader send a new commit index, and it may mistake the next for the
+        // response.
         let began = Instant::now();
         for (index, follower) in followers.iter().enumerate() {
             let delay = if index == 0 { ACK_DELAY } else { ACK_DELAY + ACK_STAGGER };
@@ -206,13 +221,15 @@ impl Nemesis<'_> {
         let is_complete = index_before < last_index && last_index < fresh.map(|revision| revision as f64);
         let stale = on_host.run(async |client| read_revision(&client, ACK_DELAY).await).await?;
         Ok(json!({
-            "target": leader, "effective": fresh.is_some(), "hitWindow": (is_complete && read_after < ACK_DELAY) || stale.is_some(),
-            "lastIndex": last_index, "readAfterMs": u64::try_from(read_after.as_millis())?, "successorRevision": fresh, "oldLeaderRevision": stale,
+            "target": leader, "effective": fresh.is_some(),
+            "hitWindow": (is_complete && read_after < ACK_DELAY) || stale.is_some(),
+            "lastIndex": last_index, "readAfterMs": u64::try_from(read_after.as_millis())?, "successorRevision": fresh,
+            "oldLeaderRevision": stale,
         }))
     }
 
-    /// Delays a leader's request until a later term has overwritten its entries, then delivers it to a follower that has not
-    /// heard of that term. The three other replicas elect the successor.
+    /// Delays a leader's request until a later term has overwritten its entries, then delivers it to a follower that
+    /// has not heard of that term. The three other replicas elect the successor.
     async fn deliver_append_late(&mut self, leader: u64) -> Result<Value> {
         let Some(failpoints) = self.replica(leader).gates.clone() else {
             return Ok(skipped(leader, "it has no failpoints"));
@@ -240,7 +257,8 @@ impl Nemesis<'_> {
         let is_overwritten = wait_until(HEALTH_TIMEOUT, has_caught_up).await;
         let before = self.gauge(follower, "raft_last_log_index").await;
         failpoints.close(Failpoints::SEND)?;
-        // The request may be lost with its connection, or have only committed entries if the follower was behind the others.
+        // The request may be lost with its connection, or have only committed entries if the follower was behind the
+        // others.
         let has_received = async || {
             let index = self.gauge(follower, "raft_last_log_index").await;
             index > before && index > committed

@@ -75,14 +75,17 @@ impl Nemesis<'_> {
         let Some(id) = self.pick_victim(leader) else {
             return Ok(skipped(leader, "one more damaged replica would be one too many"));
         };
+
         let mut stream = planned.stream();
         let data = self.replica(id).disk.mount().join("data/replica");
         let backup = self.replica(id).disk.mount().join("sound");
+
         let began = Instant::now();
         // Ignore errors, because a running replica keeps creating and deleting files.
         while files(&data, target).unwrap_or_default().is_empty() && began.elapsed() < FILE_WAIT_TIMEOUT {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+
         let mut before = if corruption == Corruption::Old {
             copy_tail_regions(&data, target).unwrap_or_default()
         } else {
@@ -94,16 +97,19 @@ impl Nemesis<'_> {
             before = copy_tail_regions(&data, target).unwrap_or_default();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+
         self.replica(id).process.kill()?;
         run_tool(&format!("cp -a {} {}", data.display(), backup.display()))?;
         let change = match corruption {
             Corruption::Old => before.iter().find(|part| has_changed(part)).map_or(Ok(None), revert_region)?,
             Corruption::Flip | Corruption::Cut => corrupt_file(&data, corruption, target, &mut stream)?,
         };
+
         let log_offset = self.replica(id).process.log_size();
         self.replica(id).process.start()?;
         let outcome = self.wait_for_startup(id, log_offset).await?;
         let output = self.replica(id).process.log_since(log_offset)?;
+
         if outcome == "stopped" {
             let process = &mut self.replica(id).process;
             process.kill()?;
@@ -116,6 +122,7 @@ impl Nemesis<'_> {
             std::fs::remove_dir_all(&backup)?;
             self.replica(id).damaged |= change.is_some();
         }
+
         let last = output.lines().rfind(|line| line.contains("rror")).unwrap_or_default();
         let last: String =
             if outcome == "stopped" { last.chars().take(MESSAGE_CHARS_MAX).collect() } else { String::new() };
@@ -222,6 +229,7 @@ fn corrupt_file(
         if bytes.is_empty() {
             continue;
         }
+
         let at = stream.below(bytes.len() as u64);
         let open = OpenOptions::new().write(true).open(&file)?;
         if corruption == Corruption::Cut {
@@ -229,6 +237,7 @@ fn corrupt_file(
             let gone = bytes.len() as u64 - at;
             return Ok(Some(json!({ "file": last_two_components(&file), "bytesGone": gone })));
         }
+
         let byte = bytes[usize::try_from(at)?] ^ (1 << stream.below(8));
         open.write_all_at(&[byte], at)?;
         return Ok(Some(json!({ "file": last_two_components(&file), "bitAt": at })));

@@ -24,7 +24,8 @@ const TEST_WRITE_BYTES: usize = 32 << 10;
 const MIN_TEST_WRITE_TIME: Duration = Duration::from_millis(250);
 
 impl Nemesis<'_> {
-    /// Suspends `targets`, discards their unsynced data and kills them. Returns how many of their disks then refused a write.
+    /// Suspends `targets`, discards their unsynced data and kills them. Returns how many of their disks then refused a
+    /// write.
     pub(super) fn cut_power(&mut self, targets: &[u64]) -> Result<usize> {
         for id in targets {
             self.replica(*id).process.pause()?;
@@ -60,7 +61,10 @@ impl Nemesis<'_> {
         let gap_ms = self.record_failover_time(fault, began, Some(leader));
         let effective = refused == targets.len();
         Ok(
-            json!({ "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader, "gapMs": gap_ms }),
+            json!({
+                "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader,
+                "gapMs": gap_ms
+            }),
         )
     }
 
@@ -73,6 +77,7 @@ impl Nemesis<'_> {
         let full = self.replica(id).disk.fill()?;
         let filled = self.replica(id).process.log_size();
         tokio::time::sleep(duration / 2).await;
+
         let process = &mut self.replica(id).process;
         let exited_before_kill = process.ended();
         process.kill()?;
@@ -80,9 +85,11 @@ impl Nemesis<'_> {
         process.start()?;
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
+
         let replica = self.replica(id);
         let log = replica.process.log_since(filled)?;
         let reported_full = DISK_FULL_MESSAGES.iter().any(|message| log.contains(message));
+
         replica.disk.free_space()?;
         let freed = Instant::now();
         let process = &mut replica.process;
@@ -98,6 +105,7 @@ impl Nemesis<'_> {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
+
         if ended.is_some() {
             process.kill()?;
             process.start()?;
@@ -124,7 +132,8 @@ impl Nemesis<'_> {
         replica.disk.reboot()?;
         replica.process.start()?;
         Ok(json!({
-            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next, "gapMs": gap_ms,
+            "target": id, "effective": refused && next.is_some(), "endedByItself": ended, "newLeader": next,
+            "gapMs": gap_ms,
         }))
     }
 
@@ -164,7 +173,8 @@ impl Nemesis<'_> {
         let millis = u64::try_from(took.as_millis())?;
         let ended = self.restart_exited(id)?;
         Ok(json!({
-            "target": id, "effective": took >= MIN_TEST_WRITE_TIME, "syncMs": millis, "leaderThen": leader, "endedByItself": ended,
+            "target": id, "effective": took >= MIN_TEST_WRITE_TIME, "syncMs": millis, "leaderThen": leader,
+            "endedByItself": ended,
         }))
     }
 

@@ -52,14 +52,17 @@ impl Nemesis<'_> {
         let target = node(id);
         let counters = || fabric.sum_counters(|from, to| from == target || to == target);
         let before = counters();
+
         let began = Instant::now();
         for other in fabric.nodes() {
             fabric.set(*other, target, inbound);
             fabric.set(target, *other, outbound);
         }
+
         let next = if fault == Fault::MtuFollower { None } else { self.cluster.successor(Some(id), duration).await };
         let gap_ms = self.record_failover_time(fault, began, next);
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
+
         let packets = counters() - before;
         fabric.heal();
         let effective = packets.filtered > 0 && packets.carried > 0;

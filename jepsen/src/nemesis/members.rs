@@ -137,7 +137,8 @@ impl Nemesis<'_> {
         let number = |of: &Option<(u64, String)>| of.as_ref().map(|(id, _)| *id);
         let effective = alive && before.is_some() && current != before;
         Ok(json!({
-            "target": id, "effective": effective, "idBefore": number(&before), "idAfter": number(&current), "tookMs": took,
+            "target": id, "effective": effective, "idBefore": number(&before), "idAfter": number(&current),
+            "tookMs": took,
         }))
     }
 
@@ -249,12 +250,14 @@ impl Nemesis<'_> {
         let moments: &[&str] =
             if failpoints.is_some() { &["before", "between", "after"] } else { &["before", "after"] };
         let mut moment = *planned.stream().pick(moments);
+
         self.cluster.start_replica(spare)?;
         let failpoints = failpoints.filter(|_| moment == "between");
         failpoints.as_ref().map_or(Ok(()), |failpoints| failpoints.open(Failpoints::JOINT))?;
         let terminal = self.cluster.terminal(at);
         let peer = self.cluster.peer(spare);
         let mut added = tokio::spawn(async move { run_with_retries(&terminal, &["cluster", "add", &peer]).await });
+
         let mut refused = None;
         match moment {
             "before" => tokio::time::sleep(IN_FLIGHT_DELAY).await,
@@ -272,12 +275,14 @@ impl Nemesis<'_> {
             _ => refused = Some((&mut added).await??),
         }
         failpoints.as_ref().map_or(Ok(()), |failpoints| failpoints.close(Failpoints::JOINT))?;
+
         let died = moment != "between" || self.replica(leader).process.ended().is_some();
         let began = Instant::now();
         let killed = self.replica(leader).process.kill()?;
         let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
         let gap_ms = self.record_failover_time(Fault::KillChanging, began, next);
         self.replica(leader).process.start()?;
+
         let refused = match refused {
             Some(refused) => refused,
             None => added.await??,
@@ -286,9 +291,11 @@ impl Nemesis<'_> {
         let refused = refused + self.remove(at, spare).await?;
         self.retire(spare)?;
         self.cluster.await_voters(&self.founders()).await?;
+
         let effective = died && (killed || moment == "between") && next.is_some();
         Ok(json!({
-            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": gap_ms, "refused": refused,
+            "target": leader, "effective": effective, "moment": moment, "newLeader": next, "gapMs": gap_ms,
+            "refused": refused,
         }))
     }
 }

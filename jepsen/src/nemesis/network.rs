@@ -214,6 +214,7 @@ impl Nemesis<'_> {
         let speaks = fault == Fault::DeafLeader;
         let is_affected =
             |from: Node, to: Node| (from == me && others.contains(&to)) || (to == me && others.contains(&from));
+
         let before = self.fabric.sum_counters(is_affected);
         let began = Instant::now();
         let from = self.recorder.now();
@@ -221,13 +222,16 @@ impl Nemesis<'_> {
             self.fabric.set(me, *other, Policy { cut: !speaks, ..Policy::default() });
             self.fabric.set(*other, me, Policy { cut: !hears, ..Policy::default() });
         }
+
         // Followers replace a leader that they cannot hear. A leader that only cannot receive must step down by itself.
         let next = self.cluster.successor(Some(id), FAILOVER_TIMEOUT).await;
         let gap_ms = self.record_failover_time(fault, began, next);
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
+
         let until = self.recorder.now();
         let packets = self.fabric.sum_counters(is_affected) - before;
         self.fabric.heal();
+
         let from = from + u64::try_from(IN_FLIGHT_DELAY.as_nanos()).expect("the delay in nanoseconds fits in a u64");
         if fault == Fault::IsolateLeader && from < until {
             self.cuts.push(Cut { replica: id, from, until });

@@ -69,10 +69,12 @@ impl Nemesis<'_> {
                 _ => break (began, next, gap_ms, claims),
             }
         };
+
         let alive = self.replica(leader).process.kill()?;
         tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         self.fabric.heal();
         self.replica(leader).process.start()?;
+
         let effective = alive && next.is_some() && claims.contains(&leader);
         Ok(json!({
             "target": leader, "effective": effective, "newLeader": next, "gapMs": gap_ms, "saidTheyLead": claims,

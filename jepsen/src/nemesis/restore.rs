@@ -1,7 +1,7 @@
 //! Restore faults, which destroy the cluster and rebuild it from a backup or from one surviving disk.
 //!
 //! ```text
-//!   backup ──> more load ──> cut off clients and agents ──> save logs ──> destroy disks ──> restore ──> add replicas ──> heal
+//!   backup ─> more load ─> cut off clients and agents ─> save logs ─> destroy disks ─> restore ─> add replicas ─> heal
 //! ```
 //! Clients and agents are cut off before the logs are saved, so those logs contain everything that the old cluster
 //! acknowledged. They are reconnected only after their last calls to the old cluster have timed out.
@@ -61,26 +61,31 @@ impl Nemesis<'_> {
     pub(super) async fn restore(&mut self, duration: Duration, again: bool) -> Result<Value> {
         let backup = self.save().await?;
         tokio::time::sleep(duration).await;
+
         let mut took = Vec::new();
         for _ in 0..=u32::from(again) {
             if !took.is_empty() {
                 tokio::time::sleep(PAUSE_BETWEEN_RESTORES).await;
             }
+
             let request = self.send_marker_acquire().await;
             let ended = self.cut_off().await?;
             let began = Instant::now();
             let last = self.workers_at(1).await?;
             self.save_logs(&self.founders()).await?;
+
             for id in self.founders() {
                 let replica = self.replica(id);
                 replica.process.kill()?;
                 replica.disk.wipe()?;
             }
+
             let file = backup.file.display();
             let settings = self.cluster.settings_file(1);
             let file = file.to_string();
             let settings = settings.display().to_string();
             self.cluster.terminal(1).run(&["backup", "restore", &file, "--config", &settings]).await?;
+
             let parent = backup.cluster;
             let revision = backup.revision;
             let acknowledged = backup.acknowledged;
@@ -99,6 +104,7 @@ impl Nemesis<'_> {
         let status: Value = serde_json::from_str(&status)?;
         let cluster =
             status["header"]["clusterId"].as_str().context("the cluster status has no cluster id")?.to_owned();
+
         let request = self.send_marker_acquire().await;
         let ended = self.cut_off().await?;
         let began = Instant::now();
@@ -107,20 +113,24 @@ impl Nemesis<'_> {
         self.save_logs(&others).await?;
         // Save the survivor's log while it still has a leader. Without one, it would serve only its newest entries.
         let revision = self.save_logs(&[survivor]).await?;
+
         for id in self.founders() {
             self.replica(id).process.kill()?;
         }
         for id in &others {
             self.replica(*id).disk.wipe()?;
         }
+
         let settings = self.cluster.settings_file(survivor).display().to_string();
         let terminal = self.cluster.terminal(survivor);
         terminal.run(&["recover", "--config", &settings, "--inspect"]).await?;
         terminal.run(&["recover", "--config", &settings, "--confirm", &cluster]).await?;
+
         let parent = self.successions.len();
         let workers = Vec::new();
         let succession = Succession { ended, began: 0, parent, revision, acknowledged: 0, workers };
         let took = self.start_successor(survivor, succession, &last, began).await?;
+
         // Remove the saved copy as the manual instructs. Otherwise this replica could not be recovered a second time.
         std::fs::remove_dir_all(self.replica(survivor).data().join("replica.before-recover"))?;
         self.resend_marker_acquire(request).await;
@@ -187,17 +197,20 @@ impl Nemesis<'_> {
         run_with_retries(&terminal, &["cluster", "status"]).await?;
         let workers = self.workers_at(first).await?;
         self.cluster.inherited = workers.iter().filter_map(|worker| Some(worker.lease.as_ref()?.0)).collect();
+
         let others: Vec<u64> = self.founders().into_iter().filter(|id| *id != first).collect();
         for id in &others {
             self.cluster.start_replica(*id)?;
         }
         self.add(first, &others).await?;
         let took = u64::try_from(since.elapsed().as_millis())?;
+
         tokio::time::sleep(CLIENT_CALL_DRAIN_TIME.saturating_sub(since.elapsed())).await;
         self.fabric.heal();
         let began = self.recorder.now();
         self.successions.push(Succession { began, workers, ..succession });
         self.store.write("successions.json", &self.successions)?;
+
         self.cluster.await_voters(&self.founders()).await?;
         self.end_abandoned_leases(last).await?;
         Ok(took)

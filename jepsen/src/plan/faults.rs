@@ -167,7 +167,8 @@ pub(crate) enum Fault {
     SlowLinkElection,
     /// Cut a follower's power just after it has voted.
     PowerAfterVote,
-    /// Cut the leader's power while its followers hold entries that it has not synced, and restart it before any election.
+    /// Cut the leader's power while its followers hold entries that it has not synced, and restart it before any
+    /// election.
     PowerBeforeSync,
     /// Read from a replaced leader while acknowledgements from its term are still on their way to it.
     LateAcks,
@@ -392,8 +393,8 @@ impl Fault {
             )
     }
 
-    /// Returns the smallest cluster for which the fault is meaningful. A ring of three replicas is fully connected, and of
-    /// three replicas, none can miss an election that replaces the leader.
+    /// Returns the smallest cluster for which the fault is meaningful. A ring of three replicas is fully connected, and
+    /// of three replicas, none can miss an election that replaces the leader.
     pub(crate) fn min_replicas(self) -> u64 {
         if matches!(self, Self::Ring | Self::LateAppend) { 5 } else { 3 }
     }

@@ -37,8 +37,8 @@ pub(crate) enum Workload {
 }
 
 impl Workload {
-    /// Returns `true` if the workload can run with faults of this family. The holders of `handover` have no account, and
-    /// need the current feature level and a single log.
+    /// Returns `true` if the workload can run with faults of this family. The holders of `handover` have no account,
+    /// and need the current feature level and a single log.
     pub(crate) fn supports(self, family: Family) -> bool {
         self != Self::Handover || !matches!(family, Family::Access | Family::Upgrade | Family::Restore)
     }
@@ -79,9 +79,9 @@ impl Options {
         self.schedule.iter().any(|planned| planned.fault.family() == family)
     }
 
-    /// Returns `true` if the run includes the health scenarios and the lifecycle scripts. They need the current failure policy,
-    /// which an upgrade starts without, and a single log, which a restore replaces. The `handover` workload leaves their CPU time
-    /// to its holders.
+    /// Returns `true` if the run includes the health scenarios and the lifecycle scripts. They need the current failure
+    /// policy, which an upgrade starts without, and a single log, which a restore replaces. The `handover` workload
+    /// leaves their CPU time to its holders.
     pub(crate) fn has_scenarios(&self) -> bool {
         !self.has(Family::Upgrade) && !self.has(Family::Restore) && self.workload != Workload::Handover
     }

@@ -1,8 +1,9 @@
 //! The health scenarios, and the acceptance criteria that a run exercises.
 //!
-//! Each scenario has a small pool of its own and one client, so it can break its workers without disturbing the main workload or
-//! another scenario. A real agent serves these pools on a host whose health the harness controls (`cluster/health_host.rs`). The
-//! clients (`workload/client/scenarios.rs`) record what they broke and when, and `checker/acceptance.rs` compares that with the log.
+//! Each scenario has a small pool of its own and one client, so it can break its workers without disturbing the main
+//! workload or another scenario. A real agent serves these pools on a host whose health the harness controls
+//! (`cluster/health_host.rs`). The clients (`workload/client/scenarios.rs`) record what they broke and when, and
+//! `checker/acceptance.rs` compares that with the log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

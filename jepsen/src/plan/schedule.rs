@@ -24,6 +24,7 @@ pub(crate) fn kinds(
         ([], _) => families.iter().any(|family| fault.belongs_to(*family)),
         _ => faults.contains(fault),
     };
+
     let mut kinds = Vec::new();
     for fault in Fault::value_variants().iter().filter(wanted) {
         match unsupported(*fault) {
@@ -32,17 +33,20 @@ pub(crate) fn kinds(
         }
     }
     ensure!(!kinds.is_empty(), "none of the selected faults is supported on this machine or by this build");
+
     let has = |family: Family| kinds.iter().any(|fault| fault.family() == family);
     let alone = kinds.iter().all(|fault| fault.family() == Family::Restore);
     ensure!(!has(Family::Restore) || alone, "the restore family cannot be combined with other faults");
     ensure!(
         !has(Family::Upgrade) || !has(Family::Member),
-        "the member and upgrade families cannot be combined, because members can change only after an upgrade is finished"
+        "the member and upgrade families cannot be combined, because members can change only after an upgrade is \
+         finished"
     );
     ensure!(
         !families.contains(&Family::Access) || has(Family::Access),
         "the access family is not supported on this machine or by this build"
     );
+
     // The nemesis runs these faults' commands without an account, and earlier releases do not support accounts.
     let changes = kinds.iter().any(|fault| fault.is_opt_in() && fault.family() != Family::Access);
     ensure!(
@@ -119,16 +123,19 @@ impl ScheduleBuilder {
         let mut filled = 0;
         let mut rounds = 0;
         let mut rested = 0;
+
         while !kinds.is_empty() && (filled < for_ms || rounds == 0) {
             let mut round = kinds.to_vec();
             for index in (1..round.len()).rev() {
                 round.swap(index, self.times.index(index + 1));
             }
+
             for fault in round {
                 let enough = rounds > 0 || (!self.every_fault && !planned.is_empty());
                 if enough && filled >= for_ms {
                     break;
                 }
+
                 let max_duration = fault.max_duration_ms();
                 let lasts = if max_duration == 0 { 0 } else { self.times.between(max_duration * 3 / 4, max_duration) };
                 let mut quiet = self.times.between(2_500, 3_500);
@@ -137,6 +144,7 @@ impl ScheduleBuilder {
                     quiet += REST_PERIOD_MS;
                     rested = filled + takes + quiet;
                 }
+
                 planned.push(PlannedFault { fault, lasts, quiet, draw: self.targets.next() });
                 filled += takes + quiet;
             }

@@ -112,12 +112,14 @@ impl Drawing<'_> {
         let paper = SVGBackend::with_string(&mut svg, (WIDTH, scale.pixels + 60)).into_drawing_area();
         paper.fill(&WHITE)?;
         paper.draw(&Text::new(title, (LABELS as i32, 8), FONT.into_font().style(FontStyle::Bold)))?;
+
         let mut x = 340;
         for (words, colour) in legend {
             paper.draw(&Rectangle::new([(x, 8), (x + 10, 18)], colour.filled()))?;
             paper.draw(&Text::new(*words, (x + 14, 8), FONT))?;
             x += 34 + 6 * words.len() as i32;
         }
+
         let seconds = (self.series.length * self.series.steps.len() as u64) as f64 / 1e9;
         let ticks = RangedCoordi64::from(0..seconds as i64 + 1).key_points(12);
         let times = (0..(seconds * 1e9) as i64).with_key_points(ticks.iter().map(|at| at * 1_000_000_000).collect());
@@ -125,6 +127,7 @@ impl Drawing<'_> {
         let mut frame = ChartBuilder::on(&paper);
         frame.margin_top(32).margin_right(20).x_label_area_size(28).y_label_area_size(LABELS);
         let mut plot = frame.build_cartesian_2d(times, heights)?;
+
         let time = |at: &i64| format!("{} s", at / 1_000_000_000);
         let label = |at: &i64| scale.labels[at].clone();
         let mut mesh = plot.configure_mesh();
@@ -134,11 +137,13 @@ impl Drawing<'_> {
             .x_label_formatter(&time)
             .y_label_formatter(&label)
             .draw()?;
+
         plot.draw_series(self.faults.iter().map(|fault| {
             let corners = [(fault.begun as i64, scale.range.start), (fault.ended as i64, scale.range.end)];
             Rectangle::new(corners, BLACK.mix(0.06).filled())
         }))?;
         draw(&mut plot)?;
+
         paper.present()?;
         drop((plot, paper));
         Ok(svg)
@@ -220,12 +225,14 @@ impl Drawing<'_> {
             let Some(ended) = self.stored.ended(op) else { continue };
             dots.insert((call_end(op) as usize, op.invoked_at / length, logarithm(ended - op.invoked_at) / 8 * 8));
         }
+
         let heights = || dots.iter().map(|(.., height)| *height);
         let low = heights().min().unwrap_or(6 * UNIT) / UNIT;
         let high = heights().max().map_or(low, |most| (most + 8) / UNIT) + 1;
         let labels = (low..=high).map(|power| (power * UNIT, duration(10_u64.pow(power as u32)))).collect();
         let scale = Scale { range: low * UNIT..high * UNIT, pixels: 200, labels };
         let middle = |step: u64| (step * length + length / 2) as i64;
+
         if !quantiles {
             let dot = |(end, step, height): &(usize, u64, i64)| {
                 Circle::new((middle(*step), *height), 2, CALL_END_LEGEND[*end].1.filled())
@@ -234,6 +241,7 @@ impl Drawing<'_> {
                 Ok(plot.draw_series(dots.iter().map(dot)).map(drop)?)
             });
         }
+
         self.chart("Time to the answer", &QUANTILES, scale, |plot| {
             let times: [fn(&Step) -> Option<u64>; 2] = [|step| step.p50, |step| step.p99];
             for (time, (_, colour)) in times.iter().zip(QUANTILES) {

@@ -32,6 +32,7 @@ impl Clock {
                 Answer::Absent { .. } | Answer::Unknown { .. } => (None, false),
             };
             let (Some(revision), Some(returned)) = (revision, op.returned_at) else { continue };
+
             clock.received.push((revision, returned));
             // Skip retries, which report the revision of the first attempt and may have been sent after it was
             // committed.
@@ -39,6 +40,8 @@ impl Clock {
                 clock.sent.push((revision, op.invoked_at));
             }
         }
+
+        // Revisions are committed in order, so each bound also tightens those of later or earlier revisions.
         clock.sent.sort_unstable();
         clock.received.sort_unstable();
         let mut latest = 0;
@@ -46,6 +49,7 @@ impl Clock {
             latest = latest.max(*time);
             *time = latest;
         }
+
         let mut earliest = until;
         for (_, time) in clock.received.iter_mut().rev() {
             earliest = earliest.min(*time);

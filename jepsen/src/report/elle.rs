@@ -29,6 +29,7 @@ type Lists<'a> = BTreeMap<&'a str, Vec<u64>>;
 pub(super) fn export(ops: &[Op], events: &[Event]) -> String {
     let lists = lists(events);
     let mut seen: BTreeSet<u64> = BTreeSet::new();
+
     // Each line is a tuple of time, whether it is a completion, process, type and value.
     let mut lines: Vec<(u64, bool, u64, &str, String)> = Vec::new();
     for op in ops {
@@ -45,15 +46,19 @@ pub(super) fn export(ops: &[Op], events: &[Event]) -> String {
             (Call::Read { worker, stale: false }, Effect::Seen { token, .. }) => read(&lists, worker, *token),
             _ => continue,
         };
+
         let process = op.process.parse().unwrap_or(0);
         lines.push((op.invoked_at, false, process, "invoke", asked));
         lines.push((returned, true, process, "ok", answered));
     }
+
+    // A read may contain tokens that no client received, so add them as appends with an unknown outcome.
     let own = ops.iter().filter_map(|op| op.process.parse::<u64>().ok()).max().map_or(0, |most| most + 1);
     let all = lists.iter().flat_map(|(worker, list)| list.iter().map(move |token| (*worker, *token)));
     for ((worker, token), process) in all.filter(|(_, token)| !seen.contains(token)).zip(own..) {
         lines.push((0, false, process, "invoke", append(&lists, worker, token)));
     }
+
     lines.sort_by_key(|(time, ends, process, ..)| (*time, *ends, *process));
     let mut text = String::new();
     for (index, (time, _, process, kind, value)) in lines.iter().enumerate() {

@@ -113,6 +113,7 @@ pub(super) fn of(stored: &StoredRun) -> Vec<Evidence<'_>> {
     if broken.is_empty() {
         return Vec::new();
     }
+
     let mut shown: Vec<Evidence<'_>> = Vec::new();
     let pairs = contradictions(&stored.ops);
     if let Some((earlier, later)) = pairs.first() {
@@ -126,6 +127,7 @@ pub(super) fn of(stored: &StoredRun) -> Vec<Evidence<'_>> {
         );
         shown.push(with_log(stored, String::new(), says, vec![earlier, later], BTreeSet::new(), None));
     }
+
     for finding in broken {
         let cited = finding.violations.iter().map(|says| cite(stored, &finding.checker, says));
         // Prefer a violation that names calls or a worker, because it gives better evidence.
@@ -135,6 +137,7 @@ pub(super) fn of(stored: &StoredRun) -> Vec<Evidence<'_>> {
         };
         shown.extend(best.filter(|evidence| !known(evidence)));
     }
+
     shown.truncate(MAX_VIOLATIONS);
     shown
 }
@@ -148,11 +151,13 @@ fn cite<'a>(stored: &'a StoredRun, judge: &str, says: &str) -> Evidence<'a> {
     let number = |word: &str| word.trim_matches(|letter: char| !letter.is_ascii_digit()).parse::<u64>().ok();
     let words: Vec<&str> =
         says.split([' ', ',', '(', ')', '[', ']', '{', '}']).filter(|word| !word.is_empty()).collect();
+
     let mut ops: Vec<&Op> = Vec::new();
     for pair in words.windows(2).filter(|pair| pair[0] == "op") {
         let found = number(pair[1]).and_then(|id| stored.ops.binary_search_by_key(&id, |op| op.id).ok());
         ops.extend(found.map(|place| &stored.ops[place]));
     }
+
     let known = |revision: &u64| stored.events.binary_search_by_key(revision, |event| event.revision).is_ok();
     let plain = words.iter().filter(|word| !word.contains('/')).filter_map(|word| number(word));
     let mut revisions: BTreeSet<u64> = plain.filter(known).collect();
@@ -160,6 +165,7 @@ fn cite<'a>(stored: &'a StoredRun, judge: &str, says: &str) -> Evidence<'a> {
     for op in &ops {
         revisions.remove(&op.id);
     }
+
     let named = words.iter().map(|word| word.trim_end_matches([':', '.', ';'])).find(|word| word.contains('/'));
     let named = named.filter(|name| stored.events.iter().any(|event| event.worker == **name));
     if let Some(other) =
@@ -167,6 +173,7 @@ fn cite<'a>(stored: &'a StoredRun, judge: &str, says: &str) -> Evidence<'a> {
     {
         ops.insert(0, other);
     }
+
     with_log(stored, judge.to_owned(), says.to_owned(), ops, revisions, named)
 }
 
@@ -232,16 +239,19 @@ fn with_log<'a>(
     let worker = worker.or_else(|| ops.iter().find_map(|op| about(op))).unwrap_or_default().to_owned();
     revisions.extend(ops.iter().filter_map(|op| revision(op)));
     let tokens: BTreeSet<u64> = ops.iter().flat_map(|op| tokens(op)).collect();
+
     let events = stored.events.iter().filter(|event| worker.is_empty() || event.worker == worker);
     let events: Vec<&Event> = events.collect();
     let names = |event: &Event| {
         revisions.contains(&event.revision) || (event.to == Some(Condition::Busy) && tokens.contains(&event.epoch))
     };
     let named: Vec<usize> = (0..events.len()).filter(|place| names(events[*place])).collect();
+
     // If no event matches, show those around the revision. Without a revision, show the worker's last events.
     let near = revisions.first().map(|first| events.partition_point(|event| event.revision < *first));
     let near = near.or((!worker.is_empty()).then_some(events.len()));
     let places = if named.is_empty() { near.into_iter().collect() } else { named };
+
     let around = |place: &usize| place.saturating_sub(CONTEXT_EVENTS)..(place + CONTEXT_EVENTS + 1).min(events.len());
     let all: BTreeSet<usize> = places.iter().flat_map(around).collect();
     let between = all.last().zip(all.first()).map_or(0, |(last, first)| last - first + 1);

@@ -84,11 +84,13 @@ pub(super) fn of(stored: &StoredRun, clock: &Clock) -> (Vec<Fault>, Vec<Remark>)
             others.push(remark.clone());
         }
     }
+
     for (revision, _) in stored.terms.iter().skip(1) {
         if let Some(fault) = at(&mut faults, clock.by(*revision)) {
             fault.terms += 1;
         }
     }
+
     for gap in gaps(stored) {
         if let Some(fault) = at(&mut faults, gap.until)
             && fault.gap.is_none_or(|known| known.length() < gap.length())
@@ -207,8 +209,8 @@ pub(super) fn failovers(faults: &[Fault]) -> BTreeMap<&str, Vec<u64>> {
     gaps_by_kind(faults.iter().filter(|fault| fault.terms > 0))
 }
 
-/// Formats the write gaps of the faults that had an effect or caused a new term as a Markdown table, with one row for each
-/// kind of fault.
+/// Formats the write gaps of the faults that had an effect or caused a new term as a Markdown table, with one row for
+/// each kind of fault.
 pub(super) fn gap_table(faults: &[Fault]) -> String {
     let faults = faults.iter().filter(|fault| fault.outcome == Outcome::Effective || fault.terms > 0);
     let mut text = String::from("| fault | times | no write for: p50 | p99 | longest | shortest | new terms |\n");
@@ -305,6 +307,7 @@ mod tests {
             call: Call::Renew { worker: "p/w".into(), epoch: 1 },
             answer: Answer::Ok { revision, effect: Effect::Done },
         };
+
         let remark = |time, f: &str, value| Remark { time, f: f.into(), value };
         let stored = StoredRun {
             ops: [(1, 10), (2, 20), (3, 90), (4, 95), (5, 130), (6, 140)].map(acked).into(),
@@ -320,6 +323,7 @@ mod tests {
             until: 200,
             ..StoredRun::default()
         };
+
         let (faults, others) = of(&stored, &Clock::of(&stored.ops, stored.until));
         let describe: Vec<_> =
             faults.iter().map(|fault| (fault.ended, fault.terms, fault.gap.map(Gap::length))).collect();

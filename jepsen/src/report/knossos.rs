@@ -44,6 +44,7 @@ fn steps<'a>(ops: &'a [Op], events: &'a [Event], clock: &Clock) -> BTreeMap<&'a 
             _ => continue,
         };
         let Some(returned) = op.returned_at else { continue };
+
         // A retried return has two responses, but counts as one release.
         if heard.insert((worker, epoch, acquires)) || acquires {
             let process = Some(op.process.parse().unwrap_or(0));
@@ -56,6 +57,8 @@ fn steps<'a>(ops: &'a [Op], events: &'a [Event], clock: &Clock) -> BTreeMap<&'a 
             });
         }
     }
+
+    // Clients do not see every grant and release, such as an expiry, so take the others from the log.
     let leases = events.iter().filter(|event| event.moves() && event.epoch > 0);
     for event in leases {
         let acquires = event.to == Some(Condition::Busy);

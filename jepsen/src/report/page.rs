@@ -79,8 +79,9 @@ impl Page<'_> {
             _ => "M12 6v8M12 17.5v.5",
         };
         let mut text = format!(
-            "<header class=\"{class}\">\n<p class=\"run\">{}</p>\n<h1><svg width=\"34\" height=\"34\" viewBox=\"0 0 24 24\" \
-             aria-hidden=\"true\"><circle cx=\"12\" cy=\"12\" r=\"12\"/><path d=\"{mark}\"/></svg>{headline}</h1>\n<p class=\"lead\">{}</p>\n",
+            "<header class=\"{class}\">\n<p class=\"run\">{}</p>\n<h1><svg width=\"34\" height=\"34\" viewBox=\"0 0 24 \
+             24\" aria-hidden=\"true\"><circle cx=\"12\" cy=\"12\" r=\"12\"/><path \
+             d=\"{mark}\"/></svg>{headline}</h1>\n<p class=\"lead\">{}</p>\n",
             escape_html(&stored.name),
             self.summary()
         );
@@ -131,6 +132,7 @@ impl Page<'_> {
             }
         }
         items.extend(self.drawing.stored.unread.iter().map(|what| format!("Could not be read: {}", escape_html(what))));
+
         if items.is_empty() {
             String::new()
         } else {
@@ -159,7 +161,8 @@ impl Page<'_> {
             return String::new();
         }
         let mut text = String::from(
-            "<section id=\"wrong\">\n<h2>What went wrong</h2>\n<p class=\"dim\">For each broken promise the fewest calls that show it, and what the committed log says around them.</p>\n",
+            "<section id=\"wrong\">\n<h2>What went wrong</h2>\n<p class=\"dim\">For each broken promise the fewest \
+             calls that show it, and what the committed log says around them.</p>\n",
         );
         for evidence in self.evidence {
             let title = if evidence.judge.is_empty() {
@@ -187,8 +190,8 @@ impl Page<'_> {
             all => format!(" Of {all} workers the {MAX_DRAWN_WORKERS} are drawn that were out of use for longest."),
         };
         format!(
-            "<section id=\"time\">\n<h2>The run over time</h2>\n<p class=\"dim\">Grey bands are faults, from their begin until \
-             they were undone. Calls that would cover each other are one dot.{left_out}</p>\n\
+            "<section id=\"time\">\n<h2>The run over time</h2>\n<p class=\"dim\">Grey bands are faults, from their \
+             begin until they were undone. Calls that would cover each other are one dot.{left_out}</p>\n\
              <div class=\"charts scroll\" tabindex=\"0\">{}</div>\n</section>\n",
             charts.collect::<String>()
         )
@@ -199,6 +202,7 @@ impl Page<'_> {
         if kinds.is_empty() {
             return String::new();
         }
+
         let most = kinds.values().flatten().max().copied().unwrap_or(1).max(1);
         let mut rows = String::new();
         for (name, gaps) in &kinds {
@@ -207,17 +211,19 @@ impl Page<'_> {
             let bar = 100.0 * gaps.last().copied().unwrap_or(0) as f64 / most as f64;
             let _ = write!(
                 rows,
-                "<tr><th scope=\"row\">{}</th><td>{}</td><td>{half}</td><td>{most_of_them}</td><td>{longest}</td><td class=\"bar\" \
-                 aria-hidden=\"true\"><i style=\"width:{bar:.1}%\"></i></td></tr>",
+                "<tr><th scope=\"row\">{}</th><td>{}</td><td>{half}</td><td>{most_of_them}</td><td>{longest}</td><td \
+                 class=\"bar\" aria-hidden=\"true\"><i style=\"width:{bar:.1}%\"></i></td></tr>",
                 escape_html(name),
                 gaps.len(),
             );
         }
+
         format!(
-            "<section id=\"failovers\">\n<h2>Failovers</h2>\n<p class=\"dim\">Faults after which another term began, and the \
-             longest time after each in which no client heard of an acknowledged change.</p>\n<div class=\"scroll\" \
-             tabindex=\"0\"><table><thead><tr><th>fault</th><th>times</th><th>no write for: \
-             p50</th><th>p99</th><th>longest</th><th></th></tr></thead><tbody>{rows}</tbody></table></div>\n</section>\n"
+            "<section id=\"failovers\">\n<h2>Failovers</h2>\n<p class=\"dim\">Faults after which another term began, \
+             and the longest time after each in which no client heard of an acknowledged change.</p>\n<div \
+             class=\"scroll\" tabindex=\"0\"><table><thead><tr><th>fault</th><th>times</th><th>no write for: \
+             p50</th><th>p99</th><th>longest</th><th></th></tr></thead><tbody>{rows}</tbody></table></div>\n\
+             </section>\n"
         )
     }
 
@@ -226,11 +232,13 @@ impl Page<'_> {
         if faults.is_empty() && self.remarks.is_empty() {
             return String::new();
         }
+
         let rows: String = faults.iter().take(ROWS).enumerate().map(|(place, fault)| row(place + 1, fault)).collect();
         let more = match faults.len().saturating_sub(ROWS) as u64 {
             0 => String::new(),
             more => format!("<p class=\"dim\">{} more are in history.jsonl.</p>", counted(more, "fault")),
         };
+
         let mut others = String::new();
         for remark in self.remarks.iter().take(ROWS) {
             let _ = write!(
@@ -242,10 +250,12 @@ impl Page<'_> {
             );
         }
         let others = if others.is_empty() { others } else { format!("<h3>Other events</h3><ul>{others}</ul>") };
+
         format!(
             "<section id=\"faults\">\n<h2>Faults</h2>\n<p class=\"dim\">A fault counts only where its effect was \
-             measured.</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"faults\"><thead><tr><th>#</th><th>fault</th><th>target</th><th>when</th>\
-             <th>outcome</th><th>measured</th><th>no write for</th></tr></thead><tbody>{rows}</tbody></table></div>{more}{others}\n</section>\n"
+             measured.</p>\n<div class=\"scroll\" tabindex=\"0\"><table class=\"faults\"><thead><tr><th>#</th>\
+             <th>fault</th><th>target</th><th>when</th><th>outcome</th><th>measured</th><th>no write \
+             for</th></tr></thead><tbody>{rows}</tbody></table></div>{more}{others}\n</section>\n"
         )
     }
 
@@ -253,10 +263,12 @@ impl Page<'_> {
         if self.lives.is_empty() {
             return String::new();
         }
+
         let known: Vec<usize> = (0..STATES.len())
             .filter(|place| self.lives.iter().any(|life| life.steps.iter().any(|step| step[*place] > 0)))
             .collect();
         let heads: String = known.iter().map(|place| format!("<th>{}</th>", text::state(STATES[*place]))).collect();
+
         let mut rows = String::new();
         for life in self.lives.iter().take(ROWS) {
             let whole: u64 = life.steps.iter().flatten().sum::<u64>().max(1);
@@ -276,14 +288,16 @@ impl Page<'_> {
                 life.last.map_or("gone", text::state)
             );
         }
+
         let more = match self.lives.len().saturating_sub(ROWS) as u64 {
             0 => String::new(),
             more => format!("<p class=\"dim\">{} more are in the log.</p>", counted(more, "worker")),
         };
         format!(
-            "<section id=\"workers\">\n<h2>Workers</h2>\n<details><summary>{}: leases, shares of the time in each state, and the \
-             last state</summary><div class=\"scroll\" tabindex=\"0\"><table><thead><tr><th>worker</th><th>leases</th>{heads}<th>at \
-             the end</th></tr></thead><tbody>{rows}</tbody></table></div>{more}</details>\n</section>\n",
+            "<section id=\"workers\">\n<h2>Workers</h2>\n<details><summary>{}: leases, shares of the time in each \
+             state, and the last state</summary><div class=\"scroll\" tabindex=\"0\"><table><thead><tr><th>worker</th>\
+             <th>leases</th>{heads}<th>at the end</th></tr></thead>\
+             <tbody>{rows}</tbody></table></div>{more}</details>\n</section>\n",
             counted(self.lives.len() as u64, "worker")
         )
     }
@@ -300,8 +314,8 @@ impl Page<'_> {
     fn repeat(&self) -> String {
         let files = self.files.iter().map(|file| format!("<li><a href=\"{0}\">{0}</a></li>", escape_html(file)));
         format!(
-            "<section id=\"again\">\n<h2>Run it again</h2>\n<p class=\"dim\">The same schedule of faults and the same wishes of \
-             clients; what the machine makes of them differs. In the folder that \
+            "<section id=\"again\">\n<h2>Run it again</h2>\n<p class=\"dim\">The same schedule of faults and the same \
+             wishes of clients; what the machine makes of them differs. In the folder that \
              this run's folder is in:</p>\n<pre><code>{}</code></pre>\n<details><summary>Files beside this \
              page</summary><ul class=\"files\">{}</ul></details>\n</section>\n",
             escape_html(self.again),
@@ -318,6 +332,7 @@ fn row(place: usize, fault: &Fault) -> String {
         Outcome::Unfinished => ("no", "the run ended before it did".to_owned()),
     };
     let lasts = if fault.lasts > 0 { format!(", for {}", duration(fault.lasts)) } else { String::new() };
+
     let next = match (fault.leader, fault.next) {
         (Some(before), Some(next)) if before != next => format!("replica {next} leads"),
         (_, Some(next)) if fault.terms > 0 => format!("replica {next} leads again"),
@@ -325,9 +340,10 @@ fn row(place: usize, fault: &Fault) -> String {
     };
     let effect: Vec<&str> = [next.as_str(), &fault.effect].into_iter().filter(|part| !part.is_empty()).collect();
     let effect = if effect.is_empty() { "–".to_owned() } else { effect.join("; ") };
+
     format!(
-        "<tr><td>{place}</td><th scope=\"row\">{}<small>{}{lasts}</small></th><td>{}</td><td>{} – {}</td><td class=\"{class}\">{outcome}</td>\
-         <td>{}</td><td>{}</td></tr>",
+        "<tr><td>{place}</td><th scope=\"row\">{}<small>{}{lasts}</small></th><td>{}</td><td>{} – {}</td><td \
+         class=\"{class}\">{outcome}</td><td>{}</td><td>{}</td></tr>",
         escape_html(&fault.name),
         escape_html(text::fault(&fault.name)),
         escape_html(&fault.target),

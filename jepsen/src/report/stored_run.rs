@@ -80,6 +80,7 @@ impl StoredRun {
             let log = scope.spawn(|| longest_log(&directory, test.replicas).map(|path| log(&path)));
             (history(&store.file("history.jsonl")), log.join())
         });
+
         let mut stored = Self { name: name(&directory), test: Some(test), ..Self::default() };
         match history {
             Ok(lines) => stored.take(&lines),
@@ -91,8 +92,10 @@ impl StoredRun {
             Ok(None) => stored.unread.push("the log: no replica's log was saved".into()),
             Err(_) => stored.unread.push("the log: reading it failed".into()),
         }
+
         let found = std::fs::read(store.file("results.json")).ok();
         stored.results = found.and_then(|text| serde_json::from_slice(&text).ok());
+
         for replica in 1..=stored.test.as_ref().map_or(0, |test| test.replicas) {
             let output = File::open(store.file(&format!("nodes/replica-{replica}.log")));
             stored.leaders.extend(output.into_iter().flat_map(terms_as_leader).map(|term| (term, replica)));

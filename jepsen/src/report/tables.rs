@@ -51,6 +51,7 @@ pub(super) fn calls(stored: &StoredRun, evidence: &Evidence<'_>) -> String {
     let ended = |op: &Op| stored.ended(op).unwrap_or(stored.until);
     let until = evidence.ops.iter().map(|op| ended(op)).max().unwrap_or(from).max(from + 1);
     let percent = |time: u64| 100.0 * (time - from) as f64 / (until - from) as f64;
+
     let mut rows = String::new();
     for op in &evidence.ops {
         let left = percent(op.invoked_at);
@@ -63,8 +64,9 @@ pub(super) fn calls(stored: &StoredRun, evidence: &Evidence<'_>) -> String {
         };
         let _ = write!(
             rows,
-            "<tr><td>op {}</td><td>client {}</td><td>{}</td><td><b>{}</b></td><td>{}</td><td>{}</td><td class=\"span\"><span>{} – {} ms</span><svg \
-             width=\"100%\" height=\"8\"><rect class=\"{class}\" x=\"{left:.1}%\" width=\"{:.1}%\" height=\"8\" rx=\"2\"/></svg></td></tr>",
+            "<tr><td>op {}</td><td>client {}</td><td>{}</td><td><b>{}</b></td><td>{}</td><td>{}</td><td class=\"span\">\
+             <span>{} – {} ms</span><svg width=\"100%\" height=\"8\"><rect class=\"{class}\" x=\"{left:.1}%\" \
+             width=\"{:.1}%\" height=\"8\" rx=\"2\"/></svg></td></tr>",
             op.id,
             escape_html(&op.process),
             escape_html(&describe_call(&op.call)),
@@ -76,9 +78,11 @@ pub(super) fn calls(stored: &StoredRun, evidence: &Evidence<'_>) -> String {
             (right - left).max(1.0)
         );
     }
+
     format!(
-        "<div class=\"scroll\" tabindex=\"0\"><table class=\"calls\"><thead><tr><th>call</th><th>by</th><th>asked for</th><th>answer</th><th>by \
-         replica</th><th>at revision</th><th>from – until</th></tr></thead><tbody>{rows}</tbody></table></div>"
+        "<div class=\"scroll\" tabindex=\"0\"><table class=\"calls\"><thead><tr><th>call</th><th>by</th><th>asked \
+         for</th><th>answer</th><th>by replica</th><th>at revision</th><th>from – until</th></tr></thead>\
+         <tbody>{rows}</tbody></table></div>"
     )
 }
 
@@ -92,11 +96,13 @@ pub(super) fn log(evidence: &Evidence<'_>) -> String {
     if evidence.log.is_empty() {
         return String::new();
     }
+
     let whose = if evidence.worker.is_empty() {
         "The log".into()
     } else {
         format!("The log of {}", escape_html(&evidence.worker))
     };
+
     let mut rows = String::new();
     for (event, named) in &evidence.log {
         let _ = write!(
@@ -111,6 +117,7 @@ pub(super) fn log(evidence: &Evidence<'_>) -> String {
             escape_html(&details(event, evidence.worker.is_empty()))
         );
     }
+
     let left_out = match evidence.left_out {
         0 => String::new(),
         more => {
@@ -118,8 +125,9 @@ pub(super) fn log(evidence: &Evidence<'_>) -> String {
         }
     };
     format!(
-        "<h4>{whose}</h4><div class=\"scroll\" tabindex=\"0\"><table class=\"log\"><thead><tr><th>revision</th><th>term</th><th>event</th><th>states</th><th>details</th></tr>\
-         </thead><tbody>{rows}</tbody></table></div>{left_out}"
+        "<h4>{whose}</h4><div class=\"scroll\" tabindex=\"0\"><table class=\"log\"><thead><tr><th>revision</th>\
+         <th>term</th><th>event</th><th>states</th><th>details</th></tr></thead>\
+         <tbody>{rows}</tbody></table></div>{left_out}"
     )
 }
 
@@ -150,6 +158,7 @@ fn word(validity: Validity) -> (&'static str, &'static str) {
 /// Renders the checkers' results, worst first.
 pub(super) fn checkers_table(stored: &StoredRun) -> String {
     let Some(results) = &stored.results else { return "<p>Nothing: there is no results.json.</p>".into() };
+
     let worst_first = [Validity::Invalid, Validity::Unknown, Validity::Valid];
     let mut rows = String::new();
     for finding in worst_first.into_iter().flat_map(|validity| stored.findings(validity)) {
@@ -166,6 +175,7 @@ pub(super) fn checkers_table(stored: &StoredRun) -> String {
         } else {
             format!("<details><summary>what it found</summary><ul>{said}</ul></details>")
         };
+
         let _ = write!(
             rows,
             "<tr><td class=\"{class}\">{word}</td><th scope=\"row\">{}<small>{}</small>{said}</th><td>{}</td></tr>",
@@ -174,9 +184,12 @@ pub(super) fn checkers_table(stored: &StoredRun) -> String {
             count(finding.judged)
         );
     }
+
     format!(
-        "<p class=\"dim\">{} of {} calls name a revision and were judged there, against {} events of the committed log.</p>\n\
-         <div class=\"scroll\" tabindex=\"0\"><table class=\"judges\"><thead><tr><th></th><th>promise</th><th>facts judged</th></tr></thead><tbody>{rows}</tbody></table></div>\n",
+        "<p class=\"dim\">{} of {} calls name a revision and were judged there, against {} events of the committed \
+         log.</p>\n\
+         <div class=\"scroll\" tabindex=\"0\"><table class=\"judges\"><thead><tr><th></th><th>promise</th><th>facts \
+         judged</th></tr></thead><tbody>{rows}</tbody></table></div>\n",
         count(results.calls_placed),
         count(results.calls),
         count(results.events)
@@ -186,6 +199,7 @@ pub(super) fn checkers_table(stored: &StoredRun) -> String {
 /// Renders the run's actual coverage next to its required minimums.
 pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
     let Some(test) = &stored.test else { return String::new() };
+
     let mut ok: BTreeMap<&str, u64> = BTreeMap::new();
     for op in stored.ops.iter().filter(|op| matches!(call_end(op), CallEnd::Changed | CallEnd::Read)) {
         *ok.entry(history::name(&op.call)).or_default() += 1;
@@ -195,6 +209,7 @@ pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
         faults.iter().filter(|fault| fault.name == *name && fault.outcome == Outcome::Effective).count() as u64
     };
     let shown = test.required_faults.iter().filter(|(name, minimum)| effective(name) >= **minimum).count() as u64;
+
     let mut lines = vec![
         ("calls".to_owned(), stored.ops.len() as u64, test.required_calls),
         ("acknowledged changes".to_owned(), changes, test.required_changes),
@@ -209,6 +224,7 @@ pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
         let minimum = test.required_criteria.get(criterion).copied().unwrap_or(0);
         lines.push((format!("criterion {}", value_name(*criterion)), *actual, minimum));
     }
+
     let mut rows = String::new();
     for (what, actual, minimum) in lines {
         let class = if actual >= minimum { "yes" } else { "no" };
@@ -220,9 +236,11 @@ pub(super) fn required(stored: &StoredRun, faults: &[Fault]) -> String {
             count(actual)
         );
     }
+
     format!(
-        "<p class=\"dim\">A run that shows less is never called valid. It lasted {}.</p><div class=\"scroll\" tabindex=\"0\"><table><thead><tr><th></th><th>shown</th><th>at \
-         least</th></tr></thead><tbody>{rows}</tbody></table></div>\n",
+        "<p class=\"dim\">A run that shows less is never called valid. It lasted {}.</p><div class=\"scroll\" \
+         tabindex=\"0\"><table><thead><tr><th></th><th>shown</th><th>at least</th></tr></thead>\
+         <tbody>{rows}</tbody></table></div>\n",
         format_time(stored.until)
     )
 }

@@ -110,11 +110,13 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
         &call(2, "renew", json!({ "worker": WORKER, "epoch": 10 }), "info", json!({ "error": "TIMEOUT" })),
     ];
     stored(directory.path(), &lines.concat(), Some(results("valid", &[finding("new_judge", "valid", &[])])));
+
     let log = [
         entry(4, "WORKER_JOINED", None, "STATE_CLEANING", 0, ""),
         entry(5, "WORKER_LEASED", Some("STATE_CLEANING"), "STATE_BUSY", 10, "j1"),
     ];
     std::fs::write(directory.path().join("log-1.jsonl"), log.join("\n")).unwrap();
+
     let page = page(directory.path());
     for part in [
         "All guarantees held",
@@ -129,10 +131,12 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
     ] {
         assert!(page.contains(part), "{part} is not on the page");
     }
+
     assert!(!page.contains("<i>disk") && !page.contains("<b>w&"), "a name became markup");
     for outside in ["http:", "https:", "src=", "url(", "@import", "<link"] {
         assert!(!page.contains(outside), "the page asks for something outside: {outside}");
     }
+
     let marks = [
         ("faults", "burn-&lt;i&gt;disk"),
         ("latency-raw", "<circle"),
@@ -146,6 +150,7 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
         well_formed(&svg);
         assert!(svg.contains(mark), "{chart} lacks {mark}: {svg}");
     }
+
     let exported = std::fs::read_to_string(directory.path().join("knossos/mutex-p+-b-w--1.edn")).unwrap();
     assert_eq!(exported.lines().count(), 2, "one lease, still held: {exported}");
 }

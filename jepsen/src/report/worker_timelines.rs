@@ -98,12 +98,14 @@ mod tests {
             answer: Answer::Ok { revision, effect: Effect::Done },
         };
         let clock = Clock::of(&[(2, 20), (3, 130), (4, 150)].map(heard), 200);
+
         let moved = |revision, from, to| Event { revision, worker: "p/w".into(), from, to, ..Event::default() };
         let events = [
             moved(2, None, Some(Condition::Cleaning)),
             moved(3, Some(Condition::Available), Some(Condition::Busy)),
             moved(4, Some(Condition::Busy), Some(Condition::Lost)),
         ];
+
         let lives = of(&events, &clock, 100, 2);
         let life = &lives[0];
         assert_eq!((lives.len(), life.leases, life.last, life.away), (1, 1, Some(Condition::Lost), 50));

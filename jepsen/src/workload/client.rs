@@ -8,7 +8,7 @@
 //!
 //! | Module | What its clients do |
 //! |---|---|
-//! | [`short_leases`], [`long_leases`] | Hold a worker for long, and renew its lease themselves or through the library. |
+//! | [`short_leases`], [`long_leases`] | Run long jobs, and renew their leases themselves or through the library. |
 //! | [`repeater`] | Send requests under the harness's own ids, once or repeatedly. |
 //! | [`scheduler`] | Return workers by job, repeat such returns, and send wrong secrets. |
 //! | [`canceller`], [`lister`] | Cancel their acquires, and list workers page by page. |
@@ -73,7 +73,8 @@ mod limits {
     pub(super) const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
     /// The timeout for single-replica clients, short enough that several calls fit into a partition of their replica.
     pub(super) const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
-    /// The timeout for guests. It lets a lagging follower respond, because only a response shows that a call was accepted.
+    /// The timeout for guests. It lets a lagging follower respond, because only a response shows that a call was
+    /// accepted.
     pub(super) const GUEST_TIMEOUT: Duration = Duration::from_secs(2);
     /// The factor by which single-replica clients pause longer than others. Their job is to be active during
     /// partitions, not to create load.
@@ -209,6 +210,7 @@ impl SimulatedClient {
     async fn perform(&mut self, action: Action) -> Result<()> {
         let old = |ended: &[HeldLease], stream: &mut RandomStream| ended.get(stream.index(ended.len().max(1))).cloned();
         let own_ids = matches!(self.role, Role::Repeater | Role::SendOnce(_));
+
         match action {
             Action::Acquire if own_ids => self.acquire_with_request_id().await,
             Action::Operate => self.operate().await,
@@ -277,10 +279,12 @@ impl SimulatedClient {
         if zone.is_some() || priority > 0 {
             self.load.details.put(&Detail::Wanted { job: job.clone(), zone, priority })?;
         }
+
         let AcquireParams { pool, wait_ms, ttl, team } = demand;
         // The model has no teams, so it must not check the order in which their jobs are served.
         let call =
             Call::Acquire { pool: pool.into(), job: job.clone(), wait_ms, any: zone.is_none() && team.is_none() };
+
         let secret = Secret::random();
         let wait = Duration::from_millis(wait_ms);
         let request = v1::AcquireWorkerRequest {
@@ -295,12 +299,14 @@ impl SimulatedClient {
             ..Default::default()
         };
         let call_options = if wait_ms > 0 { self.waiting(wait) } else { self.call_options() };
+
         self.invoke(&call)?;
         let answered = self.client.write_with(call_options, request).await;
         let (answer, node) = match &answered {
             Ok(answered) => responses::granted(&answered.answer)?,
             Err(error) => responses::failed(error),
         };
+
         if let Answer::Ok { effect: Effect::Granted { epoch, .. }, .. } = &answer {
             let answered = answered.context("it was granted")?;
             let lease = answered.answer.lease.context("it was granted")?;
@@ -311,10 +317,12 @@ impl SimulatedClient {
             self.use_host(&held)?;
             self.held = Some(held);
             self.complete(&call, node, answer, 1)?;
+
             // A grant to a waiter must be claimed by renewing it. If the acquire did not have to wait, this is an
             // ordinary renewal.
             return if wait_ms > 0 { self.renew_held_lease().await } else { Ok(()) };
         }
+
         self.complete(&call, node, answer, 1)
     }
 

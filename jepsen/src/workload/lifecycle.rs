@@ -1,7 +1,8 @@
 //! Lifecycle scripts, which take workers through the decisions that the random clients never reach.
 //!
-//! A script plays the agent, the operator and the jobs of a pool of its own while the nemesis injects faults, and knows the state
-//! that each step must lead to. Its calls are not in the history, but the guarantees are checked on its events like on any others.
+//! A script plays the agent, the operator and the jobs of a pool of its own while the nemesis injects faults, and knows
+//! the state that each step must lead to. Its calls are not in the history, but the guarantees are checked on its
+//! events like on any others.
 //!
 //! A script that a fault interrupts is abandoned and repeated later, so only a definite response can be a violation.
 
@@ -49,7 +50,8 @@ pub(crate) async fn run_scripts(load: Arc<Load>, client: Client, number: usize) 
     Ok(())
 }
 
-/// Repeats the scripts about returns until the load is over, so that many faults meet them and they delay no other script.
+/// Repeats the scripts about returns until the load is over, so that many faults meet them and they delay no other
+/// script.
 pub(crate) async fn repeat_return_scripts(load: Arc<Load>, client: Client) -> Result<()> {
     let scripts = [Script::Confirmations, Script::WrongSecret, Script::ReusedJobId].into_iter().cycle();
     let mut stage = Stage::new(Arc::clone(&load), client, CLIENTS);

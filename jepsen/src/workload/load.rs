@@ -27,7 +27,8 @@ pub(crate) struct Load {
     pub(crate) details: Details,
     /// Set to `true` to make the clients stop.
     pub(crate) over: AtomicBool,
-    /// Set to `true` while the run waits for the remaining scenarios and scripts. The other clients then leave them the CPU.
+    /// Set to `true` while the run waits for the remaining scenarios and scripts. The other clients then leave them the
+    /// CPU.
     pub(crate) throttled: AtomicBool,
     /// The next process number.
     pub(crate) processes: AtomicU64,

@@ -95,6 +95,7 @@ pub(crate) async fn watch_with_reconnects(
             }
         };
         event_file.put(&WatchItem::From(after))?;
+
         let until =
             Instant::now() + Duration::from_millis(stream.between(CONNECTION_RANGE_MS.0, CONNECTION_RANGE_MS.1));
         let mut changes = stream.pick(&clients).watch(WatchOptions { from, ..Default::default() });
@@ -108,6 +109,7 @@ pub(crate) async fn watch_with_reconnects(
                 }
             }
         }
+
         load.pause_if_throttled().await;
     }
     Ok(())

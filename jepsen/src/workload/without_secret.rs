@@ -1,4 +1,5 @@
-//! Sends and records the calls of someone who lacks a lease's secret. Both the random clients and the scripts make them.
+//! Sends and records the calls of someone who lacks a lease's secret. Both the random clients and the scripts make
+//! them.
 
 use anyhow::{Context as _, Result};
 use remuda_client::{CallOptions, Client, Secret};

@@ -11,12 +11,14 @@ use crate::plan::pools::pool_of;
 
 /// Returns the metrics that `pool` must report at `revision`, given the transitions of each worker.
 ///
-/// The pool must be one in which nothing diverts a clean worker: no operator, declaration, quarantine or limit of reuse.
+/// The pool must be one in which nothing diverts a clean worker: no operator, declaration, quarantine or limit of
+/// reuse.
 pub(super) fn replay(transitions: &BTreeMap<&str, Vec<&Event>>, pool: &str, revision: u64) -> ReturnMetrics {
     let mut metrics = ReturnMetrics::default();
     for (_, transitions) in transitions.iter().filter(|(worker, _)| pool_of(worker) == pool) {
         let mut was_leased = false;
         let mut is_returning = false;
+
         for event in transitions.iter().take_while(|event| event.revision <= revision) {
             match (event.from, event.to) {
                 (_, Some(Busy)) => {
@@ -38,6 +40,7 @@ pub(super) fn replay(transitions: &BTreeMap<&str, Vec<&Event>>, pool: &str, revi
                 _ => {}
             }
         }
+
         metrics.returns_open += u64::from(is_returning);
     }
     metrics

@@ -174,6 +174,7 @@ fn each_cluster_gets_its_own_calls_and_inherited_state() {
     let events = lineage.events(1);
     assert_eq!((events.len(), events[0].revision, events[0].to), (7, LATER - 1, Some(Condition::Busy)));
     assert!(events[..4].windows(2).all(|pair| pair[1].ordinal == pair[0].ordinal + 1));
+
     let op = |id: u64, answer: Answer| Op {
         id,
         process: id.to_string(),
@@ -190,6 +191,7 @@ fn each_cluster_gets_its_own_calls_and_inherited_state() {
     let absent = || Answer::Absent { reason: "NO_LEADER".into() };
     let ops =
         [op(10, refused(31)), op(900, absent()), op(1_500, absent()), op(2_500, refused(LATER)), op(2_600, absent())];
+
     let of = |cluster| {
         let lineage = Lineage { logs: &logs, successions: &successions, ops: &ops };
         lineage.ops(cluster).iter().map(|op| op.id).collect::<Vec<_>>()

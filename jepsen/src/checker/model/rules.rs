@@ -66,15 +66,18 @@ impl Model<'_> {
         if fact.worker == NONE {
             return self.report_violation(fact, "moves no worker");
         }
+
         let before = self.workers[index];
         let state = before.map(|worker| worker.state);
         self.require(state == fact.from, fact, || format!("though it was {state:?}"));
         self.require(is_valid_transition(fact.from, fact.to), fact, || "is not in the picture".to_owned());
+
         let Some(to) = fact.to else {
             self.update_free_set(fact, before, None);
             self.workers[index] = None;
             return;
         };
+
         let entered = (fact.revision, fact.log_time);
         let mut worker = before.unwrap_or(Worker {
             state: to,
@@ -98,6 +101,7 @@ impl Model<'_> {
         if fact.agent != NONE {
             worker.agent = fact.agent;
         }
+
         match to {
             Busy => self.lease(fact, &mut worker),
             Cleaning => self.clean(fact, &mut worker),
@@ -122,6 +126,7 @@ impl Model<'_> {
                 (worker.passed, worker.run, worker.next) = (passed, 0, None);
             }
         }
+
         if (worker.state, to) != (Cleaning, Cleaning) {
             worker.entered = entered;
         }
@@ -141,6 +146,7 @@ impl Model<'_> {
         self.check_new_token(fact, fact.epoch);
         let interned = self.interned;
         let name = |id| interned.workers.name(id);
+
         let wants = interned.wants(fact.job);
         if let Some(wants) = wants {
             let fits = interned.fits(fact.worker, wants.zone);
@@ -150,6 +156,7 @@ impl Model<'_> {
                 format!("is chosen, though {} is next", first.map_or("none", name))
             });
         }
+
         if let Some(queue) = self.queues.get_mut(fact.pool as usize)
             && let Some(first) = queue.first(|zone| interned.fits(fact.worker, zone))
         {
@@ -159,10 +166,12 @@ impl Model<'_> {
                 format!("for {}, though {} goes first", interned.jobs.name(fact.job), interned.jobs.name(first))
             });
         }
+
         if let Some(grant) = self.grants.get_mut(fact.job as usize) {
             let other = grant.replace((fact.revision, fact.worker, fact.epoch));
             self.require(other.is_none(), fact, || format!("is the second grant of {}", interned.jobs.name(fact.job)));
         }
+
         worker.token = fact.epoch;
         worker.epoch = fact.epoch;
         worker.job = fact.job;
@@ -173,6 +182,7 @@ impl Model<'_> {
 
     fn clean(&mut self, fact: &Fact, worker: &mut Worker) {
         self.check_new_token(fact, fact.run);
+
         let rerun = worker.state == Cleaning && fact.from == Some(Cleaning);
         if rerun {
             let before = worker.attempt;
@@ -186,6 +196,7 @@ impl Model<'_> {
             self.require(fact.attempt == 1, fact, || format!("begins with attempt {}", fact.attempt));
             worker.last_return = fact.run;
         }
+
         if fact.from == Some(Busy) {
             let epoch = worker.epoch;
             let job = worker.job;
@@ -198,6 +209,7 @@ impl Model<'_> {
             worker.last_used = fact.log_time;
             (worker.epoch, worker.job) = (0, NO_JOB);
         }
+
         worker.token = fact.run;
         worker.run = fact.run;
         worker.attempt = fact.attempt;

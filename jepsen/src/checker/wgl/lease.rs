@@ -1,7 +1,8 @@
 //! Models one worker as its clients see it: its newest token, and how far the worker has got under that token.
 //!
-//! Every lease and every cleaning run draws a new token. Clients do not see most of them, so the token may advance unobserved,
-//! and calls with an unknown outcome can be left out. But tokens never repeat, and under one token a worker only moves forward:
+//! Every lease and every cleaning run draws a new token. Clients do not see most of them, so the token may advance
+//! unobserved, and calls with an unknown outcome can be left out. But tokens never repeat, and under one token a worker
+//! only moves forward:
 //!
 //! ```text
 //!   a lease's token          Busy ──> Ended
@@ -22,10 +23,12 @@ use crate::checker::interned_history::{CheckedCall, InternedHistory, Reply};
 use crate::checker::interner::Id;
 use crate::checker::verdict::Finding;
 
-/// The timeout for one worker's search, which usually takes milliseconds. It also bounds the memory of the search's cache.
+/// The timeout for one worker's search, which usually takes milliseconds. It also bounds the memory of the search's
+/// cache.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How far a worker has got under one token. The order of the variants from `Cleaning` on is the order in which they can occur.
+/// How far a worker has got under one token. The order of the variants from `Cleaning` on is the order in which they
+/// can occur.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Phase {
     /// The token is the epoch of a lease that is not known to have ended.
@@ -143,12 +146,14 @@ pub(crate) fn run_checker(interned: &InternedHistory) -> Finding {
             by_worker.entry(worker).or_default().push(call);
         }
     }
+
     let mut judged = 0;
     let mut violations = Vec::new();
     let mut missing = Vec::new();
     for (worker, calls) in by_worker {
         let name = interned.workers.name(worker);
         let count = calls.len();
+
         // A call starts with the first attempt of its request, because that may be the one that took effect.
         let history: Vec<Operation<WorkerModel>> =
             calls.iter().map(|call| operation(call.asked, call.returned, call.reply)).collect();
@@ -165,5 +170,6 @@ pub(crate) fn run_checker(interned: &InternedHistory) -> Finding {
         }
         judged += count as u64;
     }
+
     Finding::new("wgl", judged, violations, missing)
 }

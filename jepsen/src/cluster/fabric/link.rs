@@ -133,10 +133,12 @@ impl Link {
             self.counters.lost += 1;
             return Vec::new();
         };
+
         let copies = 1 + u64::from(self.stream.chance(double));
         self.counters.doubled += copies - 1;
         self.counters.carried += copies;
         let arrivals: Vec<Duration> = (0..copies).map(|_| passed + self.random_delay()).collect();
+
         self.counters.late += u64::from(arrivals.iter().any(|after| !after.is_zero()));
         if let Some(first) = arrivals.iter().min() {
             self.counters.overtook += u64::from(self.latest.is_some_and(|latest| now + *first < latest));

@@ -27,6 +27,7 @@ pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
     let mut delayed: BinaryHeap<DelayedPacket> = BinaryHeap::new();
     let mut buffer = vec![0; MAX_PACKET_BYTES];
     let mut sequence = 0;
+
     loop {
         let timeout = delayed.peek().map(|Reverse((due, ..))| due.saturating_duration_since(Instant::now()));
         let ready = wait(devices, timeout);
@@ -35,6 +36,7 @@ pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
             let Some(length) = read(tun, &mut buffer) else { continue };
             let packet = &buffer[..length];
             let Some(to) = receiver(packet) else { continue };
+
             let arrivals =
                 links.lock().unwrap_or_else(PoisonError::into_inner).link(*from, to).route(Instant::now(), packet);
             for after in arrivals {
@@ -46,6 +48,7 @@ pub(super) fn run(devices: &[(Node, File)], links: &Mutex<Links>) {
                 }
             }
         }
+
         let now = Instant::now();
         while delayed.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
             if let Some(Reverse((_, _, to, packet))) = delayed.pop() {

@@ -27,6 +27,7 @@ impl SimulatedClient {
             acquire_not_after_ms: options.not_after_ms,
             request: None,
         };
+
         let acquire = v1::AcquireWorkerRequest {
             pool: format!("pools/{POOL}"),
             job_id: job.clone(),
@@ -35,6 +36,7 @@ impl SimulatedClient {
             wait: Some(ACQUIRE_WAIT.try_into()?),
             ..Default::default()
         };
+
         let once = CallOptions::once(ACQUIRE_WAIT).with_effect();
         let pause = self.stream.below(MAX_CANCEL_DELAY_MS);
         let waits = self.client.call(&once, |attempt| {
@@ -46,6 +48,7 @@ impl SimulatedClient {
             tokio::time::sleep(Duration::from_millis(pause)).await;
             self.client.write_with(self.call_options(), cancel).await
         };
+
         let (_, Ok(answered)) = tokio::join!(waits, cancels) else { return Ok(()) };
         let revision = answered.answer.header.context("the response has no header")?.revision;
         self.load.details.put(&Detail::Cancelled { job, revision })

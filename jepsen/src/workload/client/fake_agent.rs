@@ -5,7 +5,8 @@
 //! run, reports under the replaced run and session, and then sends the correct report twice.
 //!
 //! ```text
-//!   open ─> run 1 ─> open ─> run 2 ─> report run 1: refused ─> report run 2: accepted ─> repeat: same result ─> lease, return
+//!   open ─> run 1 ─> open ─> run 2 ─> report run 1: refused ─> report run 2: accepted
+//!        ─> repeat: same result ─> lease, return
 //! ```
 //!
 //! Sometimes it first reports that run 1 failed. It also returns some workers with `do_not_reuse`, because it can
@@ -44,9 +45,11 @@ impl SimulatedClient {
         if !self.open(AGENT, std::slice::from_ref(&worker)).await? {
             return Ok(());
         }
+
         if let Some((Condition::Cleaning, run)) = self.read_state_and_token(worker.clone()).await? {
             self.clean(&worker, run).await?;
         }
+
         match self.read_state(worker).await? {
             Some(Condition::Available) => {
                 self.acquire(AcquireParams { pool: FAKE_AGENT_POOL, wait_ms: 0, ttl: 0, team: None }).await?;
@@ -106,6 +109,7 @@ impl SimulatedClient {
                 .collect(),
             ..Default::default()
         };
+
         self.invoke(&call)?;
         let answered = self.client.request_with(self.call_options().with_effect(), request).await;
         let (answer, node) = match &answered {
@@ -114,6 +118,7 @@ impl SimulatedClient {
         };
         let attempt = answered.as_ref().map_or(1, |answered| answered.attempt);
         self.complete(&call, node, answer, attempt)?;
+
         if let Ok(answered) = &answered {
             self.fake_agent.session = answered.answer.session;
         }

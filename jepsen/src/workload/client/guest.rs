@@ -33,16 +33,19 @@ impl SimulatedClient {
             // It is unknown whether the account was created, so skip this guest.
             return Ok(());
         }
+
         let replica_clients = self.repeats.replica_clients().iter();
         let guest_clients = replica_clients
             .map(|one| with_credentials(Client::builder(one.endpoints().urls()).fixed(), token.clone()).build());
         let guest_clients = guest_clients.collect::<Result<Vec<Client>, _>>()?;
+
         let operator = self.client.clone();
         self.account = Some(name.clone());
         self.begin_process()?;
         self.call_each(&guest_clients, BEFORE_REMOVAL_MS).await?;
         self.remove(&operator, name).await?;
         self.call_each(&guest_clients, AFTER_REMOVAL_MS).await?;
+
         (self.client, self.account) = (operator, None);
         self.begin_process()?;
         // Return the guest's leases as the operator, or their workers would be unavailable until the leases expire.

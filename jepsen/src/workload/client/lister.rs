@@ -1,4 +1,5 @@
-//! A client that lists workers in small pages, reads a single worker, and records the results for `checker/response_fields.rs`.
+//! A client that lists workers in small pages, reads a single worker, and records the results for
+//! `checker/response_fields.rs`.
 
 use anyhow::{Context as _, Result};
 use remuda_client::CallOptions;
@@ -23,6 +24,7 @@ impl SimulatedClient {
             page_size: PAGE_SIZE,
             ..Default::default()
         };
+
         let asked = self.load.recorder.now();
         let mut call_options = self.call_options();
         let mut revisions = Vec::new();
@@ -37,6 +39,7 @@ impl SimulatedClient {
             request.page_token = answered.answer.next_page_token;
             call_options = CallOptions { first: Some(answered.url), ..self.call_options() };
         }
+
         self.load.details.put(&Detail::Shown(Shown { asked, revisions, list: true, zone, workers }))?;
         self.read_one_worker().await
     }

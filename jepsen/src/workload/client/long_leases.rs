@@ -26,6 +26,7 @@ impl SimulatedClient {
         let job = format!("{KEEPER_JOB_PREFIX}{}", self.load.jobs.fetch_add(1, Ordering::Relaxed));
         let call = Call::Acquire { pool: POOL.into(), job: job.clone(), wait_ms: ACQUIRE_WAIT_MS, any: true };
         let acquire = Acquire::new(format!("pools/{POOL}"), job.parse()?).wait(Duration::from_millis(ACQUIRE_WAIT_MS));
+
         self.invoke(&call)?;
         let mut lease = match self.client.acquire(&acquire).await {
             Ok(lease) => lease,
@@ -34,6 +35,7 @@ impl SimulatedClient {
                 return self.complete(&call, node, answer, 1);
             }
         };
+
         let key = lease.key().clone();
         let worker = key.worker.to_string();
         let epoch = key.epoch;
@@ -41,6 +43,7 @@ impl SimulatedClient {
         self.use_host(&held)?;
         let effect = Effect::Granted { worker: short_name(&held.worker), epoch };
         self.complete(&call, 0, Answer::Ok { revision: key.granted_revision, effect }, 1)?;
+
         let mut remaining = Duration::from_millis(self.stream.between(HOLD_RANGE_MS.0, HOLD_RANGE_MS.1));
         while !remaining.is_zero() && !self.load.over.load(Ordering::Relaxed) {
             if tokio::time::timeout(POLL_INTERVAL, lease.ended()).await.is_ok() {
@@ -50,6 +53,7 @@ impl SimulatedClient {
             }
             remaining = remaining.saturating_sub(POLL_INTERVAL);
         }
+
         self.use_host(&held)?;
         let returned = self.return_lease(held).await;
         self.client.stop_renewing(&lease);

@@ -58,6 +58,7 @@ impl SimulatedClient {
             OperatorAction::Maintain,
             OperatorAction::Hold,
         ]);
+
         let (_, action_result) = self.send_action(verb, &worker).await?;
         let (undo_action, max_pause_ms) = match verb {
             OperatorAction::Maintain | OperatorAction::Hold => (OperatorAction::Resume, MAX_OUT_OF_SERVICE_MS),
@@ -71,12 +72,14 @@ impl SimulatedClient {
         {
             self.record_drain(*revision, worker)?;
         }
+
         tokio::time::sleep(Duration::from_millis(self.stream.between(MAX_OUT_OF_SERVICE_MS / 10, max_pause_ms))).await;
         if let Some(lease) = action_result.filter(|_| verb == OperatorAction::Hold).and_then(|(_, worker)| worker.lease)
         {
             self.examine(&worker, lease.epoch).await?;
         }
         self.record_last_return(&worker).await?;
+
         for _ in 0..MAX_RESTORE_ATTEMPTS {
             if self.send_action(undo_action, &worker).await?.0 {
                 break;
@@ -147,6 +150,7 @@ impl SimulatedClient {
         let call = Call::Operate { worker: short_name(worker), verb: name.to_owned() };
         let name = worker.to_owned();
         let actor = ACTOR.to_owned();
+
         self.invoke(&call)?;
         let call_options = self.call_options();
         let answered = match verb {
@@ -194,6 +198,7 @@ impl SimulatedClient {
                 })
             }
         };
+
         let (answer, node, attempt, action_result) = answered?;
         let decided = matches!(answer, Answer::Ok { .. } | Answer::Refused { .. });
         self.complete(&call, node, answer, attempt)?;

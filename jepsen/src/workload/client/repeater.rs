@@ -101,6 +101,7 @@ impl SimulatedClient {
         let hasty = matches!(self.role, Role::SendOnce(_));
         let max_attempts = if hasty { 1 } else { MAX_ATTEMPTS };
         let mut index = self.stream.index(self.repeats.replica_clients.len());
+
         for attempt_number in 1..=max_attempts {
             let crashes = attempt_number < max_attempts / 2 && self.stream.chance(500);
             let total = if crashes {
@@ -110,6 +111,7 @@ impl SimulatedClient {
             };
             let call_options = CallOptions { total, attempt: total, ..CallOptions::default() };
             let call_options = if hasty { self.call_options() } else { call_options }.with_effect();
+
             let request_id = Some(options.request_id.clone());
             let not_after = Some(options.not_after_ms);
             self.load.recorder.invoke(self.process, call, &RequestInfo { request_id, not_after, attempt: sent + 1 })?;
@@ -123,6 +125,7 @@ impl SimulatedClient {
                     request.send(attempt.channel, attempt.timeout)
                 })
                 .await;
+
             let (answer, node) = match &answered {
                 Ok(answered) => read(&answered.answer)?,
                 Err(error) => responses::failed(error),
@@ -130,6 +133,7 @@ impl SimulatedClient {
             let effect = if let Answer::Ok { effect, .. } = &answer { Some(effect.clone()) } else { None };
             let decided = matches!(answer, Answer::Ok { .. } | Answer::Refused { .. });
             self.complete(call, node, answer, sent.max(1))?;
+
             index = (index + 1) % self.repeats.replica_clients.len();
             if decided && first.is_none() {
                 first = Some(answered.ok().map(|answered| answered.answer).zip(effect));

@@ -104,6 +104,7 @@ impl Revoker {
         let epoch = lease.epoch;
         let name = self.revocation.worker();
         let actor = ACTOR.to_owned();
+
         match self.revocation {
             Revocation::Stop => {
                 let request = v1::StopJobRequest { worker: name, epoch, actor, ..Default::default() };

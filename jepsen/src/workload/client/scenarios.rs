@@ -1,8 +1,8 @@
 //! The clients of the health scenarios.
 //!
-//! They work only while the nemesis injects faults. Each is the only user of its pool, and none ever acts as an operator, so a
-//! worker that they break must come back by itself. They wait for states and never for a fixed time, which keeps their
-//! observations true on a slow machine.
+//! They work only while the nemesis injects faults. Each is the only user of its pool, and none ever acts as an
+//! operator, so a worker that they break must come back by itself. They wait for states and never for a fixed time,
+//! which keeps their observations true on a slow machine.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::PoisonError;
@@ -21,7 +21,8 @@ use crate::plan::scenarios::{LEASE_MAX, QUARANTINE_STREAK, Scenario};
 
 /// The pause between two reads of a worker whose return is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// The pause between two rounds of a scenario. It keeps the scenarios from competing with the main workload for CPU time.
+/// The pause between two rounds of a scenario. It keeps the scenarios from competing with the main workload for CPU
+/// time.
 const ROUND_INTERVAL: Duration = Duration::from_millis(700);
 
 impl SimulatedClient {
@@ -66,8 +67,8 @@ impl SimulatedClient {
         Ok(!healthy && state.is_some())
     }
 
-    /// Keeps the probed service down until every worker has failed the probe and then failed a retry. Returns `true` if the outage
-    /// reached the whole pool.
+    /// Keeps the probed service down until every worker has failed the probe and then failed a retry. Returns `true` if
+    /// the outage reached the whole pool.
     async fn cause_outage(&mut self) -> Result<bool> {
         let scenario = Scenario::Outage;
         let workers = scenario.worker_names();
@@ -76,12 +77,15 @@ impl SimulatedClient {
                 return Ok(false);
             }
         }
-        // A successful job on each worker resets its count of retries, which would otherwise grow throughout a long run.
+
+        // A successful job on each worker resets its count of retries, which would otherwise grow throughout a long
+        // run.
         for _ in &workers {
             if let Some(lease) = self.lease_from(scenario).await? {
                 self.return_and_wait(&lease, JobOutcome::Success).await?;
             }
         }
+
         set_healthy(scenario, false)?;
         let mut leases = Vec::new();
         let mut checked = BTreeSet::new();
@@ -92,6 +96,7 @@ impl SimulatedClient {
                 leases.push(lease);
                 continue;
             }
+
             // A grant whose response was lost expires, and its worker then fails the probe too.
             for worker in &workers {
                 if self.read_state(worker.clone()).await? == Some(Condition::Maintenance) {
@@ -100,6 +105,7 @@ impl SimulatedClient {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         let mut tokens = Vec::new();
         for worker in &workers {
             tokens.extend(self.read_state_and_token(worker.clone()).await?.map(|(_, token)| (worker, token)));
@@ -108,6 +114,7 @@ impl SimulatedClient {
             let retried = |state, token| state == Condition::Maintenance && token > rejected;
             self.wait_for(worker, |state, token| retried(state, token) || state == Condition::Available).await?;
         }
+
         for lease in &leases {
             self.observe_health(lease, false)?;
         }
@@ -115,7 +122,8 @@ impl SimulatedClient {
         Ok(checked.len() == workers.len())
     }
 
-    /// Runs a job that leaves files and a process behind. Returns `true` if the host was inspected before and after the cleaning.
+    /// Runs a job that leaves files and a process behind. Returns `true` if the host was inspected before and after the
+    /// cleaning.
     async fn run_untidy_job(&mut self) -> Result<bool> {
         let Some(lease) = self.lease_from(Scenario::Leftovers).await? else { return Ok(false) };
         let job = UntidyJob { epoch: lease.epoch };
@@ -154,11 +162,12 @@ impl SimulatedClient {
         Ok(())
     }
 
-    /// Returns a worker under another job id, then renews its lease for as long as `lease.max`. Returns `true` if the cluster
-    /// responded to both.
+    /// Returns a worker under another job id, then renews its lease for as long as `lease.max`. Returns `true` if the
+    /// cluster responded to both.
     async fn break_lease_rules(&mut self) -> Result<bool> {
         let Some(lease) = self.lease_from(Scenario::LeaseRules).await? else { return Ok(false) };
         let granted = Instant::now();
+
         // The history's checkers identify a lease by its epoch alone, so this call is recorded as an observation.
         let request = v1::ReturnWorkerRequest {
             job_id: format!("not-{}", lease.job),
@@ -168,6 +177,7 @@ impl SimulatedClient {
             Ok(answered) => responses::returned(&answered.answer)?,
             Err(error) => responses::failed(&error),
         };
+
         let decision = match response {
             Answer::Ok { revision, .. } => Some((true, revision)),
             Answer::Refused { revision, .. } => revision.map(|revision| (false, revision)),
@@ -181,17 +191,19 @@ impl SimulatedClient {
                 revision,
             })?;
         }
+
         let mut renewed = false;
         while granted.elapsed() < LEASE_MAX {
             tokio::time::sleep(LEASE_MAX / 5).await;
             renewed |= self.renew(lease.clone(), false).await?;
         }
+
         self.return_and_wait(&lease, JobOutcome::Success).await?;
         Ok(decision.is_some_and(|(accepted, _)| accepted || renewed))
     }
 
-    /// Fails jobs until each worker has a streak that would justify a quarantine. Returns `true` if it got that far, or if a
-    /// worker went to Maintenance.
+    /// Fails jobs until each worker has a streak that would justify a quarantine. Returns `true` if it got that far, or
+    /// if a worker went to Maintenance.
     async fn fail_all_jobs(&mut self) -> Result<bool> {
         let scenario = Scenario::FailingJobs;
         let mut failures: BTreeMap<String, u32> = scenario.worker_names().into_iter().map(|name| (name, 0)).collect();
@@ -244,7 +256,8 @@ impl SimulatedClient {
         Ok(self.wait_for(&lease.worker, is_checked).await?.filter(|_| acknowledged))
     }
 
-    /// Reads a worker until its state and newest token satisfy `is_done`. Returns that state, or `None` if the scenarios stop first.
+    /// Reads a worker until its state and newest token satisfy `is_done`. Returns that state, or `None` if the
+    /// scenarios stop first.
     async fn wait_for(&mut self, worker: &str, is_done: impl Fn(Condition, u64) -> bool) -> Result<Option<Condition>> {
         while self.load.scenarios.is_active() {
             tokio::time::sleep(POLL_INTERVAL).await;

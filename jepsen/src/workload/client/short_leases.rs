@@ -1,5 +1,5 @@
-//! Clients that run long jobs under short leases, and therefore depend on renewals taking effect. `checker/response_fields.rs`
-//! verifies that they do.
+//! Clients that run long jobs under short leases, and therefore depend on renewals taking effect.
+//! `checker/response_fields.rs` verifies that they do.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

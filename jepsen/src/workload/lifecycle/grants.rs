@@ -90,16 +90,19 @@ pub(super) async fn cancel(stage: &mut Stage) -> Step {
             not_after_ms: acquire_not_after_ms,
             ..Default::default()
         };
+
         let response = stage.request(AcquireWorkerRequest { count, request: Some(options), ..job }).await?;
         let workers = stage.record_leases(response);
         if is_renewed {
             stage.renew(&workers[0]).await?;
         }
+
         stage.write(v1::CancelAcquireRequest { acquire_request_id, acquire_not_after_ms, request: None }).await?;
         // The cancellation counts only if it arrived while the acquire was still remembered.
         if stage.read("a").await?.1 > acquire_not_after_ms {
             return Err(Failure::Interrupted("the cancellation was late".into()));
         }
+
         for worker in &workers {
             if is_renewed {
                 stage.expect_state(worker, Busy, "a cancellation of a lease that is in use").await?;

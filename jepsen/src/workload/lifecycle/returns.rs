@@ -1,6 +1,7 @@
 //! The lifecycle scripts that check who can end a lease, and who can end the wait for its holder.
 //!
-//! The `by_job` and `secrets` checkers verify the responses. These scripts ensure that a quick run gives them every case.
+//! The `by_job` and `secrets` checkers verify the responses. These scripts ensure that a quick run gives them every
+//! case.
 
 use remuda_tests::guarantees::history::REUSED_JOB_PREFIX;
 use remuda_wire::v1::worker::State::{Available, Busy};
@@ -76,7 +77,8 @@ pub(super) async fn reused_job_id(stage: &mut Stage) -> Step {
     Ok(())
 }
 
-/// A wrong secret neither renews nor returns a lease, nor confirms that its holder has stopped. The right one confirms it.
+/// A wrong secret neither renews nor returns a lease, nor confirms that its holder has stopped. The right one confirms
+/// it.
 pub(super) async fn wrong_secret(stage: &mut Stage) -> Step {
     stage.agent.report.missing_capabilities = vec!["commands".into()];
     stage.create(Stage::settings(), &[WORKER]).await?;
@@ -93,7 +95,8 @@ pub(super) async fn wrong_secret(stage: &mut Stage) -> Step {
     expect_no_handover(stage, "the holder's own return").await
 }
 
-/// A lease-only worker that is returned by job waits, until the caller or an operator says that this holder has stopped.
+/// A lease-only worker that is returned by job waits, until the caller or an operator says that this holder has
+/// stopped.
 pub(super) async fn confirmations(stage: &mut Stage) -> Step {
     stage.agent.report.missing_capabilities = vec!["commands".into()];
     stage.create(Stage::settings(), &[WORKER]).await?;

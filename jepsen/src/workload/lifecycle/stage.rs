@@ -109,6 +109,7 @@ impl Stage {
                 agent_id.clone(),
                 Arc::clone(&session),
             ));
+
             let report = v1::OpenSessionRequest {
                 machine_id: agent_id.clone(),
                 agent_id,
@@ -119,6 +120,7 @@ impl Stage {
             };
             Agent { report, session }
         });
+
         Self {
             load,
             client,
@@ -183,7 +185,8 @@ impl Stage {
         spec
     }
 
-    /// Creates the pool, and registers the workers without cleaning them. Each is a name, optionally with a space and labels.
+    /// Creates the pool, and registers the workers without cleaning them. Each is a name, optionally with a space and
+    /// labels.
     pub(super) async fn register(&mut self, spec: v1::PoolSpec, workers: &[&str]) -> Step {
         let pool_id = self.pool.trim_start_matches("pools/").to_owned();
         self.write(v1::CreatePoolRequest { pool_id, spec: Some(spec), ..Default::default() }).await?;
@@ -247,7 +250,8 @@ impl Stage {
     async fn has_kept_session(&self, agent: &Agent) -> bool {
         let v1::HeartbeatRequest { agent_id, session, .. } = agent.heartbeat();
         let Some(worker) = agent.report.workers.first().filter(|_| session > 0) else { return true };
-        // Unlike a heartbeat, a report is decided by the log. It names no open run, so only the reason for its refusal matters.
+        // Unlike a heartbeat, a report is decided by the log. It names no open run, so only the reason for its refusal
+        // matters.
         let worker = worker.name.clone();
         let report = v1::ReportCleaningRequest { agent_id, session, worker, run: 1, receipt: Some(clean_receipt()) };
         let result = self.client.request_with(call_options(&self.load), report).await;
@@ -460,7 +464,8 @@ impl Stage {
     }
 
     async fn try_remove_pool(&mut self) -> Step {
-        // Workers without a session need no cleaning to be retired. A session must name some worker, so it names one that is refused.
+        // Workers without a session need no cleaning to be retired. A session must name some worker, so it names one
+        // that is refused.
         let placeholder = v1::SessionWorker { name: "pools/missing/workers/w".into(), ..Default::default() };
         for _ in 0..2 {
             if !self.agent.report.workers.is_empty() {

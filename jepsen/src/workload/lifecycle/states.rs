@@ -47,7 +47,8 @@ pub(super) async fn reboot(stage: &mut Stage) -> Step {
     stage.expect_change("idle", Available, Cleaning, "its agent asked for another check").await
 }
 
-/// A worker that its job declares broken, in its return or through its agent, is not offered until an operator resumes it.
+/// A worker that its job declares broken, in its return or through its agent, is not offered until an operator resumes
+/// it.
 pub(super) async fn broken(stage: &mut Stage) -> Step {
     stage.create(Stage::settings(), &["a"]).await?;
     stage.lease("a", "").await?;
@@ -146,7 +147,8 @@ pub(super) async fn failed_cleaning(stage: &mut Stage) -> Step {
     stage.expect_state("restarting", Maintenance, "its agent restarted ten times during one cleaning").await
 }
 
-/// A worker that its agent gives up returns with that agent, and goes to another only after an operator has released it.
+/// A worker that its agent gives up returns with that agent, and goes to another only after an operator has released
+/// it.
 pub(super) async fn departure(stage: &mut Stage) -> Step {
     stage.create(Stage::settings(), &["busy", "maintained", "switched-off"]).await?;
     stage.lease("busy", "").await?;
