@@ -107,10 +107,12 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         let shared =
             Arc::new(Mutex::new(CallStreamState { rules, callers, queue, last_tag, sender, yielded, closed, ended }));
         let opening = open(Batches(Arc::clone(&shared)));
+
         // Create the guard before spawning, because a runtime that is shutting down may drop the task without polling
         // it.
         let why = Unanswered::Unsent(Status::unavailable("the runtime that carried the stream was shut down"));
         let mut end = FailPendingCallsGuard { shared: Arc::clone(&shared), why };
+
         tokio::spawn(async move {
             end.why = match opening.await {
                 Ok(answers) => Unanswered::Unsent(deliver_responses(answers, &end.shared, rules.idle).await),
@@ -121,6 +123,7 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
             };
             drop(end);
         });
+
         Self(shared)
     }
 
@@ -236,6 +239,7 @@ async fn deliver_responses<C, A>(
             Some(idle) => tokio::time::timeout(idle, messages.next()).await,
             None => Ok(messages.next().await),
         };
+
         let mut shared = shared.lock();
         match message {
             Ok(Some(Ok(answers))) => {
@@ -254,6 +258,7 @@ async fn deliver_responses<C, A>(
             Err(_) => {}
         }
         drop(shared);
+
         for (caller, answer) in answered.drain(..) {
             // The send fails only if the caller has stopped waiting.
             let _ = caller.send(Ok(answer));

@@ -84,15 +84,16 @@ impl Dialer {
         Ok(Self { tls: ReloadingFiles::fixed(ClientTls::trusting(&PemFile::from_text(name, ca))?), or_plain: false })
     }
 
-    /// Creates a dialer that trusts the operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either
-    /// variable is set. The CAs are never reloaded.
+    /// Creates a dialer that trusts the operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if
+    /// either variable is set. The CAs are never reloaded.
     ///
     /// # Errors
     /// Fails if there is no usable CA.
     pub fn trusting_system() -> Result<Self, TlsError> {
         let found = rustls_native_certs::load_native_certs();
         let mut roots = RootCertStore::empty();
-        // System stores often contain a few certificates that cannot be read or parsed, which must not disable the rest.
+        // System stores often contain a few certificates that cannot be read or parsed, which must not disable the
+        // rest.
         roots.add_parsable_certificates(found.certs);
         if roots.is_empty() {
             let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
@@ -241,6 +242,7 @@ pub fn connect_with_guard<G: Send + Unpin + 'static>(
 ) -> Channel {
     let dialer = dialer.cloned();
     let endpoint = endpoint.clone().executor(JointTasks::default());
+
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| {
         let dialer = dialer.clone();
         let guard = guard();
@@ -249,6 +251,7 @@ pub fn connect_with_guard<G: Send + Unpin + 'static>(
                 Some(dialer) => dialer.dial(uri, connect_timeout).await?,
                 None => dial_plain(&uri, connect_timeout).await.map(Connection::plain)?,
             };
+
             // The connection owns this closure, and with it the guard.
             let expects_more = move || {
                 let _guard = &guard;

@@ -79,7 +79,8 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
             format!("its certificate's Extended Key Usage does not allow {required}")
         }
         CertificateError::Other(error) if format!("{error:?}").contains("CaUsedAsEndEntity") => {
-            "its certificate is a CA certificate, which may only sign others: use that CA to issue a certificate for the host".to_owned()
+            "its certificate is a CA certificate, which may only sign others: use that CA to issue a certificate for \
+             the host".to_owned()
         }
         other => format!("its certificate cannot be used: {other}"),
     }

@@ -112,6 +112,7 @@ impl<T: Send + Sync + 'static> ReloadingFiles<T> {
             }
             Ok(Some((hash, (self.make)(&contents, Some(&**self.value.load()))?)))
         });
+
         let files = || self.paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ");
         let mut reload_state = self.reload_state.lock();
         match found {
@@ -165,6 +166,7 @@ impl ReplicaFiles {
         let identity = cert.with_key(key)?;
         let roots = trusted_cas(ca)?;
         check_replacement_certificate(previous, &identity.cert, cert)?;
+
         let accepted = verify_chain(&identity.cert, &roots, UnixTime::now())
             .and_then(|()| verify_server_name(&ParsedCertificate::try_from(&identity.cert[0])?, name));
         if let Err(error) = accepted
@@ -177,6 +179,7 @@ impl ReplicaFiles {
                 _ => cert.error_with_path(why),
             });
         }
+
         // A replica presents the same certificate as a client when it calls the others.
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider()).build();
         let verifier = verifier.map_err(|error| ca.error_with_path(error))?;
@@ -270,6 +273,7 @@ mod tests {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write("1");
+
         let (began, begins) = mpsc::channel();
         let (go, waits) = mpsc::channel();
         let waits = Mutex::new(waits);
@@ -285,6 +289,7 @@ mod tests {
             Ok(text)
         });
         let files = files.unwrap();
+
         write("2");
         thread::scope(|scope| {
             scope.spawn(|| files.reload());
@@ -294,6 +299,7 @@ mod tests {
             go.send(()).unwrap();
         });
         files.reload();
+
         let log = log.lock();
         let log: Vec<_> = log.iter().map(|(previous, text)| (previous.as_deref(), text.as_str())).collect();
         assert_eq!(log, [(None, "1"), (Some("1"), "2"), (Some("2"), "3")]);

@@ -313,6 +313,7 @@ mod tests {
             let polls = Arc::new(AtomicUsize::new(0));
             let tasks = JointTasks::default();
             let (wake, woken) = watch::channel(false);
+
             for _ in 0..FUTURES {
                 let sender = sender.clone();
                 let polls = Arc::clone(&polls);
@@ -327,6 +328,7 @@ mod tests {
                     sender.send(0).unwrap();
                 });
             }
+
             wake.send(true).unwrap();
             receive(&mut receiver, FUTURES).await;
             let polls = polls.load(Ordering::Relaxed);

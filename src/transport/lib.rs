@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   files.rs ─ loads and reloads certificates ─┬─> listen.rs  accepts connections: TLS, plaintext, or both
-//!                                              └─> dial.rs    opens connections: trusting a CA, or one pinned certificate
+//!                                              └─> dial.rs    opens connections: trusting a CA or a pinned certificate
 //!   pem_file.rs       parses certificates and keys: pem.rs splits the file, format_hints.rs diagnoses other formats
 //!   resolve.rs       resolves host names, and remembers their addresses for DNS outages
 //!   calls.rs         many calls over one stream: the client side, with the server side in calls/server.rs
@@ -81,8 +81,8 @@ pub struct ReplicaFiles {
 }
 
 /// The message sent to a client that speaks plaintext to a TLS-only port.
-pub(crate) const TLS_ONLY_MESSAGE: &str = "this port takes TLS only: clients and agents need the cluster's CA (--ca, REMUDA_CACERT, the \
-                                   setting `ca`), replicas the section `[tls]`";
+pub(crate) const TLS_ONLY_MESSAGE: &str = "this port takes TLS only: clients and agents need the cluster's CA (--ca, \
+                                   REMUDA_CACERT, the setting `ca`), replicas the section `[tls]`";
 
 /// The SHA-256 hash of a certificate, which is used to trust it without a CA.
 pub type Fingerprint = [u8; 32];

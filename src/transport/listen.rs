@@ -258,6 +258,7 @@ impl Acceptor {
             // A connection that closes without sending anything is a port check.
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         if first[0] != TLS_HANDSHAKE_RECORD_TYPE {
             if self.also_plain {
                 return Ok(self.plain(stream));
@@ -266,17 +267,20 @@ impl Acceptor {
             reject_plaintext(stream).await;
             return Err(io::Error::other("it speaks plain text, not TLS"));
         }
+
         let side = tls.current().await;
         let stream = TlsAcceptor::from(Arc::clone(&side.config))
             .accept(stream)
             .await
             .map_err(error_messages::explain_io_error)?;
+
         if let Some(name) = &side.name {
             let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
             let shown = shown.ok_or(rustls::Error::NoCertificatesPresented);
             let verified = shown.and_then(|shown| verify_server_name(&ParsedCertificate::try_from(shown)?, name));
             verified.map_err(|error| io::Error::other(error_messages::describe_handshake_error(&error)))?;
         }
+
         Ok(Connection::secure(TlsStream::Server(stream), side.trust.as_ref()))
     }
 
@@ -298,7 +302,11 @@ impl Acceptor {
         let mut rejection_logged_at = self.rejection_logged_at.lock();
         if rejection_logged_at.is_none_or(|at| at.elapsed() >= limits::REJECTION_LOG_INTERVAL) {
             *rejection_logged_at = Some(Instant::now());
-            tracing::warn!(%from, why = %reason, "a connection was refused; further refusals are not logged for a minute");
+            tracing::warn!(
+                %from,
+                why = %reason,
+                "a connection was refused; further refusals are not logged for a minute"
+            );
         }
     }
 }

@@ -3,7 +3,7 @@
 //! | certificate | signed by | names | validity |
 //! |---|---|---|---|
 //! | CA | itself | none | as requested |
-//! | replica | the CA | its hosts, loopback, and the name that all replicas share | as requested, but not beyond the CA's |
+//! | replica | the CA | its hosts, loopback, and the replicas' shared name | as requested, but not beyond the CA's |
 //! | agent | itself | one that is never verified | unlimited, because it is pinned by its fingerprint |
 
 use std::fmt::Write as _;
@@ -92,6 +92,7 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     if let Some(wrong) = hosts.iter().find(|host| !is_valid_host(host)) {
         return Err(TlsError(format!("{wrong:?} is not a valid host name or IP address")));
     }
+
     let authority = PemFile::from_text(Path::new("ca.pem"), &ca.cert);
     let key = PemFile::from_text(Path::new("ca.key"), &ca.key);
     let signing_key = KeyPair::try_from(&key.private_key()?).map_err(|_| {
@@ -103,15 +104,18 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     })?;
     let issuer = Issuer::from_ca_cert_der(&authority.certificates()?[0], signing_key)
         .map_err(|error| authority.error_with_path(error))?;
+
     let ends = describe_certificates(&authority)?.first().map_or(validity.until, |ca| ca.validity.until);
     if ends < SystemTime::now() {
         let ended = humantime::format_rfc3339_seconds(ends);
         return Err(authority
             .error_with_path(format!("this CA expired at {ended}: make another one with `remuda cert ca --dir NEW`")));
     }
+
     let mut names: Vec<String> = hosts.to_vec();
     names.extend(LOOPBACK_NAMES.iter().map(|host| (*host).to_owned()).filter(|host| !hosts.contains(host)));
     names.push(name.to_owned());
+
     let key = new_key()?;
     let mut params = certificate_params(&names, hosts.first().map_or(name, String::as_str), &key)?;
     Validity { until: validity.until.min(ends), ..validity }.apply(&mut params);
@@ -119,6 +123,8 @@ pub fn replica(ca: &Pair, hosts: &[String], name: &str, validity: Validity) -> R
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let cert = params.signed_by(&key, &issuer).map_err(certificate_generation_error)?;
+
+    // Signing succeeds with any key, so only verifying the result reveals a key that belongs to another CA.
     match verify_chain(std::slice::from_ref(cert.der()), &authority.root_store()?, UnixTime::now()) {
         Err(error) if error_messages::describe_date_error(&error).is_none() => {
             Err(TlsError("the CA's key does not match its certificate".to_owned()))

@@ -157,6 +157,7 @@ impl PemFile {
                 "PKCS7" => "openssl pkcs7 -print_certs",
                 _ => continue,
             };
+
             let line = section.line;
             let label = section.label;
             let file = self.path.display();
@@ -164,6 +165,7 @@ impl PemFile {
                 "line {line}: `{command} -in {file} -out NEW` converts this {label} section to plain PEM certificates"
             )));
         }
+
         if found.is_empty() { Err(self.missing_section_error(sections, "certificate")) } else { Ok(found) }
     }
 

@@ -142,8 +142,10 @@ async fn client_accepts_trusted_servers_and_explains_rejections() {
     ours.replica("old", &[], REPLICA_NAME, Validity { from: now - THREE_DAYS * 2, until: now - THREE_DAYS });
     ours.replica("early", &[], REPLICA_NAME, Validity { from: now + THREE_DAYS, until: now + THREE_DAYS * 2 });
     other.good("other");
+
     let client = ours.trusted();
     assert!(connect_and_read_greeting(&client, &serve(ours.acceptor("good")).await).await.unwrap().is_secure());
+
     assert_fails_with(
         connect_and_read_greeting(&client, &serve(ours.acceptor("old")).await).await,
         "its certificate expired at",
@@ -448,6 +450,7 @@ fn describes_and_checks_generated_certificates() {
     let ca = make::describe(&ours.path("ca.pem")).unwrap().remove(0);
     assert!(ca.is_ca && !found.is_ca && found.issuer == ca.subject);
     assert_eq!(found.validity.until, ca.validity.until, "it cannot outlive its CA");
+
     let check = |key: &str, ca: &Path| {
         let checked = make::check(&path, Some(&ours.path(key)), Some(ca));
         checked.map_or_else(|error| error.to_string(), |()| "good".to_owned())
@@ -456,15 +459,19 @@ fn describes_and_checks_generated_certificates() {
     assert_eq!(check("r.key", &ours.path("ca.pem")), "good");
     assert!(check("other.key", &ours.path("ca.pem")).contains("it is not the key of the certificate in"));
     assert!(check("r.key", &Authority::new().path("ca.pem")).contains("not signed by a CA"));
+
     assert!(make::check(&ours.path("ca.pem"), None, None).is_ok());
     assert!(make::describe(Path::new("/nowhere")).unwrap_err().to_string().contains("cannot read /nowhere"));
+
     let wrong = Pair { key: make::ca(Validity::days(1)).unwrap().key, ..ours.ca.clone() };
     let refused = make::replica(&wrong, &[], REPLICA_NAME, Validity::days(1)).err().unwrap();
     assert!(refused.to_string().contains("does not match its certificate"), "{refused}");
+
     let day = Duration::from_secs(86_400);
     let ended = make::ca(Validity { from: SystemTime::now() - day * 9, until: SystemTime::now() - day }).unwrap();
     let refused = make::replica(&ended, &[], REPLICA_NAME, Validity::days(1)).err().unwrap().to_string();
     assert!(refused.contains("this CA expired at"), "{refused}");
+
     for host in ["10.0.0.1:7400", "https://a", "", "a b"] {
         assert!(make::replica(&ours.ca, &[host.to_owned()], REPLICA_NAME, Validity::days(1)).is_err(), "{host:?}");
     }
