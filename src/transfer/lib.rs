@@ -5,7 +5,7 @@
 //! cannot reach any file that the job cannot. The stream format is defined in `proto/remuda/agent/v1/copy.proto`.
 //!
 //! ```text
-//!   send: walk ──parts──> receive: into a staging directory next to the target ──complete──> place: rename file by file
+//!   send: walk ─parts─> receive: into a staging directory next to the target ─complete─> place: rename file by file
 //! ```
 //!
 //! This crate only reads and writes byte streams, and knows nothing about connections, leases or command-line syntax.

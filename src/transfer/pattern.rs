@@ -82,6 +82,7 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let mut at = 0;
     let mut from = 0;
     let mut backtrack = None;
+
     while from < name.len() {
         let taken = match pattern.get(at) {
             Some(b'*') => {
@@ -92,6 +93,7 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
             Some(_) => match_element(&pattern[at..], &name[from..]),
             None => None,
         };
+
         match (taken, &mut backtrack) {
             (Some((used, length)), _) => (at, from) = (at + used, from + length),
             (None, Some((star, tried))) => {
@@ -102,6 +104,7 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
             (None, None) => return false,
         }
     }
+
     pattern[at..].iter().all(|byte| *byte == b'*')
 }
 

@@ -100,6 +100,7 @@ impl<'a> StagedFileMover<'a> {
         {
             return Err(not_a_directory_error(path));
         }
+
         let mut placed = HashSet::new();
         for StagedEntry { path, name } in staged {
             let found = match fs::symlink_metadata(&path) {
@@ -112,6 +113,7 @@ impl<'a> StagedFileMover<'a> {
                 self.report.record_failure(Path::new(&name), "another file in this copy has the same name");
                 continue;
             }
+
             let to = match destination {
                 CopyDestination::Directory(directory) => directory.join(&name),
                 CopyDestination::NewDirectory(directory) if into_folder || !found.is_dir() => {
@@ -124,6 +126,7 @@ impl<'a> StagedFileMover<'a> {
                     path.clone()
                 }
             };
+
             if self.confined {
                 let bounds = match destination {
                     CopyDestination::Directory(directory) => directory,
@@ -133,6 +136,7 @@ impl<'a> StagedFileMover<'a> {
                 };
                 self.bounds = fs::canonicalize(bounds).ok();
             }
+
             if name.is_empty() && found.is_dir() && to.is_dir() {
                 // Merge only the contents, and keep the destination directory's own metadata.
                 match fs::read_dir(&path) {
@@ -177,6 +181,7 @@ impl<'a> StagedFileMover<'a> {
             Err(error) if error.kind() == ErrorKind::NotFound => return move_replacing(from, to, &new),
             old => old?,
         };
+
         if old.is_symlink() && !new.is_symlink() {
             let real = behind_links(to)?
                 .ok_or_else(|| io::Error::other("cannot replace a link to an open file descriptor"))?;
@@ -189,6 +194,7 @@ impl<'a> StagedFileMover<'a> {
             }
             return Ok(Some(PlacementStep::Put(from.to_owned(), real)));
         }
+
         match (new.is_dir(), old.is_dir()) {
             (true, true) => merge_directory(from, to, new).map(Some),
             (true, false) => Err(io::Error::other("cannot replace a file with a directory")),

@@ -88,6 +88,7 @@ fn receive_stream(
         }
         Ok(())
     };
+
     loop {
         match parts.next()? {
             Part::Begin(_) if has_begun => return Err(path_error(path, "can only receive a single file")),
@@ -165,6 +166,7 @@ impl IncomingCopy<'_> {
             }
             None => return Err(invalid_stream_error("a file name is not allowed")),
         }
+
         let made = self.create_entry(&file);
         let is_created = made.is_ok();
         let content = match made {
@@ -179,6 +181,7 @@ impl IncomingCopy<'_> {
             }
             Err(error) => return Err(self.entry_error(&error)),
         };
+
         self.open.push(OpenEntry { file, content, is_created });
         Ok(())
     }

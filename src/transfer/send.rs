@@ -148,6 +148,7 @@ impl<'a, W: Write> Sender<'a, W> {
         // The current path in the copy, which later hard links refer to.
         let mut copy_path = Vec::new();
         let mut open: Vec<OpenDirectory> = self.enter_directory(path.to_owned(), name, found, 0)?.into_iter().collect();
+
         while let Some(directory) = open.last_mut() {
             let entry = match directory.entries.next() {
                 Some(Ok(entry)) => entry,
@@ -162,12 +163,14 @@ impl<'a, W: Write> Sender<'a, W> {
                     continue;
                 }
             };
+
             let path = entry.path();
             let name = entry.file_name();
             if stage::is_staging_name(&name) {
                 // Skip the staging directory of another copy that is in progress.
                 continue;
             }
+
             let parent_length = copy_path.len();
             copy_path.extend_from_slice(if parent_length == 0 { b"" } else { b"/" });
             copy_path.extend_from_slice(name.as_bytes());
@@ -272,10 +275,12 @@ impl<'a, W: Write> Sender<'a, W> {
             }
             Err(error) => return self.record_failure(path, &error_message(&error)),
         };
+
         self.begin_entry(name, FileKind::File, &found, Vec::new())?;
         if is_kernel_generated(&file, &found) {
             return self.send_until_eof(path, file);
         }
+
         match self.send_content(&file, &found)? {
             Ok(size) => {
                 let now = file.metadata().ok();
@@ -301,6 +306,7 @@ impl<'a, W: Write> Sender<'a, W> {
         let mut at = 0;
         // Only look for holes if there must be some, since each lookup costs a system call.
         let mut has_holes = metadata.blocks() * 512 < size;
+
         while at < size {
             let mut until = size;
             if has_holes {
@@ -311,6 +317,7 @@ impl<'a, W: Write> Sender<'a, W> {
                     Err(_) => has_holes = false,
                 }
             }
+
             while at < until {
                 let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::MAX_DATA_CHUNK_BYTES);
                 let mut data = vec![0; wanted];

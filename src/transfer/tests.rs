@@ -132,11 +132,13 @@ fn links_pipes_and_open_files_are_written_through() {
     fs::write(path("new"), "new").unwrap();
     fs::create_dir(path("dotfiles")).unwrap();
     symlink("dotfiles/rc", path("rc")).unwrap();
+
     // On the first pass the symlink is dangling.
     for _ in 0..2 {
         assert_eq!(copied(&[&path("new")], &path("rc"), true), Ok(vec![]));
         assert_eq!((path("rc").is_symlink(), fs::read(path("dotfiles/rc")).unwrap()), (true, b"new".to_vec()));
     }
+
     // Simulate the shell's `> shown`, where `/dev/stdout` links to the open file.
     let mut shown = OpenOptions::new().read(true).write(true).create_new(true).open(path("shown")).unwrap();
     symlink(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&shown)), path("stdout")).unwrap();
@@ -144,6 +146,7 @@ fn links_pipes_and_open_files_are_written_through() {
     let mut text = String::new();
     shown.read_to_string(&mut text).unwrap();
     assert_eq!((text.as_str(), path("stdout").is_symlink()), ("new", true));
+
     rustix::fs::mkfifoat(rustix::fs::CWD, path("pipe"), rustix::fs::Mode::RWXU).unwrap();
     let reader = std::thread::spawn({
         let pipe = path("pipe");
@@ -279,15 +282,18 @@ fn growing_file_is_sent_at_its_original_length() {
             Ok(())
         }
     }
+
     let temp_dir = tempfile::tempdir().unwrap();
     let log = temp_dir.path().join("log");
     fs::write(&log, [b'x'; 1 << 20]).unwrap();
+
     let (mut report, messages) = report();
     let mut writer = Writer(OpenOptions::new().append(true).open(&log).unwrap(), Vec::new());
     let mut sender = Sender::new(&mut writer, &mut report);
     sender.send(&log).unwrap();
     sender.finish().unwrap();
     assert!(messages.lock().unwrap()[0].ends_with("changed while it was copied") && report.failures() == 0);
+
     let to = temp_dir.path().join("copy");
     let target = Target { path: to.clone(), into_folder: false, confined: true };
     receive(&target, &writer.1[..], &mut report).unwrap();
@@ -301,9 +307,11 @@ fn truncated_or_invalid_stream_changes_nothing() {
     let (whole, _) = sent(&[&source(temp_dir.path())]);
     let target = Target { path: path("new"), into_folder: false, confined: true };
     let fails = |stream: &[u8]| receive(&target, stream, &mut report().0).unwrap_err().to_string();
+
     for length in [0, 1, 100, whole.len() - 1] {
         assert!(fails(&whole[..length]).contains("cut short"));
     }
+
     let begin = |name: &str, kind: FileKind, target: &str| {
         let name = name.into();
         let target = target.into();
@@ -312,6 +320,7 @@ fn truncated_or_invalid_stream_changes_nothing() {
     let end = || Part::End(CopiedEnd::default());
     let done = || Part::Done(CopyDone {});
     let out = path("out").display().to_string();
+
     for stream in [
         vec![begin("../out", FileKind::File, ""), end(), done()],
         vec![begin("..", FileKind::Folder, ""), end(), done()],
@@ -333,6 +342,7 @@ fn truncated_or_invalid_stream_changes_nothing() {
         stream.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
         fails(&bytes);
     }
+
     // A hard link to a file outside the copy is reported as a failed file.
     let mut bytes = Vec::new();
     let names =

@@ -49,18 +49,21 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
     let mut from = SyncStreamReader::new(from)?;
     let mut tree = ProjectTree::new(&wanted.top);
     let mut fetched = Vec::new();
+
     loop {
         let file = match from.next()? {
             Part::File(file) => file,
             Part::Done(_) => return Ok(fetched),
             _ => return Err(protocol_error("received an unexpected message")),
         };
+
         let kind = files::validated_file_type(&file)?;
         let path = as_path(&file.path);
         if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path))
         {
             return Err(protocol_error(&format!("the worker sent {}, which was not requested", shown(path))));
         }
+
         let stage = match create_staging_directory(&mut tree, &file.path) {
             Ok(stage) => stage,
             Err(error) => {
@@ -69,6 +72,7 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
                 continue;
             }
         };
+
         let new = stage.0.join("new");
         let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
         match place_result(wanted, &mut tree, &file, hash, &new, report) {
@@ -103,6 +107,7 @@ fn receive_result(
     let path = as_path(&file.path);
     let mut hasher = blake3::Hasher::new();
     let with_context = |error: io::Error| with_path(path, &error);
+
     let is_whole = if crate::os::file_type(file.mode) == FileType::Symlink {
         let Some(target) = from.read_link_target()? else { return Ok(None) };
         if !stays_inside_project(path, as_path(&target)) {
@@ -110,6 +115,7 @@ fn receive_result(
             report.warn(path, format_args!("is a link to {target}, outside the project, and is left out"));
             return Ok(None);
         }
+
         hasher.update(&target);
         std::os::unix::fs::symlink(as_path(&target), new).map_err(with_context)?;
         true
@@ -122,6 +128,7 @@ fn receive_result(
         written.end().map_err(with_context)?;
         is_whole
     };
+
     Ok(is_whole.then(|| finalize_content_hash(&hasher)))
 }
 
@@ -148,6 +155,7 @@ fn place_result(
     // Compare only the file type and the owner's executable bit.
     let has_same_mode =
         |old: &Metadata| files::portable_file_mode(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
+
     match tree.metadata(&path)? {
         Some(old) if !old.is_file() && !old.is_symlink() => {
             return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
@@ -165,6 +173,7 @@ fn place_result(
         }
         _ => {}
     }
+
     fs::rename(new, tree.path(&path))?;
     Ok(Some(as_path(&path).to_owned()))
 }

@@ -151,12 +151,14 @@ fn read(
     if !metadata.is_file() {
         return Ok(Ok(()));
     }
+
     // Open without blocking, in case the file has been replaced by a pipe.
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Ok(file) => file,
         Err(error) => return Ok(Err(error)),
     };
+
     // Stop at the original length, so that an ever-growing log still ends.
     let mut left = metadata.len();
     while left > 0 {
@@ -248,8 +250,8 @@ impl SparseFileWriter {
     }
 }
 
-/// Gives a file, symlink or directory back to this process's user and group if a job changed its owner, as root can in a fresh
-/// root. Returns `true` if it did so.
+/// Gives a file, symlink or directory back to this process's user and group if a job changed its owner, as root can in
+/// a fresh root. Returns `true` if it did so.
 pub(super) fn restore_owner(path: &Path, metadata: &Metadata) -> bool {
     static OWNER: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
     let (user, group) = *OWNER;

@@ -38,15 +38,18 @@ pub(crate) fn receive(
     };
     let key = SigningKey::try_from(offer.key)
         .map_err(|_| protocol_error("the client's opening message has no valid signing key"))?;
+
     // Allow one sync at a time, if the file system supports locks.
     let directory = File::open(&location.folder)?;
     let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
+
     let index = FileHashIndex::load(&location.list, &key);
     if index.lease == location.lease && !index.id.is_empty() && index.id != offer.id {
         return Err(io::Error::other(
             "a different project was already uploaded under this lease: return the worker, or lease a second one",
         ));
     }
+
     let is_first_sync = !index.is_authentic || index.lease != location.lease;
     let mut incoming = IncomingProject {
         tree: ProjectTree::new(&location.folder),
@@ -54,6 +57,7 @@ pub(crate) fn receive(
         time: SystemTime::now(),
         restores_owners: is_first_sync && !offer.summary_only,
     };
+
     let (existing, modified) = incoming.existing_files(index);
     let count = groups::group_count_for(existing.len());
     let digests = groups::group_digests(&existing, count);
@@ -61,6 +65,7 @@ pub(crate) fn receive(
     if offer.summary_only {
         return Ok(());
     }
+
     let mut removed = Vec::new();
     let done = loop {
         match from.next()? {
@@ -83,6 +88,7 @@ pub(crate) fn receive(
             _ => return Err(protocol_error("received an unexpected message")),
         }
     };
+
     let outcome = if is_first_sync {
         sweep::remove_stray_files(&location.folder, &incoming.files, &done)?
     } else {
@@ -90,6 +96,7 @@ pub(crate) fn receive(
         ProjectOutcome::default()
     };
     repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
+
     let mut index = FileHashIndex { id: offer.id, lease: location.lease, files: incoming.files, is_authentic: true };
     // The job starts after this, and nothing else writes to these files.
     index.invalidate_recently_changed(SystemTime::now());

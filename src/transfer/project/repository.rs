@@ -27,6 +27,7 @@ pub(super) fn refresh_indexes(
     for repository in repositories {
         let separator: &[u8] = if repository.is_empty() { b"" } else { b"/" };
         let directory = [repository, separator, b".git"].concat();
+
         let mut git = Command::new("git");
         git.args(["update-index", "-q", "--unmerged", "--ignore-submodules", "--refresh"]);
         let failure = match git.current_dir(tree.path(repository)).stdin(Stdio::null()).output() {
@@ -38,12 +39,14 @@ pub(super) fn refresh_indexes(
         if let Some(why) = failure {
             report.warn(as_path(&directory), format_args!("git cannot refresh the index: {}", escape::line(&why)));
         }
+
         let index = [&directory[..], b"/index"].concat();
         if let Some(known) = files.get_mut(&index) {
             let stamp = tree.metadata(&index).ok().flatten().map(|found| FileStatSnapshot::of(&found));
             has_new_stamp |= std::mem::replace(&mut known.stamp, stamp) != stamp;
         }
     }
+
     if has_new_stamp {
         // A stamp is only kept once a further change would be certain to alter it.
         std::thread::sleep(TIMESTAMP_RESOLUTION);

@@ -43,6 +43,7 @@ pub(crate) fn send_results(
 ) -> io::Result<()> {
     let synced = fs::metadata(&location.list).ok().map(|list| changed_at(&list));
     let mut results = ResultLister { top: &location.folder, files: Vec::new(), seen: HashSet::new(), report };
+
     for path in paths {
         let requested = location.folder.join(path);
         let mut found =
@@ -52,6 +53,7 @@ pub(crate) fn send_results(
         for one in &found {
             newest = newest.max(results.list(one));
         }
+
         if found.is_empty() {
             results.report.warn(Path::new(path), "no such file on the worker, so it is not fetched");
         } else if newest.is_some() && newest < synced {
@@ -59,8 +61,10 @@ pub(crate) fn send_results(
             results.report.warn(Path::new(path), "is left over from an earlier job; this job did not write it");
         }
     }
+
     let mut files = results.files;
     if limit.is_some() {
+        // Send the smallest files first, so that as many as possible fit within the limit.
         files.sort_by_key(|file| file.metadata.len());
     }
     send_files(&files, limit.unwrap_or(u64::MAX), SyncStreamWriter::new(to)?, report)
@@ -77,13 +81,16 @@ fn send_files(
     for file in files {
         let size = file.metadata.len();
         if size > limits::MAX_DATA_CHUNK_BYTES as u64 {
-            // This makes `written` exact, and saves the earlier files in case this process is stopped during a large one.
+            // Flushing makes the count of compressed bytes exact, and saves the earlier files in case this process is
+            // stopped during a large one.
             to.flush()?;
         }
+
         let room = limit.saturating_sub(to.compressed_bytes_written());
         let fits = size.saturating_add(file.path.as_os_str().len() as u64) <= room
             || (left_out < MAX_FAILED_COMPRESSION_TRIALS && file.fits_when_compressed(room)?);
         let sent = if fits { file.send(&mut to, limit)? } else { Err(ErrorKind::FileTooLarge.into()) };
+
         match sent {
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {
                 left_out += 1;
@@ -95,6 +102,7 @@ fn send_files(
             Ok(()) => {}
         }
     }
+
     if left_out > MAX_REPORTED_OVERSIZED_FILES {
         (report.say)(format!("{} more files: {OVER_LIMIT_MESSAGE}", left_out - MAX_REPORTED_OVERSIZED_FILES));
     }

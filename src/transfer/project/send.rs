@@ -151,8 +151,8 @@ pub fn send(
 }
 
 /// Asks the worker which project files were changed or removed there since the last sync, and returns those that match
-/// none of the patterns in `except`. `id` and `key` are those of the [`Source`]. The worker must be one that reported an
-/// outcome for that sync.
+/// none of the patterns in `except`. `id` and `key` are those of the [`Source`]. The worker must be one that reported
+/// an outcome for that sync.
 ///
 /// # Errors
 ///
@@ -209,6 +209,7 @@ fn list_files(
             report.warn(as_path(&path), "skipped because it is not a regular file, symlink or directory");
             continue;
         };
+
         if found.is_symlink()
             && let Some(target) = outside_link_target(tree, &path)
         {
@@ -223,11 +224,13 @@ fn list_files(
                 );
             }
         }
+
         let known = index.files.get(&path).filter(|known| known.stamp == Some(FileStatSnapshot::of(&found))).copied();
         let size = if found.is_file() { found.len() } else { 0 };
         let modified = found.modified().ok().filter(|_| found.is_file() && !is_in_git_directory(&path));
         listed.push(ListedFile { file: ProjectFile { path, mode, ..ProjectFile::default() }, size, modified, known });
     }
+
     if outside_links > MAX_LINK_WARNINGS {
         (report.say)(format!("{outside_links} links in all are absolute or lead out of the project"));
     }
@@ -264,6 +267,7 @@ fn compare_file_lists(
     if groups.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
+
     to.send_now(Part::Query(ProjectQuery { groups }))?;
     let mut worker_files = HashMap::new();
     loop {
@@ -276,6 +280,7 @@ fn compare_file_lists(
             _ => return Err(protocol_error("expected a list of files")),
         }
     }
+
     let mut changed = Vec::new();
     for (number, ListedFile { file, .. }) in listed.iter().enumerate() {
         if differs[groups::group_index_for_path(&file.path, count)]
@@ -303,12 +308,14 @@ fn send_file(
             // The file has disappeared, as an editor's temporary file might.
             return to.add(Part::Removed(path.to_vec())).map(|()| None);
         };
+
         let mut hasher = blake3::Hasher::new();
         let file = ProjectFile { path: path.to_vec(), mode, hash: Vec::new(), rank };
         let read = files::send(to, file, &tree.path(path), &found, |data| {
             hasher.update(data);
             progress.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
         })?;
+
         match read {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(with_path(as_path(path), &error)),
             Ok(())
@@ -321,6 +328,7 @@ fn send_file(
             Ok(()) | Err(_) => {}
         }
     }
+
     report.warn(as_path(path), "kept changing while it was being sent");
     Ok(None)
 }

@@ -62,12 +62,14 @@ pub(super) fn remove_stray_files(
             directory = parent_of(new);
         }
     }
+
     let mut rules = Rules::default();
     for file in &ignored.ignore_files {
         rules.add(as_path(&file.folder), &file.text);
     }
     let excludes = ignored.excludes.clone();
     let git = vec![(PathBuf::new(), LazyIgnorePatterns::new(Box::new(move || parse_ignore_file(&excludes).0)))];
+
     let outcome = ProjectOutcome::default();
     let mut sweep =
         StrayFileSweep { top: root, files, project_directories, rules, uses_gitignore: ignored.git, git, outcome };
@@ -84,6 +86,7 @@ impl StrayFileSweep<'_> {
     fn sweep_directory(&mut self, directory: &[u8], depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(directory));
         let within = |name: &[u8]| if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() };
+
         if depth == 0
             && let Ok(found) = fs::symlink_metadata(&place)
         {
@@ -92,6 +95,7 @@ impl StrayFileSweep<'_> {
         files::grant_owner_access(&place);
         let entries = fs::read_dir(&place).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let entries = entries.map_err(|error| with_path(as_path(directory), &error))?;
+
         let ignore_file = place.join(".gitignore");
         let before = self.git.len();
         let applies = depth > 0 || self.files.contains_key(&within(b".gitignore"));
@@ -104,6 +108,7 @@ impl StrayFileSweep<'_> {
                 self.git.truncate(before);
             }
         }
+
         for entry in entries {
             let name = entry.file_name();
             let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
@@ -116,6 +121,7 @@ impl StrayFileSweep<'_> {
             }
             self.sweep_stray_entry(path, is_directory, depth)?;
         }
+
         self.git.truncate(before);
         Ok(())
     }
@@ -124,12 +130,14 @@ impl StrayFileSweep<'_> {
     fn sweep_stray_entry(&mut self, path: Vec<u8>, is_directory: bool, depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(&path));
         let remove = || files::remove_recursively(&place).map_err(|error| with_path(as_path(&path), &error));
+
         if depth == 0 && is_in_git_directory(&path) {
             return remove();
         }
         if path == OUTCOME_FILE || place.file_name().is_some_and(stage::is_staging_name) {
             return Ok(());
         }
+
         let is_kept = if self.is_ignored(as_path(&path), is_directory) {
             true
         } else if is_directory && depth < MAX_SWEEP_DEPTH {
@@ -139,6 +147,7 @@ impl StrayFileSweep<'_> {
         } else {
             remove().map(|()| false)?
         };
+
         if depth == 0 && is_kept {
             self.outcome.kept.push(path);
         } else if depth == 0 && is_directory {
