@@ -12,8 +12,8 @@
 //! ```
 //!
 //! With `*N`, only the N-th hit triggers the action. Otherwise every hit does. `abort` ends the process as `kill -9`
-//! would. `hold` blocks the calling thread until the gate is closed, and `pause` blocks it forever. `error` takes effect
-//! only at failpoints that call [`fails`], and `hit` ignores it. Supervisors inherit the agent's environment and
+//! would. `hold` blocks the calling thread until the gate is closed, and `pause` blocks it forever. `error` takes
+//! effect only at failpoints that call [`fails`], and `hit` ignores it. Supervisors inherit the agent's environment and
 //! therefore its failpoints, but jobs do not.
 //!
 //! # Invariants

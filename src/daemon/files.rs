@@ -65,6 +65,7 @@ pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
         if path.parent() == Some(Path::new("/dev/fd")) {
             return Ok(None);
         }
+
         let Some(link) = fs::symlink_metadata(&path).ok().filter(fs::Metadata::is_symlink) else {
             return Ok(Some(path));
         };
@@ -72,6 +73,7 @@ pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
         if directory.starts_with("/proc") {
             return Ok(None);
         }
+
         let directory_metadata = fs::metadata(&directory)?;
         if directory_metadata.mode() & STICKY_WORLD_WRITABLE == STICKY_WORLD_WRITABLE
             && ![rustix::process::geteuid().as_raw(), directory_metadata.uid()].contains(&link.uid())
@@ -80,8 +82,10 @@ pub fn behind_links(path: &Path) -> io::Result<Option<PathBuf>> {
                 "is another user's link in a world-writable directory, so it is not followed",
             ));
         }
+
         path = directory.join(fs::read_link(&path)?);
     }
+
     Err(io::Error::other("too many levels of symbolic links"))
 }
 

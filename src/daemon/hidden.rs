@@ -25,13 +25,14 @@ fn sandbox_hint(mounts: &str, path: &Path, kind: io::ErrorKind) -> Option<String
     let mount_point = mount.mount_point;
     if mount.root.contains("/systemd-private-") {
         return Some(format!(
-            "This service has a private {mount_point} that is deleted when it stops, and cannot see the host's directory \
-             (PrivateTmp=yes in its unit): choose another directory"
+            "This service has a private {mount_point} that is deleted when it stops, and cannot see the host's \
+             directory (PrivateTmp=yes in its unit): choose another directory"
         ));
     }
     if mount.root.contains("/systemd/inaccessible/") {
         return Some(format!(
-            "This service is not allowed to access {mount_point} (ProtectHome=yes in its unit): choose another directory"
+            "This service is not allowed to access {mount_point} (ProtectHome=yes in its unit): choose another \
+             directory"
         ));
     }
     let read_only = kind == io::ErrorKind::ReadOnlyFilesystem && mount.is_read_only_bind;

@@ -7,8 +7,8 @@
 //!
 //! ```text
 //!   file ──────┐  parsed once, with line numbers
-//!   variables ─┼──> checked against the schema ──> one table, with the origin of each value ──> a struct ──> its own checks
-//!   flags ─────┘                                                                                (serde)      (by the caller)
+//!   variables ─┼─> checked against the schema ─> one table, with each value's origin ─> a struct ─> its own checks
+//!   flags ─────┘                                                                        (serde)     (by the caller)
 //! ```
 //!
 //! # Invariants
@@ -144,6 +144,7 @@ impl Schema {
     pub fn read(&self, sources: &Sources) -> Result<Settings, ConfigError> {
         let mut settings = self.defaults();
         let mut problems = Vec::new();
+
         if let Some(path) = &sources.file {
             let unreadable = |source| ConfigError::Unreadable { path: files::name(path).to_path_buf(), source };
             let text = files::read(path).map_err(unreadable)?;
@@ -151,6 +152,7 @@ impl Schema {
             settings.file = Some(display_name.to_path_buf());
             self.read_file(&display_name, &text, &mut settings, &mut problems);
         }
+
         // Treat empty variables as unset, because scripts, CI systems and unit files set unknown values to the empty
         // string.
         for (name, value) in sources.environment.iter().filter(|(_, value)| !value.is_empty()) {
@@ -164,16 +166,19 @@ impl Schema {
             }
             settings.override_setting(&key, value.and_then(|value| self.parse(&key, value)), origin, &mut problems);
         }
+
         for (key, value) in &sources.flags {
             let value = self.unquote(key, value).and_then(|value| self.parse(key, value));
             settings.override_setting(key, value, Origin::Flag, &mut problems);
         }
+
         for key in self.keys.iter().filter(|key| key.unset == Unset::Refused && !self.is_in_table_list(key.path)) {
             // A key with an invalid value has already been reported, so do not also report it as missing.
             if !settings.origins.contains_key(key.path) {
                 problems.push(settings.problem(key.path, format!("must be set. {}", key.meaning)));
             }
         }
+
         if problems.is_empty() { Ok(settings) } else { Err(ConfigError::Problems(problems)) }
     }
 

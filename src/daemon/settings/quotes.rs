@@ -15,16 +15,16 @@ pub fn unquote(text: &str) -> &str {
 
 /// Removes the quotes around the path of setting `key`.
 ///
-/// Earlier releases took the quotes literally, and stored their data below a directory named `"`. Such a path is kept as it is,
-/// because a process that ignored it would start with no data.
+/// Earlier releases took the quotes literally, and stored their data below a directory named `"`. Such a path is kept
+/// as it is, because a process that ignored it would start with no data.
 pub(super) fn unquote_path<'a>(key: &str, text: &'a str) -> Result<&'a str, String> {
     if !text.starts_with(QUOTES) {
         return Ok(text);
     }
     if has_content(text) {
         tracing::warn!(
-            "{key}: using the relative path {text} with its quotes, because data exists there. To use the path without quotes, \
-             stop this process and move the data"
+            "{key}: using the relative path {text} with its quotes, because data exists there. To use the path without \
+             quotes, stop this process and move the data"
         );
         return Ok(text);
     }

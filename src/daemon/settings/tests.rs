@@ -58,13 +58,15 @@ fn later_layers_override_earlier_ones() {
         ("TRIAL__NO", ""),
     ];
     let settings = read(text, &environment, &[("id", "8"), ("id", "9"), ("list", "b,\n\tc,")]).unwrap();
-    let expected = "id = 9\nlist = ['b', 'c']\nmode = 'safe'\nlabels = { a = 'b' }\n[net]\naddress = '[::1]:2'\nopen = true\n[[rows]]\nname = 'ab'\nsize = 3\n";
+    let expected = "id = 9\nlist = ['b', 'c']\nmode = 'safe'\nlabels = { a = 'b' }\n[net]\naddress = '[::1]:2'\n\
+                    open = true\n[[rows]]\nname = 'ab'\nsize = 3\n";
     assert_eq!(settings.build::<Table>().unwrap(), expected.parse::<Table>().unwrap());
 }
 
 #[test]
 fn reports_every_file_error_with_its_line() {
-    let text = "id = 'x'\nmod = 'fast'\nlist = ['a',\n 1]\nlabels = { a = 'b',\n c = 2 }\n'net.open' = true\n[net]\nopen = 'no'\nhost = 1\n[folder]\n[[rows]]\nsize = 10\nnam = ''\n";
+    let text = "id = 'x'\nmod = 'fast'\nlist = ['a',\n 1]\nlabels = { a = 'b',\n c = 2 }\n'net.open' = true\n[net]\n\
+                open = 'no'\nhost = 1\n[folder]\n[[rows]]\nsize = 10\nnam = ''\n";
     let problem_messages = problem_messages(read(text, &[], &[]));
     let mut expected = [
         "trial.toml:1: id: must be a whole number from 1 to 99, not \"x\"",

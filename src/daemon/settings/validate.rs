@@ -26,6 +26,7 @@ impl FileValidator<'_> {
             let path = format!("{prefix}{}", name.get_ref());
             let inside = format!("{path}.");
             self.record_origin(&path, name.span().start);
+
             // A quoted name that contains a dot is a single key, so it must not match a schema path, in which dots
             // separate sections.
             let known = self.schema.find(&path).filter(|_| !name.get_ref().contains('.'));
@@ -53,11 +54,13 @@ impl FileValidator<'_> {
         let offset = item.span().start;
         let path = format!("{list}[{index}]");
         self.record_origin(&path, offset);
+
         let mut row = Table::new();
         let DeValue::Table(table) = item.get_ref() else {
             self.report_problem(&path, offset, format!("must be a table, not {}", describe_value(item.get_ref())));
             return Value::Table(row);
         };
+
         for (name, value) in table {
             let offset = name.span().start;
             let path = format!("{path}.{}", name.get_ref());
@@ -73,12 +76,14 @@ impl FileValidator<'_> {
                 ),
             }
         }
+
         for key in self.schema.keys.iter().filter(|key| key.unset == Unset::Refused) {
             let name = key.path.strip_prefix(list).and_then(|rest| rest.strip_prefix('.'));
             if let Some(name) = name.filter(|name| !table.keys().any(|key| key.get_ref() == name)) {
                 self.report_problem(&format!("{path}.{name}"), offset, format!("must be set. {}", key.meaning));
             }
         }
+
         Value::Table(row)
     }
 
