@@ -1,7 +1,7 @@
 //! Describes a new machine to the provider, including the script with which it joins the cluster.
 //!
-//! GARM's providers are written to install a GitHub runner. They run `pre_install_scripts` as root before that, so the script
-//! goes there, and the installation itself is replaced with one that does nothing.
+//! GARM's providers are written to install a GitHub runner. They run `pre_install_scripts` as root before that, so the
+//! script goes there, and the installation itself is replaced with one that does nothing.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -47,7 +47,9 @@ impl MachineTemplate {
             "flavor": self.flavor,
             "extra_specs": specs,
             // Providers insist on these, although nothing uses them.
-            "tools": [{"os": "linux", "architecture": self.arch_of_runner(), "filename": "none", "download_url": "none"}],
+            "tools": [
+                {"os": "linux", "architecture": self.arch_of_runner(), "filename": "none", "download_url": "none"}
+            ],
             "instance-token": "none",
         })
     }
@@ -57,7 +59,8 @@ impl MachineTemplate {
         if self.arch == "amd64" { "x64" } else { self.arch }
     }
 
-    /// Returns the script that makes a machine the host `name`. Names and labels contain nothing that a shell would interpret.
+    /// Returns the script with which a machine joins the cluster as the host `name`. Names and labels contain nothing
+    /// that a shell would interpret.
     fn join_script(&self, name: &str, invite: &str) -> String {
         let mut script = format!("#!/bin/sh\nexec remuda join - --workers {}", self.workers);
         for (key, value) in &self.labels {

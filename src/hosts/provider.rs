@@ -1,7 +1,7 @@
 //! Calls a provider program through version 0.1.0 of GARM's external provider protocol.
 //!
-//! The command and its arguments are environment variables, a new machine is described on standard input, and results are JSON on
-//! standard output. Errors are logged in full, and returned as summaries.
+//! The command and its arguments are environment variables, a new machine is described on standard input, and results
+//! are JSON on standard output. Errors are logged in full, and returned as summaries.
 
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
@@ -93,7 +93,8 @@ impl Provider {
 
     fn command(&self, verb: &str, fleet_id: &str) -> Command {
         let mut command = Command::new(&self.program);
-        // The providers for EC2, Azure and GCP list machines by the pool's ID alone, so that must identify the cluster too.
+        // The providers for EC2, Azure and GCP list machines by the pool's ID alone, so that must identify the cluster
+        // too.
         command.envs([("GARM_CONTROLLER_ID", fleet_id), ("GARM_POOL_ID", fleet_id), ("GARM_COMMAND", verb)]);
         command.env("GARM_INTERFACE_VERSION", "v0.1.0").env("GARM_PROVIDER_CONFIG_FILE", &self.config);
         for variable in Login::CONFLICTING_VARIABLES.into_iter().chain([Login::VARIABLE]) {
@@ -129,6 +130,7 @@ async fn run(mut command: Command, input: Vec<u8>, timeout: Duration) -> Result<
     let (Some(mut stdin), Some(stdout_pipe), Some(stderr_pipe)) = streams else {
         unreachable!("all streams are piped")
     };
+
     let mut stdout = Vec::new();
     let mut stderr = Vec::new();
     let call = async {
@@ -140,6 +142,7 @@ async fn run(mut command: Command, input: Vec<u8>, timeout: Duration) -> Result<
         let transfer =
             async { tokio::try_join!(write, read(stdout_pipe, &mut stdout), read(stderr_pipe, &mut stderr)) };
         let mut transfer = std::pin::pin!(transfer);
+
         let status = tokio::select! {
             transferred = &mut transfer => {
                 transferred?;
@@ -152,6 +155,7 @@ async fn run(mut command: Command, input: Vec<u8>, timeout: Duration) -> Result<
         };
         status.map_err(|error| format!("cannot wait for the provider: {error}"))
     };
+
     let timed_out = |_| format!("the provider did not finish within {}", humantime::format_duration(timeout));
     let status = tokio::time::timeout(timeout, call).await.map_err(timed_out)??;
     Ok(Output { status, stdout, stderr })

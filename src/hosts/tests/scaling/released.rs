@@ -46,7 +46,8 @@ pub(crate) fn decide(scenario: &Scenario, shape: &HostShape, cluster: &Cluster, 
 const MIN_BACKOFF: Duration = Duration::from_secs(5);
 /// The longest delay after a failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(5 * 60);
-/// If more than one in this many running hosts are silent, and more than one, the network is suspected rather than the hosts.
+/// If more than one in this many running hosts are silent, and more than one, the network is suspected rather than the
+/// hosts.
 const MASS_SILENCE_DIVISOR: usize = 4;
 
 /// The changes that bring a pool to the right size.
@@ -79,8 +80,8 @@ fn has_failed_to_start(host: &Host) -> bool {
     host.state() == State::Starting && !host.reason.is_empty()
 }
 
-/// Compares the machines with the hosts. `pool` must have been read after `machines` was listed, because a machine that was
-/// created in between would otherwise seem to have no host.
+/// Compares the machines with the hosts. `pool` must have been read after `machines` was listed, because a machine that
+/// was created in between would otherwise seem to have no host.
 fn sweep<'a>(machines: &'a [Machine], pool: &'a ListHostsResponse) -> Sweep<'a> {
     let Some(fleet) = pool.fleet.as_ref().filter(|fleet| !fleet.awaits_adoption) else { return Sweep::default() };
     let kept = pool.hosts.iter().filter(|host| host.state() != State::Deleting);
