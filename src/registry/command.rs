@@ -339,7 +339,8 @@ pub enum Command {
         /// The host's name.
         host: Arc<str>,
     },
-    /// Returns a worker without the secret of its lease. Requires [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
+    /// Returns a worker without the secret of its lease. Requires
+    /// [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
     ReturnJob(Box<ReturnJob>),
 }
 

@@ -14,8 +14,8 @@
 //!
 //! * Repeatedly applying the result eventually yields an empty list, because each command removes its own cause.
 //! * The order is fixed, so every replica and test sees the same list: pending grants, deleted pools, admissions,
-//!   deadlines by time, managed hosts, preemptions, retries for suspended probes and outages, and trims. If the list is truncated,
-//!   trims are dropped first.
+//!   deadlines by time, managed hosts, preemptions, retries for suspended probes and outages, and trims. If the list is
+//!   truncated, trims are dropped first.
 
 use crate::command::{Command, TrimTable};
 use crate::id::{PoolId, WorkerId};
@@ -35,6 +35,7 @@ pub fn due(state: &State) -> Vec<Command> {
     if state.group().diverged.is_some() {
         return commands;
     }
+
     for pool in &state.index.pending_grants {
         commands.push(Command::GrantOwed { pool: pool.clone() });
     }
@@ -45,6 +46,7 @@ pub fn due(state: &State) -> Vec<Command> {
         let token = state.worker(worker).expect("the index lists only workers that exist").token;
         commands.push(Command::Admit { worker: worker.clone(), token });
     }
+
     if let Some(until) = state.group().due_until() {
         let mut workers = state.deadlines.sorted_deadlines().iter().take_while(|(at, _)| *at <= until).peekable();
         let mut timers = state.index.timers.iter().take_while(|(at, _)| *at <= until).peekable();
@@ -60,14 +62,17 @@ pub fn due(state: &State) -> Vec<Command> {
                 None => break,
             }
         }
+
         let hosts = state.index.hosts.deadlines.iter().take_while(|(at, _)| *at <= until).take(limits::DUE_MAX);
         commands.extend(hosts.map(|(_, (pool, host))| Command::AdvanceHost { pool: pool.clone(), host: host.clone() }));
     }
+
     let preempting = state.index.shares.keys().filter(|pool| state.next_preemption(pool).is_some());
     commands.extend(preempting.map(|pool| Command::AskToMakeWay { pool: pool.clone() }));
     push_suspended_probe_retries(state, &mut commands);
     push_outage_retries(state, &mut commands);
     push_trim_commands(state, &mut commands);
+
     commands.truncate(limits::DUE_MAX);
     commands
 }
@@ -137,6 +142,7 @@ fn push_trim_commands(state: &State, commands: &mut Vec<Command>) {
         let times = rows.min(MAX_TRIMMED_ROWS).div_ceil(limits::TRIM_ROWS_MAX);
         commands.extend(std::iter::repeat_n(Command::Trim { table }, times));
     };
+
     if state.cold.events_trim_due(now) {
         trim(TrimTable::Events, state.cold.events_to_trim(now, MAX_TRIMMED_ROWS));
     }
@@ -149,6 +155,7 @@ fn push_trim_commands(state: &State, commands: &mut Vec<Command>) {
             state.index.job_key_ends.iter().take_while(|(at, _)| *at < now).take(MAX_TRIMMED_ROWS).count(),
         );
     }
+
     let outcomes = state.outcomes.expiry_times();
     let clients = &state.index.client_ends;
     let late = |at: LogTime| at + limits::TRIM_SLACK < now;

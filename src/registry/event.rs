@@ -284,7 +284,8 @@ pub struct WorkerMoved {
     pub elapsed: Millis,
     /// The operator who caused the transition, if any.
     pub actor: Option<Arc<str>>,
-    /// The operator's reason. For a grant, this is [`WARM`](crate::scheduling::affinity::WARM) if the worker has the job's cache.
+    /// The operator's reason. For a grant, this is [`WARM`](crate::scheduling::affinity::WARM) if the worker has the
+    /// job's cache.
     pub because: Option<Arc<str>>,
     /// The evidence from the cleaning receipt that caused the transition, if any.
     pub evidence: Option<Evidence>,

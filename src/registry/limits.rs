@@ -143,22 +143,22 @@ pub const JOBS_LEVEL: u32 = 3;
 /// The feature level that introduces fair sharing: the pool settings `share_by`, `make_way` and `limits`, and per-team
 /// usage statistics.
 pub const SHARING_LEVEL: u32 = 3;
-/// The feature level that introduces the current failure policy: only outliers are quarantined, quarantine ends by itself, job keys
-/// belong to a team, pool outages spend no retries, a lease can end as not started, and pools have
+/// The feature level that introduces the current failure policy: only outliers are quarantined, quarantine ends by
+/// itself, job keys belong to a team, pool outages spend no retries, a lease can end as not started, and pools have
 /// [`FailureOptions`](crate::model::failure_policy::FailureOptions).
 pub const AVAILABILITY_LEVEL: u32 = 4;
 /// The feature level from which a running job cannot change its labels to escape preemption, limits or fair sharing.
 pub const SHARING_LABELS_LEVEL: u32 = 4;
 /// The feature level that introduces container images and fresh roots without a network.
 pub const IMAGES_LEVEL: u32 = 4;
-/// The feature level from which an agent can give up its workers and register them again later, and from which the name of a worker
-/// that was retired in its agent's absence can be released.
+/// The feature level from which an agent can give up its workers and register them again later, and from which the name
+/// of a worker that was retired in its agent's absence can be released.
 pub const DEPARTURES_LEVEL: u32 = 4;
-/// The feature level from which the access token of a removed or expired account cannot be used to create it again, and from
-/// which creating an existing account with other settings is refused.
+/// The feature level from which the access token of a removed or expired account cannot be used to create it again, and
+/// from which creating an existing account with other settings is refused.
 pub(crate) const REVOKED_TOKENS_LEVEL: u32 = 5;
-/// The feature level from which a lease-only worker is not cleaned while a former holder may still be using it, and from which a
-/// free worker is cleaned again when it is resumed or when its labels, annotations or hooks change.
+/// The feature level from which a lease-only worker is not cleaned while a former holder may still be using it, and
+/// from which a free worker is cleaned again when it is resumed or when its labels, annotations or hooks change.
 pub(crate) const HANDOVER_LEVEL: u32 = 5;
 /// The feature level that raises the limit on a pool's classes to [`CLASSES_PER_LARGE_POOL_MAX`].
 const LARGE_POOLS_LEVEL: u32 = 5;
@@ -186,11 +186,12 @@ pub(crate) const RESCHEDULED_WORKERS_MAX: usize = 10_000;
 pub(crate) const HOSTS_PER_POOL_MAX: u32 = 10_000;
 /// The highest `hosts.min_idle`.
 pub(crate) const IDLE_WORKERS_MAX: u32 = 1_000_000;
-/// The shortest time that the holder of a lease-only worker gets to stop after its lease was taken away. Holders renew after a
-/// third of their granted time, so at least two thirds of this remain once they know, and `remuda acquire` needs six seconds.
+/// The shortest time that the holder of a lease-only worker gets to stop after its lease was taken away. Holders renew
+/// after a third of their granted time, so at least two thirds of this remain once they know, and `remuda acquire`
+/// needs six seconds.
 pub(crate) const HOLDER_STOP_TIME_MIN: Millis = Millis::secs(10);
-/// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays empty
-/// after the cause of an outage is gone.
+/// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays
+/// empty after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);
 /// The maximum number of entries in a pool's `limits` setting, which caps the workers that certain jobs may hold. Each
 /// lease that begins or ends updates every limit that applies.

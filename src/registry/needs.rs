@@ -150,6 +150,7 @@ impl State {
         let mut found = self.waiting_job_problems(pool);
         found.extend(self.host_problems(pool));
         found.extend(self.handover_problem(pool));
+
         let need = |kind, subject: &Arc<str>, count, since| Need {
             kind,
             pool: pool.clone(),
@@ -165,6 +166,7 @@ impl State {
         }));
         let streak = self.pool_failure_streak(pool);
         found.extend(streak.map(|streak| need(NeedKind::AllJobsFailing, &"".into(), streak.jobs, Some(streak.first))));
+
         let probes = self.pool(pool).into_iter().flat_map(|pool| pool.suspended_probes());
         found.extend(probes.map(|(probe, since)| need(NeedKind::ProbeSuspended, probe, 1, Some(since))));
         let keys = self.job_keys.range((pool.clone(), Arc::from(""))..).take_while(|((of, _), _)| of == pool);
@@ -174,6 +176,7 @@ impl State {
                 .take(MAX_LISTED_PROBLEMS)
                 .map(|(key, workers, since)| need(NeedKind::JobKeyFenced, key, workers, Some(since))),
         );
+
         let absent = self.index.pools.get(pool).into_iter().flat_map(|index| &index.absent);
         let absent = absent.filter_map(|(absence, workers)| self.out_of_service_problem(pool, absence, workers));
         found.extend(absent.take(MAX_LISTED_PROBLEMS));
@@ -209,6 +212,7 @@ impl State {
             if key.0.is_none() && self.starting_hosts(pool, &key.1) > 0 {
                 continue;
             }
+
             let count = queue.waiters.len() as u64;
             let wanted = u64::from(*several);
             if count_in_service(&self.matching_worker_counts(pool, index, key, queue)) >= wanted {
@@ -236,6 +240,7 @@ impl State {
                 });
             }
         }
+
         // A free worker that matches an eligible waiter is reserved for a multi-worker acquire, so it is not spare.
         let mut free_classes = index.best_free.values().map(|class| &index.classes[class]);
         let has_spare = free_classes.any(|class| class.wait_keys.iter().all(|key| index.first_in_turn(key).is_none()));

@@ -87,7 +87,8 @@ pub enum Refusal {
     },
     /// The worker has had a newer cleaning run or lease since the command was created.
     #[error(
-        "worker {worker} has changed since it was read: its newest token is {current}, not {presented}, and it is {state}"
+        "worker {worker} has changed since it was read: its newest token is {current}, not {presented}, and \
+         it is {state}"
     )]
     StaleToken {
         /// The worker that the command was for.

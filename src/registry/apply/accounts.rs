@@ -33,6 +33,8 @@ impl Entry<'_> {
             self.require_feature_level(limits::HOSTS_LEVEL)?;
         }
         validate_account(new_account, team)?;
+
+        // Repeating a request with the same secret succeeds, so that clients can retry it.
         let id = &new_account.account;
         let now = self.now();
         let known = self.state.accounts.get(id).filter(|known| !known.is_removed());
@@ -45,10 +47,12 @@ impl Entry<'_> {
         if known.is_some_and(|known| !known.has_expired(now)) {
             return Ok(Outcome::AccountMade { account: id.clone() });
         }
+
         self.check_agent_key(new_account)?;
         self.check_join_account(new_account)?;
         let invited_host = self.invited_host(new_account)?;
         self.make_room_for_account(new_account.role)?;
+
         if let Some(host) = invited_host {
             self.state.change_host(&host, |host| host.agent = id.agent());
         }
@@ -60,10 +64,12 @@ impl Entry<'_> {
                 expires_at = None;
             }
         }
+
         let join = new_account.join.as_ref().and_then(|join| self.state.accounts.edit(join));
         if let Some(uses) = join.and_then(|join| join.uses.as_mut()) {
             *uses -= 1;
         }
+
         let secret = new_account.secret;
         let role = new_account.role;
         let pools = new_account.pools.clone();
@@ -94,8 +100,8 @@ impl Entry<'_> {
         Ok(Outcome::AccountRemoved { account: id.clone() })
     }
 
-    /// Returns `true` if the account's tokens are remembered once they stop working. An agent's are not, because its token is
-    /// its key, which it keeps when it joins again.
+    /// Returns `true` if the account's tokens are remembered once they stop working. An agent's are not, because its
+    /// token is its key, which it keeps when it joins again.
     fn remembers_tokens_of(&self, id: &AccountId) -> bool {
         self.state.feature_level() >= limits::REVOKED_TOKENS_LEVEL && id.agent().is_none()
     }
@@ -110,7 +116,8 @@ impl Entry<'_> {
         self.state.remove_account(id);
     }
 
-    /// Refuses a token that has stopped working, and a repeated request whose settings differ from the existing account's.
+    /// Refuses a token that has stopped working, and a repeated request whose settings differ from the existing
+    /// account's.
     fn check_repeated_creation(&self, new_account: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
         let id = &new_account.account;
         let known = self.state.accounts.get(id);

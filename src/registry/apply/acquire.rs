@@ -53,12 +53,14 @@ impl Entry<'_> {
         let pool = self.pool(&acquire.pool)?;
         validate_acquire(acquire, self.state.feature_level())?;
         several.map_or(Ok(()), |count| validate_worker_count(acquire, count))?;
+
         let count = several.unwrap_or(1);
         let pending = pool.grants_pending;
         let spec = pool.spec.clone();
         self.check_job_key(&acquire.pool, &acquire.job_labels)?;
         let place = self.queue_position(acquire, &spec);
         let held_back = self.check_sharing_limits(acquire, count, place)?;
+
         let requester = (spec.placement.sharing.makes_way(&acquire.job_labels), place);
         let free =
             if pending || held_back.is_some() { None } else { self.choose_workers(acquire, count, requester, &spec) };
@@ -74,6 +76,7 @@ impl Entry<'_> {
                 _ => Outcome::GrantedAll(grants.collect()),
             });
         }
+
         let key: QueueKey = ((acquire.name.clone(), Arc::new(acquire.selector.clone())), count);
         held_back.filter(|_| acquire.wait == Millis(0)).map_or(Ok(()), Err)?;
         self.check_can_queue(acquire, &key)?;
@@ -124,6 +127,7 @@ impl Entry<'_> {
             request: holder.request,
         };
         self.state.add_waiter(row, count);
+
         let pool = acquire.pool.clone();
         let job = acquire.job.clone();
         self.emit_event(EventKind::WaiterQueued { pool, waiter, job, request });
@@ -179,6 +183,7 @@ impl Entry<'_> {
 
     pub(super) fn cancel_acquire(&mut self, request: &RequestId, not_after: LogTime) -> Result<Outcome, Refusal> {
         self.check_request_window(request, not_after)?;
+
         let row = self.state.outcome(request).filter(|row| row.lives_until >= self.now());
         let was = match row.map(|row| row.record.clone()) {
             None if self.is_acknowledged(request) || not_after < self.now() => PriorState::Over,

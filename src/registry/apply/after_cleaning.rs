@@ -2,8 +2,10 @@
 //!
 //! | Cleaning | Next state, in order of precedence |
 //! |---|---|
-//! | passed | the state that an operator requested; Maintenance if declared broken; Retired if not reusable or past its reuse limits; Maintenance if quarantined; Ready |
+//! | passed | the state that an operator requested; Maintenance (broken); Retired; Maintenance (quarantined); Ready |
 //! | failed | the state that an operator requested; Maintenance, from which the failure policy retries the worker |
+//!
+//! A worker that passed is Retired if it is not reusable or is past its reuse limits.
 //!
 //! # Invariants
 //!
@@ -98,6 +100,7 @@ impl Entry<'_> {
         } else {
             ReturnResult::Failed(reason.clone())
         };
+
         let excused = self.record_failed_check(id, &reason);
         let next = self.state.change_worker(id, |worker| worker.pending_move.take());
         let (step, to, audit) = match next.map(|next| (next.then, next.by, next.audit)) {
@@ -127,6 +130,7 @@ impl Entry<'_> {
             }
         };
         self.leave_cleaning(id, run_result, CleaningExit { step, to, result, audit });
+
         let worker = self.state.workers.get(id).expect("a state transition does not remove the worker");
         if let WorkerState::Maintenance(maintenance) = &worker.state
             && maintenance.given_up == Some(NoRetryReason::Flapping)

@@ -102,6 +102,7 @@ impl Entry<'_> {
             outcome: begin.outcome,
             job_key: begin.job_key.clone(),
         };
+
         self.state.cold.begin_return(id, run);
         if let Some(job) = &begin.ended_job {
             self.state.cold.write_ended_job(&mut self.state.pending, run, job);
@@ -193,6 +194,7 @@ impl Entry<'_> {
             verdict: verdict.clone(),
             report: None,
         };
+
         let report = report.as_ref().map(|report| (&*report.kept, report.digest));
         let place = (id, cleaning.return_id);
         (cleaning, self.state.cold.write_cleaning_run(&mut self.state.pending, place, &row, report))
@@ -269,8 +271,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Replaces a cleaning run with one that waits only for the worker's former holders. The old run does not count as an
-    /// attempt.
+    /// Replaces a cleaning run with one that waits only for the worker's former holders. The old run does not count as
+    /// an attempt.
     pub(super) fn restart_run_at_earliest_time(&mut self, id: &WorkerId) {
         let spec = self.spec(id).clone();
         let now = self.now();
@@ -289,10 +291,12 @@ impl Entry<'_> {
         let (cleaning, run) = self.close_cleaning_run(id, &run_result.verdict, run_result.report);
         let mut cleaning = cleaning.clone();
         self.state.cold.add_closed_run(id, cleaning.return_id, run);
+
         change(&mut cleaning);
         if let Some(deadline) = self.state.handover_deadline(id) {
             cleaning.not_before = cleaning.not_before.max(deadline);
         }
+
         // Declarations made during the previous run may limit the new run to the stop step.
         cleaning.stop_only = self.state.workers.get(id).and_then(Worker::stop_only);
         cleaning.run = self.state.issue_fencing_token();
@@ -302,6 +306,7 @@ impl Entry<'_> {
         cleaning.assigned = self.moment;
         cleaning.queued = None;
         cleaning.started = None;
+
         let detail = TransitionDetail {
             verdict: Some(run_result.verdict),
             evidence: run_result.evidence,

@@ -32,12 +32,14 @@ impl Entry<'_> {
         if maintenance.lost_at.is_some() {
             return Err(Refusal::NothingOwed);
         }
+
         let suspended = self.state.waits_for_suspended_probe(worker);
         let brought_forward =
             self.state.workers_to_retry_in_outage(&id.pool).is_some_and(|workers| workers.contains(id));
         if !suspended && !brought_forward {
             self.check_deadline_passed(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
         }
+
         let retry_increment = u16::from(maintenance.reason != MaintenanceReason::Held);
         let is_free = self.is_retry_exempt_from_limit(worker);
         let ends_quarantine = worker.failures().quarantined && self.has_feature_level(limits::AVAILABILITY_LEVEL);
@@ -55,6 +57,7 @@ impl Entry<'_> {
                 worker.clear_failed_jobs();
             }
         });
+
         self.begin_cleaning(id, Step::Retry, Cause::Retry, CleaningStartDetails::default());
         Ok(self.state_change_outcome(id))
     }

@@ -67,6 +67,7 @@ impl Entry<'_> {
         if let Some(hold) = hold.filter(|_| worker.cordon.is_none()) {
             self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(hold)));
         }
+
         let is_new = retirement.is_none();
         let next = retirement.unwrap_or_else(|| PendingMove {
             then: TargetState::Retired,
@@ -76,6 +77,7 @@ impl Entry<'_> {
         if !matches!(kind, StateKind::Busy | StateKind::Cleaning) {
             return self.retire_immediately(id, next.by, next.audit);
         }
+
         if is_new {
             let note = Note::NextOrdered {
                 then: TargetState::Retired,

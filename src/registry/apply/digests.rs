@@ -90,6 +90,7 @@ impl Entry<'_> {
         let Some(settled) = wanted.map(|mark| mark.agreed) else {
             return Err(Refusal::DigestNotWanted { mark: revision });
         };
+
         let mark = self.state.marks.edit(&revision).expect("the row was just found in this table");
         mark.reports.insert(replica, digest);
         if let Some(agreed) = settled {
@@ -98,6 +99,7 @@ impl Entry<'_> {
             }
             return Ok(Outcome::DigestNoted);
         }
+
         let reports = mark.reports.clone();
         let mut counts: BTreeMap<Digest, usize> = BTreeMap::new();
         for value in reports.values() {

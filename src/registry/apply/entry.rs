@@ -169,6 +169,7 @@ impl<'a> Entry<'a> {
             let left = std::mem::replace(&mut worker.state, to);
             (left, worker.agent.clone(), worker.session, moment.since(since))
         });
+
         let from = left.kind();
         let stays = kind == StateKind::Maintenance && from == StateKind::Maintenance;
         // An operator action on a worker that stays in Maintenance keeps the stored evidence.
@@ -176,6 +177,7 @@ impl<'a> Entry<'a> {
             let evidence = detail.evidence.as_ref().filter(|_| kind == StateKind::Maintenance);
             self.state.cold.put_evidence(&mut self.state.pending, id, evidence);
         }
+
         if kind == StateKind::Retired {
             self.state.set_failed_check(id, None);
         }
@@ -184,6 +186,7 @@ impl<'a> Entry<'a> {
             self.release_unsatisfiable(id);
         }
         self.wake_draining_host(&agent);
+
         let (actor, because) = detail.audit.map(|audit| (audit.actor, audit.reason)).unzip();
         self.emit_event(EventKind::Worker(Box::new(WorkerMoved {
             worker: id.clone(),

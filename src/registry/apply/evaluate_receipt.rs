@@ -94,6 +94,7 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
         return Some(ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
     }
+
     let is_skipped = |step: &PlanStep| {
         (criteria.stop_only.is_some() && step.kind != StepKind::Stop)
             || (criteria.source == ReceiptSource::CustomAgent && !matches!(step.kind, StepKind::Hook | StepKind::Reset))
@@ -104,6 +105,7 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
         .steps
         .iter()
         .filter(|step| step.is_for(criteria.attempt, criteria.cause) && !is_skipped(step));
+
     // Fast path: if no step failed, each only has to be present, and most receipts list them in plan order.
     let all_good = !receipt.steps.iter().any(step_failed);
     let mut next = receipt.steps.iter();
@@ -146,8 +148,8 @@ fn step_failed(seen: &StepView<'_>) -> bool {
     !seen.observed || seen.left > 0
 }
 
-/// Returns a failing evaluation for the first health probe of the cleaning plan, or of a custom agent, that did not pass.
-/// Suspended probes are ignored.
+/// Returns a failing evaluation for the first health probe of the cleaning plan, or of a custom agent, that did not
+/// pass. Suspended probes are ignored.
 fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     let planned = criteria.spec.plan.probes.iter().map(|probe| (probe.name.clone(), true));
     let custom = receipt.checks.iter().filter(|_| criteria.source == ReceiptSource::CustomAgent);
@@ -249,6 +251,7 @@ mod tests {
             read_only: Some(0),
             ..Measures::default()
         };
+
         Receipt {
             generation: 1,
             steps: spec.plan.steps.iter().map(step).collect(),
@@ -326,11 +329,13 @@ mod tests {
             success_threshold: 1,
             failure_threshold: 1,
         });
+
         let mut receipt = passing_receipt(&spec);
         let name = std::sync::Arc::from("fit");
         let failed = Verdict::Unhealthy(MaintenanceReason::ProbeFailed { name: std::sync::Arc::clone(&name) });
         let unknown = Verdict::Unhealthy(MaintenanceReason::ProbeUnknown { name: std::sync::Arc::clone(&name) });
         assert_eq!(verdict(&receipt, 1, &spec, None), failed, "it is not in the receipt");
+
         for (outcome, expected) in [
             (CheckOutcome::Passed, Verdict::Clean),
             (CheckOutcome::Failed, failed.clone()),
@@ -345,6 +350,7 @@ mod tests {
             assert_eq!(evaluation.verdict, expected, "{outcome:?}");
             assert_eq!(evaluation.evidence, (outcome != CheckOutcome::Passed).then_some(evidence));
             assert_eq!(evaluation.culprit.is_some(), outcome != CheckOutcome::Passed);
+
             let open_since = Some(crate::time::LogTime(1));
             let breaker = crate::model::failure_policy::Breaker { open_since, counts_from: crate::time::LogTime(0) };
             let breakers = &Breakers::from([(Culprit::Probe("fit".into()), breaker)]);

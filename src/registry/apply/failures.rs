@@ -149,6 +149,7 @@ impl Entry<'_> {
     ) -> Result<Outcome, Refusal> {
         self.pool(pool)?;
         validate_actor_and_reason(actor, reason)?;
+
         let in_all_teams = self.has_feature_level(limits::AVAILABILITY_LEVEL);
         let is_named = |name: &Arc<str>| name == key || (in_all_teams && split_job_key(name).1 == &**key);
         let first: JobKeyId = (pool.clone(), "".into());
@@ -158,6 +159,7 @@ impl Entry<'_> {
         if blocked.is_empty() {
             return Err(Refusal::JobKeyNotFenced { pool: pool.clone(), key: key.clone() });
         }
+
         for id in blocked {
             self.state.remove_job_key(&id);
             self.emit_event(EventKind::JobKeyUnfenced {
@@ -191,10 +193,12 @@ impl Entry<'_> {
         if is_exempt || rules.share_permille == 0 || generation != pool.generation {
             return;
         }
+
         let now = self.now();
         self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.failures.culprits.add_strike(culprit.clone(), now, rules.window));
         });
+
         let open = breaker.and_then(|breaker| breaker.open_since).is_some_and(|since| match culprit {
             Culprit::Probe(_) => true,
             // A step's breaker only raises a warning, so the warning is repeated after each window.
@@ -208,6 +212,7 @@ impl Entry<'_> {
         if open || !rules.should_open_breaker(workers, of) {
             return;
         }
+
         self.state.set_breaker(&id.pool, culprit.clone(), Breaker { open_since: Some(now), counts_from });
         let pool = id.pool.clone();
         self.emit_event(match culprit {

@@ -89,6 +89,7 @@ impl Entry<'_> {
         let epoch = self.state.issue_fencing_token();
         let ttl = self.state.effective_lease_ttl(&id.pool, &holder.job_labels, holder.ttl);
         let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
+
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let is_reused = worker.uses > 0;
         let probation = worker.failures().probation > 0;
@@ -108,9 +109,11 @@ impl Entry<'_> {
             interrupted: false,
             probation,
         };
+
         let statistics = self.state.statistics.edit(&id.pool).expect("every pool has statistics");
         statistics.leases += 1;
         statistics.leases_reused += u64::from(is_reused);
+
         let because = cache.filter(|cache| self.state.has_cache(id, *cache)).map(|_| WARM.into());
         let detail =
             TransitionDetail { epoch: Some(epoch), job: Some(holder.job), because, ..TransitionDetail::default() };
@@ -176,6 +179,7 @@ impl Entry<'_> {
             self.end_waiter(waiter, WaiterEndReason::KeyBlocked(Box::new(refusal)));
             return false;
         }
+
         let count = self.state.requested_worker_count(waiter);
         let waiter = self.state.remove_waiter(waiter);
         let several = workers.len() > 1;
@@ -192,6 +196,7 @@ impl Entry<'_> {
             };
             leases.push((worker.clone(), self.grant(worker, holder)));
         }
+
         let (worker, epoch) = leases.first().expect("a queued request wants at least one worker").clone();
         if let Some(request) = &waiter.request {
             if several {
@@ -200,6 +205,7 @@ impl Entry<'_> {
                 self.update_outcome(request, Record::Granted { worker: worker.clone(), epoch }, LogTime::MAX);
             }
         }
+
         let waited = self.now().since(waiter.queued_at);
         let end = match turn {
             Some(turn) => WaiterEnd::Served {

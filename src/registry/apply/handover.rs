@@ -1,12 +1,12 @@
 //! Hands a lease-only worker from one holder to the next.
 //!
-//! Such a worker stands for a resource, such as a database, that its holder uses directly, so the agent cannot stop that holder.
-//! The worker is therefore cleaned only when everyone who may be using the resource has confirmed that it stopped, has passed
-//! the last deadline that it was promised, or was declared stopped by an operator.
+//! Such a worker stands for a resource, such as a database, that its holder uses directly, so the agent cannot stop
+//! that holder. The worker is therefore cleaned only when everyone who may be using the resource has confirmed that it
+//! stopped, has passed the last deadline that it was promised, or was declared stopped by an operator.
 //!
-//! Every lease ends in `end_lease`, which records the holder here unless the command carries its confirmation. Every cleaning
-//! run takes its start time from [`Entry::earliest_cleaning_time`], and no report is accepted before that. Two other events
-//! add holders: a change of an agent's workers (`moves.rs`), and a restore (`restore.rs`).
+//! Every lease ends in `end_lease`, which records the holder here unless the command carries its confirmation. Every
+//! cleaning run takes its start time from [`Entry::earliest_cleaning_time`], and no report is accepted before that. Two
+//! other events add holders: a change of an agent's workers (`moves.rs`), and a restore (`restore.rs`).
 //!
 //! # Invariants
 //!
@@ -46,7 +46,8 @@ impl Entry<'_> {
         self.state.handover_deadline(id).filter(|_| self.has_feature_level(limits::SCHEDULERS_LEVEL))
     }
 
-    /// Prepares the cleaning of a worker whose lease is about to end. It waits for the holder unless `holder_stopped` is set.
+    /// Prepares the cleaning of a worker whose lease is about to end. It waits for the holder unless `holder_stopped`
+    /// is set.
     pub(super) fn begin_handover(&mut self, id: &WorkerId, cause: Cause, holder_stopped: bool) {
         if self.state.awaited_holder(id).is_none() {
             self.state.former_holders.remove(id);
@@ -88,8 +89,8 @@ impl Entry<'_> {
         self.spec(id).cleaning.stop_grace.max(limits::HOLDER_STOP_TIME_MIN)
     }
 
-    /// Accepts the confirmation that the holder of an ended lease has stopped. The caller must have authorized it. Returns
-    /// the ID of the worker's return, or `None` if the worker does not wait for this holder.
+    /// Accepts the confirmation that the holder of an ended lease has stopped. The caller must have authorized it.
+    /// Returns the ID of the worker's return, or `None` if the worker does not wait for this holder.
     pub(super) fn accept_late_return(&mut self, id: &WorkerId, epoch: Token, outcome: JobOutcome) -> Option<Token> {
         let (job, _) = self.state.handover(id)?.lease.filter(|(_, awaited)| *awaited == epoch)?;
         let worker = self.state.workers.get(id)?;
@@ -125,7 +126,8 @@ impl Entry<'_> {
         self.reschedule_cleaning(id);
     }
 
-    /// Delays the worker's cleanings for a former holder. If they already wait for another, neither can end the wait early.
+    /// Delays the worker's cleanings for a former holder. If they already wait for another, neither can end the wait
+    /// early.
     fn await_holder(&mut self, id: &WorkerId, mut holder: FormerHolder) {
         if let Some(other) = self.state.awaited_holder(id) {
             holder.epoch = holder.epoch.filter(|epoch| other.epoch == Some(*epoch));
@@ -150,8 +152,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Keeps the annotations that an agent reports for a leased lease-only worker until the lease ends. Returns `false` if
-    /// the annotations apply immediately.
+    /// Keeps the annotations that an agent reports for a leased lease-only worker until the lease ends. Returns `false`
+    /// if the annotations apply immediately.
     pub(super) fn postpone_annotations(&mut self, id: &WorkerId, reported: &Labels) -> bool {
         self.state.next_annotations.remove(id);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");

@@ -1,6 +1,7 @@
 //! Applies the commands that add, drain and remove managed hosts, and follows each host's agent through its life.
 //!
-//! How many hosts a pool should have is decided by the controller. This module only enforces the maximum and the order of states.
+//! How many hosts a pool should have is decided by the controller. This module only enforces the maximum and the order
+//! of states.
 //!
 //! # Invariants
 //!
@@ -51,6 +52,7 @@ impl Entry<'_> {
         if self.state.fleet(pool).awaits_adoption && *action != HostAction::Adopt {
             return Err(Refusal::HostsNotAdopted { pool: pool.clone() });
         }
+
         let id = |host: &Arc<str>| (pool.clone(), host.clone());
         let mut host = Arc::default();
         match action {
@@ -79,6 +81,7 @@ impl Entry<'_> {
             HostAction::ReportProvider { error } => self.report_provider(pool, error.as_ref(), actor),
             HostAction::Adopt => self.adopt_fleet(pool, actor),
         }
+
         Ok(Outcome::HostsChanged { host, etag: self.state.fleet(pool).etag })
     }
 
@@ -119,12 +122,14 @@ impl Entry<'_> {
         if self.state.host_count(pool) >= rules.max {
             return Err(Refusal::TooManyHosts { pool: pool.clone(), limit: rules.max });
         }
+
         let prefix = self.state.fleet(pool).name_prefix(pool);
         let name: Arc<str> = format!("{prefix}{:016x}", self.state.group().next_token).into();
         let account = AccountId(name.clone());
         if self.state.accounts.get(&account).is_some() {
             return Err(Refusal::AccountExists { account });
         }
+
         // Like the accounts of agents, invites leave room for the accounts of people.
         self.make_room_for_account(Role::Agent)?;
         self.renew_fleet_etag(pool);
@@ -132,6 +137,7 @@ impl Entry<'_> {
         let (role, made) = (Role::Join, self.moment);
         let row = Account { secret: invite, role, pools, expires_at: None, uses: Some(1), actor: actor.clone(), made };
         self.state.put_account(&account, row);
+
         let host = Host {
             state: HostState::Starting,
             since: self.now(),
@@ -188,8 +194,8 @@ impl Entry<'_> {
         Ok(())
     }
 
-    /// Retires the workers of a Draining host, each after its lease, except those that an operator keeps out of service. Moves
-    /// the host to Deleting if no other worker is left and no result keeps it.
+    /// Retires the workers of a Draining host, each after its lease, except those that an operator keeps out of
+    /// service. Moves the host to Deleting if no other worker is left and no result keeps it.
     fn retire_workers_of_host(&mut self, id: &HostId, actor: &Arc<str>) {
         let host = self.state.hosts.get(id).expect("the caller has found the host");
         let agent = host.agent.clone().expect("a Draining host has an agent");
@@ -296,8 +302,8 @@ impl Entry<'_> {
         self.emit_host_event(&(pool.clone(), Arc::default()), HostChange::Adopted, actor, &Arc::default());
     }
 
-    /// Makes every pool that has or may get managed hosts wait for adoption. The restore may be a drill, in which case the
-    /// machines still belong to the original cluster.
+    /// Makes every pool that has or may get managed hosts wait for adoption. The restore may be a drill, in which case
+    /// the machines still belong to the original cluster.
     pub(super) fn suspend_fleets(&mut self) {
         let pools = self.state.pools().filter(|pool| pool.closed.is_none());
         let pools = pools.filter(|pool| pool.spec.hosts.max > 0 || self.state.fleets.get(&pool.id).is_some());
@@ -406,6 +412,7 @@ fn validate_action(action: &HostAction, actor: &str) -> Result<(), Refusal> {
         | HostAction::Adopt
         | HostAction::CheckIn => "",
     };
+
     violations.into_result()?;
     validate_actor_and_reason(actor, reason)
 }

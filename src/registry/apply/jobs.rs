@@ -27,6 +27,7 @@ impl Entry<'_> {
         }
         let worker = self.state.workers.get(id)?;
         let lease = worker.lease()?;
+
         let was_preempted = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
         let preemption = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| was_preempted);
         let stopped_by = ending.audit.as_ref().filter(|_| cause != Cause::Returned);
@@ -34,6 +35,7 @@ impl Entry<'_> {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
             None => JobEnd::from_lease_end(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
         };
+
         Some(EndedJob {
             job: lease.job.clone(),
             worker: id.clone(),
@@ -64,6 +66,7 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         let lease = worker.lease().filter(|lease| lease.epoch == epoch && lease.secret == *secret);
         let lease = lease.ok_or_else(|| stale_lease_refusal(worker, epoch, secret))?;
+
         // These labels cannot change, because permissions, caches and the return depend on them.
         let fixed = [TEAM_LABEL, &self.spec(id).faults.job_key, ACQUIRED_AS_LABEL];
         let mut labels = Labels::clone(&lease.job_labels);
@@ -76,14 +79,17 @@ impl Entry<'_> {
                 labels = before;
             }
         }
+
         let job = job.unwrap_or(&lease.job).clone();
         if job != lease.job {
             labels.entry(ACQUIRED_AS_LABEL.into()).or_insert_with(|| lease.job.0.clone());
         }
+
         let mut violations = Violations::default();
         violations.check_name("job", job.as_str(), limits::ID_BYTES_MAX);
         violations.check_at_most("job_labels", labels.len(), limits::LABELS_MAX + 2);
         violations.into_result()?;
+
         if job != lease.job || labels != *lease.job_labels {
             let labels = Arc::new(labels);
             self.state.change_worker(id, |worker| {

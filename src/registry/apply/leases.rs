@@ -1,7 +1,7 @@
 //! Applies the commands that renew, return and end leases.
 //!
-//! A lease is ended by its holder, by a caller who may stop its job or by its deadline. For deadlines, `due` finds the expired leases and
-//! the leader proposes their end. The job itself is stopped by the cleaning run that follows.
+//! A lease is ended by its holder, by a caller who may stop its job or by its deadline. For deadlines, `due` finds the
+//! expired leases and the leader proposes their end. The job itself is stopped by the cleaning run that follows.
 //!
 //! # Invariants
 //!
@@ -70,12 +70,14 @@ impl Entry<'_> {
             let deadline = worker.lease_ends_at().expect("a leased worker has a lease deadline");
             return Err(Refusal::Interrupted { worker: id.clone(), epoch: *epoch, deadline });
         }
+
         let asked = ttl.map(|ttl| ttl.max(bounds::LEASE_TTL_MIN).min(bounds::LEASE_TTL_MAX));
         let ttl = self.state.effective_lease_ttl(&id.pool, &lease.job_labels, asked.unwrap_or(lease.ttl));
         let drain_at = worker.drain.as_ref().map(|drain| drain.deadline);
         let wanted = (self.now() + ttl).min(lease.ends_by);
         // Never move the deadline back, because an earlier response promised it to the holder.
         let granted = drain_at.map_or(wanted, |at| wanted.min(at)).max(lease.deadline);
+
         let claims = !lease.claimed;
         let agent_silent = worker.session.is_none();
         let request = lease.request.clone().filter(|_| lease.renewed_at.is_none());
@@ -92,6 +94,7 @@ impl Entry<'_> {
         if claims {
             self.emit_worker_note(id, Note::LeaseClaimed { epoch: *epoch });
         }
+
         let deadline = drain_at.map_or(granted, |at| granted.min(at));
         let granted = deadline.since(now);
         Ok(GrantedRenewal { worker: id.clone(), epoch: *epoch, granted, deadline, agent_silent, drain_at })
@@ -128,7 +131,8 @@ impl Entry<'_> {
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
 
-    /// Returns a worker for a caller that lacks the lease's secret. The server has checked that the caller may stop the job.
+    /// Returns a worker for a caller that lacks the lease's secret. The server has checked that the caller may stop the
+    /// job.
     pub(super) fn return_job(&mut self, request: &ReturnJob) -> Result<Outcome, Refusal> {
         let ReturnJob { epoch, exit_code, work_stopped, .. } = *request;
         self.require_feature_level(limits::SCHEDULERS_LEVEL)?;
@@ -178,6 +182,7 @@ impl Entry<'_> {
         let now = self.now();
         let ended_job = self.ended_job(id, cause, &end);
         self.begin_handover(id, cause, end.holder_stopped);
+
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let lease = worker.lease().expect("a lease is only ended while its worker has one");
         let epoch = lease.epoch;
@@ -189,6 +194,7 @@ impl Entry<'_> {
         let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
         // The failure of a preempted job does not count against the worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
+
         self.record_lease_usage(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
         self.schedule_outcome_expiry(unclaimed.as_ref());
         // Even a lease that ends as not started is a use: `max_uses` must not rely on what the holder claims.
@@ -199,6 +205,7 @@ impl Entry<'_> {
         if let Some(outcome) = counted {
             self.record_job_outcome(id, outcome);
         }
+
         let audit = end.audit;
         let outcome = end.outcome;
         let job_key = self.job_key_of(&id.pool, &labels);
@@ -206,6 +213,8 @@ impl Entry<'_> {
             CleaningStartDetails { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
         self.emit_job_outcome_events(id, &job, &labels, outcome);
+
+        // Remember how the lease ended, so that a later request from its holder can be told why.
         let ended = EndedLease { epoch, job: acquired_as, secret, cause, return_id };
         let Worker { drain, last_lease: last, .. } = self.state.edit_worker(id);
         *drain = None;

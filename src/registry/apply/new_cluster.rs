@@ -94,6 +94,7 @@ fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift:
     let last = new.revision.max(state.revision);
     let revision = Revision(raised(last.0, limits::RESTORED_REVISIONS, limits::REVISIONS_PER_MILLISECOND));
     state.revision = revision;
+
     let group = state.edit_cluster_state();
     group.cluster = Some(new.id.clone());
     group.voters = [new.replica].into();
@@ -105,6 +106,7 @@ fn advance_counters(state: &mut State, new: &NewCluster, elapsed_ms: u64, shift:
     // Any dispute is over, because the other replicas no longer exist.
     group.diverged = None;
     group.events_trimmed = revision;
+
     let first_token = Token(group.next_token);
     state.lineage.put((), Lineage { first_token, begins_after: revision });
     let marks: Vec<Revision> = state.marks.iter().map(|(mark, _)| *mark).collect();

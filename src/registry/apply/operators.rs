@@ -50,9 +50,11 @@ impl Entry<'_> {
         if !is_operation_allowed(self.state, worker, operation) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
+
         let audit = AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() };
         self.state.change_worker(id, |worker| worker.generation += 1);
         self.execute_operation(id, operation, audit);
+
         let worker = self.state.workers.get(id).expect("an operator action does not remove the worker");
         let generation = worker.generation;
         let state = worker.state.kind();

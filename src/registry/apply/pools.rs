@@ -110,6 +110,7 @@ impl Entry<'_> {
         if self.state.pools.get(id).is_some() {
             return Err(Refusal::PoolExists { pool: id.clone() });
         }
+
         let generation = self.state.first_generation();
         self.state.add_pool(Pool {
             id: id.clone(),

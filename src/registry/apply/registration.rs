@@ -53,6 +53,7 @@ impl Entry<'_> {
         if self.is_host_leaving(&open.agent) && !known.is_some_and(is_in_service) {
             return Err(Refusal::WorkerRetired { worker: id.clone() });
         }
+
         let Some(worker) = known else {
             if !self.has_room_for_label_set(id, &presence.labels, None) {
                 let limit = limits::class_limit(self.state.feature_level()) as u64;
@@ -60,6 +61,7 @@ impl Entry<'_> {
             }
             return Ok(RegistrationKind::New);
         };
+
         let retired = if let WorkerState::Retired { reason, .. } = &worker.state { Some(*reason) } else { None };
         if worker.agent == open.agent {
             return match retired {
@@ -70,6 +72,7 @@ impl Entry<'_> {
                 }
             };
         }
+
         if self.state.may_release(worker) && worker.released().is_some() {
             Ok(RegistrationKind::Takeover)
         } else {
@@ -86,8 +89,8 @@ impl Entry<'_> {
         labels.len() <= limits::LABELS_MAX && (room || index.get_or_create_label_class.contains_key(labels))
     }
 
-    /// Returns `true` if the agent reports other labels or annotations than the worker has. Hooks and probes receive both, so
-    /// the worker's last cleaning may have been of something else.
+    /// Returns `true` if the agent reports other labels or annotations than the worker has. Hooks and probes receive
+    /// both, so the worker's last cleaning may have been of something else.
     pub(super) fn is_redefined(&self, presence: &WorkerPresence) -> bool {
         let differs = |worker: &Worker| {
             *worker.annotations != presence.annotations || **self.state.labels(worker) != presence.labels
@@ -116,6 +119,7 @@ impl Entry<'_> {
                 return Err(refusal);
             }
         };
+
         match registration {
             RegistrationKind::New => self.register_worker(id, open, presence, session),
             RegistrationKind::Existing => {
@@ -130,6 +134,7 @@ impl Entry<'_> {
                     self.keep_wait_through_takeover(id);
                     self.state.transfer_worker(id, &open.agent);
                 }
+
                 self.state.change_worker(id, |worker| {
                     worker.session = Some(session);
                     worker.edit_rare_fields(|rare| rare.released = None);
@@ -145,11 +150,13 @@ impl Entry<'_> {
                         }
                     }
                 });
+
                 self.state.remove_agent_if_unused(&owner);
                 self.update_worker_labels(id, presence);
                 self.begin_cleaning(id, Step::Register, Cause::Joined, CleaningStartDetails::default());
             }
         }
+
         Ok(self.state.workers.get(id).expect("the worker was just registered").state.kind())
     }
 
@@ -227,14 +234,15 @@ impl Entry<'_> {
         }
     }
 
-    /// Attaches a known worker to its agent's new session and resumes it from its current state. If there is a reason to
-    /// `recheck`, a free worker is cleaned again.
+    /// Attaches a known worker to its agent's new session and resumes it from its current state. If there is a reason
+    /// to `recheck`, a free worker is cleaned again.
     fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, recheck: Option<Cause>) {
         let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.released = None);
             worker.pending_move.take_if(|next| next.by == MoveOrigin::Agent);
             worker.session.replace(session).is_none()
         });
+
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
             StateKind::Cleaning => self.restart_run_for_new_session(id),

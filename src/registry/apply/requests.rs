@@ -87,6 +87,7 @@ impl Entry<'_> {
         {
             return Err(Refusal::RequestTooOld { request: request() });
         }
+
         if let Some(row) = self.state.outcome(&mark.id).filter(|row| row.lives_until >= self.now()) {
             if row.identity.is_some_and(|identity| identity != mark.identity) {
                 return Err(self.refuse_reused_id(mark));
@@ -96,6 +97,7 @@ impl Entry<'_> {
             self.first = Some(first);
             return Ok(RequestLookup::Answered(answer));
         }
+
         if mark.not_after < self.now() {
             return Err(Refusal::RequestTooOld { request: request() });
         }

@@ -49,6 +49,7 @@ impl Entry<'_> {
         let worker = self.worker(id)?;
         self.check_session(worker, *session)?;
         let cleaning = require_open_run(worker, *run)?;
+
         let now = self.now();
         let not_before = cleaning.not_before;
         if *stage <= cleaning.stage {
@@ -59,12 +60,14 @@ impl Entry<'_> {
         if *stage == RunStage::Started && now < not_before {
             return Err(Refusal::RunBacksOff { worker: id.clone(), run: *run, not_before });
         }
+
         let spec = self.state.settings(&id.pool, cleaning.generation).expect("the settings of open runs are kept");
         let deadline = match stage {
             RunStage::Assigned => cleaning.deadline,
             RunStage::Queued => now.max(not_before) + spec.cleaning.queue_max,
             RunStage::Started => now + spec.cleaning.timeout,
         };
+
         let moment = self.moment;
         self.state.change_worker(id, |worker| {
             if let WorkerState::Cleaning(cleaning) = &mut worker.state {
@@ -77,6 +80,7 @@ impl Entry<'_> {
                 }
             }
         });
+
         self.emit_worker_note(id, Note::RunProgressed { run: *run, stage: *stage, deadline });
         Ok(RunStatus { worker: id.clone(), run: *run, stage: *stage, deadline })
     }
@@ -255,6 +259,7 @@ impl Entry<'_> {
             let ran_since = worker.last_lease.as_ref().is_some_and(|last| last.return_id > began);
             ran_since && worker.closed.as_ref().is_none_or(|closed| closed.run < ended)
         };
+
         let mut free = Vec::new();
         let mut busy = Vec::new();
         for sibling in self.state.workers_of(agent).filter(|sibling| sibling.id != *id) {
@@ -274,6 +279,7 @@ impl Entry<'_> {
                 | StateKind::Retired => {}
             }
         }
+
         for sibling in free {
             self.begin_cleaning(&sibling, Step::Recheck, Cause::SharedResidue, CleaningStartDetails::default());
         }

@@ -30,6 +30,8 @@ impl Entry<'_> {
         if account.is_some_and(|account| account.secret != request.key) {
             return Err(Refusal::AgentKeyMismatch { agent: request.agent.clone() });
         }
+
+        // The hash identifies a retry of the request that opened the current session.
         let opening = *blake3::hash(&encode(request)).as_bytes().split_first_chunk().expect("a hash has 32 bytes").0;
         let known = self.state.agents.get(&request.agent);
         if let Some(agent) = known {
@@ -40,11 +42,13 @@ impl Entry<'_> {
             }
             check_agent_identity(agent, request)?;
         }
+
         let awaited = self.state.workers_of(&request.agent).filter(|worker| self.state.awaits_agent(worker));
         let awaited: Vec<WorkerId> = awaited.map(|worker| worker.id.clone()).collect();
         let replaced = known.and_then(|agent| agent.session);
         let rebooted = known.is_some_and(|agent| agent.boot != request.boot);
         self.hand_over_moved_resources(request);
+
         let session = SessionId(self.state.issue_fencing_token().0);
         if let Some(replaced) = replaced {
             self.state.index.sessions.remove(&replaced);
@@ -53,6 +57,7 @@ impl Entry<'_> {
         self.state.agents.put(request.agent.clone(), build_agent_record(request, opening, session, self.moment));
         self.state.set_agent_account_expiry(&request.agent, None);
         self.emit_event(EventKind::SessionOpened { agent: request.agent.clone(), session, replaced });
+
         let named: BTreeSet<_> = request.workers.iter().map(|presence| &presence.worker).collect();
         if let Some(replaced) = replaced {
             for worker in self.workers_in_session(&request.agent, replaced) {
@@ -61,7 +66,9 @@ impl Entry<'_> {
                 }
             }
         }
-        // Attaching a free worker can grant it together with others, so the redefined ones must have left the pool by then.
+
+        // Attaching a free worker can grant it together with others, so the redefined ones must have left the pool by
+        // then.
         let mut order: Vec<_> = request.workers.iter().enumerate().collect();
         order.sort_by_cached_key(|(_, presence)| !self.is_redefined(presence));
         let mut registrations = BTreeMap::new();
@@ -70,6 +77,7 @@ impl Entry<'_> {
             registrations.insert(position, Registration { worker: presence.worker.clone(), result });
         }
         let workers = registrations.into_values().collect();
+
         self.end_unreported_leases(&awaited);
         self.host_connected(&request.agent);
         Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
@@ -157,6 +165,7 @@ fn validate_open_session(request: &OpenSession) -> Result<(), Refusal> {
     for (field, text) in texts.into_iter().chain([("version", &request.version)]) {
         violations.check_at_most(field, text.len(), limits::ID_BYTES_MAX);
     }
+
     for (field, names) in
         [("capabilities", &request.capabilities), ("missing_capabilities", &request.missing_capabilities)]
     {
@@ -164,6 +173,7 @@ fn validate_open_session(request: &OpenSession) -> Result<(), Refusal> {
         let longest = names.iter().map(|name| name.len()).max().unwrap_or(0);
         violations.check_at_most(field, longest, limits::ID_BYTES_MAX);
     }
+
     for presence in &request.workers {
         violations.check_name("workers.name", &presence.worker.name, limits::NAME_BYTES_MAX);
         violations.check_at_most("workers.labels", presence.labels.len(), limits::LABELS_MAX);

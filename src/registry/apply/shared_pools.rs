@@ -204,6 +204,7 @@ impl State {
                 classes.extend(index.classes_with_free_workers(queue));
             }
         }
+
         let mut firsts: BTreeMap<WaiterId, (FairShareRank, Vec<u32>)> = BTreeMap::new();
         let mut last: Option<(u32, Option<FairShareRank>)> = None;
         for class in classes {
@@ -215,6 +216,7 @@ impl State {
             let Some(turn) = turn else { continue };
             firsts.entry(turn.place.1).or_insert((turn, Vec::new())).1.push(class);
         }
+
         let mut grants = Vec::new();
         for (class, id) in named {
             let turn = self
@@ -231,6 +233,7 @@ impl State {
             );
             grants.extend(workers.map(|workers| (turn, workers)));
         }
+
         grants.into_iter().min_by_key(|(turn, _)| *turn)
     }
 }

@@ -314,6 +314,7 @@ fn receipt(steps: &[Arc<str>], generation: u64) -> Receipt {
         left: 0,
         evidence: Evidence::default(),
     };
+
     Receipt {
         generation,
         steps: steps.iter().map(step).collect(),

@@ -72,6 +72,7 @@ fn decoded_requests_share_repeated_names() {
         }));
         Request { mark, command }
     };
+
     let worker = WorkerId::new("ci", "w1");
     let job = "j".into();
     let epoch = Token(1 << 50);
@@ -79,11 +80,13 @@ fn decoded_requests_share_repeated_names() {
     let outcome = JobOutcome::Broken;
     let exit_code = Some(200);
     let back = Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code };
+
     // Names that map to the same cache slot evict each other.
     let requests = vec![acquire("one"), acquire("one"), acquire("ond!"), acquire("one"), Request::unmarked(back)];
     let frame = Frame { term: 1, stamp: LogTime(0), wall_ms: 0, gap: false, requests };
     let read = Frame::decode(&frame.encode()).unwrap();
     assert_eq!(read, frame);
+
     let pool = |request: &Request| match &request.command {
         Command::AcquireWorker(acquire) => acquire.pool.0.clone(),
         Command::BeginReturn { worker, .. } => worker.pool.0.clone(),
@@ -107,6 +110,7 @@ fn a_report_is_written_as_serde_encodes_it() {
         declared: None,
         took,
     };
+
     let worker = WorkerId::new("ci", "w1");
     let run = Token(1 << 50);
     let session = SessionId(200);
@@ -116,6 +120,7 @@ fn a_report_is_written_as_serde_encodes_it() {
     let mark = RequestMark { id, identity, not_after: LogTime(300), retry: false, answered_below: 0 };
     let requests = vec![Request::unmarked(report.clone()), Request { mark: Some(mark), command: report }];
     let made = Frame { term: 1, stamp: LogTime(0), wall_ms: 0, gap: false, requests };
+
     let read = Frame::decode(&made.encode()).unwrap();
     for request in made.requests.iter().chain(&read.requests) {
         let mut written = Vec::new();

@@ -53,7 +53,8 @@ impl Agent {
         lacks_commands(&self.missing_capabilities)
     }
 
-    /// Returns `true` if this is a lease-only agent of the user's own, which performs none of the built-in cleaning steps.
+    /// Returns `true` if this is a lease-only agent of the user's own, which performs none of the built-in cleaning
+    /// steps.
     #[doc(hidden)]
     pub fn is_custom(&self) -> bool {
         self.endpoint.is_empty() && self.is_lease_only()

@@ -1,4 +1,5 @@
-//! The records of the holders that a lease-only worker must wait for before it is cleaned. `apply/handover.rs` has the rule.
+//! The records of the holders that a lease-only worker must wait for before it is cleaned. `apply/handover.rs` has the
+//! rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::id::{JobId, Token, WorkerId};
 use crate::time::LogTime;
 
-/// A holder that has lost its lease of a lease-only worker, and may still be using the resource that the worker stands for.
+/// A holder that has lost its lease of a lease-only worker, and may still be using the resource that the worker stands
+/// for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FormerHolder {
     /// The epoch of the lease whose return ends the wait early. It is `None` if the holder is not known.
@@ -19,7 +21,8 @@ pub(crate) struct FormerHolder {
 /// The resources in use that an agent may have moved to other workers, when its list of workers changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MovedResources {
-    /// The time by which the holder of each resource must have stopped, by its epoch. `None` stands for unknown holders.
+    /// The time by which the holder of each resource must have stopped, by its epoch. `None` stands for unknown
+    /// holders.
     pub(crate) holders: BTreeMap<Option<Token>, LogTime>,
     /// The workers that may now stand for one of the resources. Each waits for all of the holders.
     pub(crate) successors: BTreeSet<WorkerId>,

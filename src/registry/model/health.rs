@@ -154,8 +154,8 @@ impl Thresholds {
         }
     }
 
-    /// Compares health measurements with these thresholds. The thresholds in `missed_before`, which the worker missed earlier,
-    /// must be passed by the recovery margin.
+    /// Compares health measurements with these thresholds. The thresholds in `missed_before`, which the worker missed
+    /// earlier, must be passed by the recovery margin.
     pub(crate) fn assess_health(&self, measures: &Measures, missed_before: MissedThresholds) -> HealthAssessment {
         let mut first = None;
         let mut missed = MissedThresholds::default();
@@ -176,6 +176,7 @@ impl Thresholds {
                         .then(|| (false, format!("{name} {measured}, wanted {} {bound}{because}", side.description())))
                 }
             };
+
             if let (None, Some((unmeasured, description))) = (&first, miss) {
                 first = Some(MissedMeasurement { measure, unmeasured, description });
             }

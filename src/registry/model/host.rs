@@ -198,8 +198,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the start of all host names in this fleet. It contains part of the fleet's ID, so that a controller recognizes
-    /// its machines even if a provider lists those of other clusters.
+    /// Returns the start of all host names in this fleet. It contains part of the fleet's ID, so that a controller
+    /// recognizes its machines even if a provider lists those of other clusters.
     pub fn name_prefix(&self, pool: &PoolId) -> String {
         let pool = &pool.as_str()[..pool.as_str().floor_char_boundary(POOL_BYTES_IN_NAME)];
         let tag = u32::from_be_bytes(*self.id.first_chunk().expect("an ID has 16 bytes"));
@@ -236,7 +236,8 @@ pub enum HostAction {
         /// The host's name.
         host: Arc<str>,
     },
-    /// Records that the provider could not create a Starting host. The machine may exist all the same, and may still join.
+    /// Records that the provider could not create a Starting host. The machine may exist all the same, and may still
+    /// join.
     FailCreation {
         /// The host's name.
         host: Arc<str>,

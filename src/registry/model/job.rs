@@ -94,6 +94,7 @@ impl JobEnd {
             Some("cancelled") => return Self::Stopped { actor: lease.holder.clone(), reason: "cancelled".into() },
             _ => {}
         }
+
         match (cause, reported) {
             (_, (Some(JobOutcome::NotStarted), _)) => {
                 Self::Stopped { actor: lease.holder.clone(), reason: "nothing was started".into() }

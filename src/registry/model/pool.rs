@@ -226,15 +226,18 @@ impl PoolSpec {
             violations.add("cache_bytes", "must be at least 1 MiB");
         }
         self.placement.sharing.validate(&mut violations);
+
         violations.check_within("lease.ttl", self.lease.ttl, bounds::LEASE_TTL_MIN, bounds::LEASE_TTL_MAX);
         violations.check_within("lease.max", self.lease.max, self.lease.ttl, bounds::LEASE_MAX_MAX);
         self.validate_cleaning(&mut violations);
         self.validate_plan(&mut violations);
+
         let min = Millis(1);
         violations.check_within("ready_max_age", self.ready_max_age, min, bounds::AGE_MAX);
         if let Some(idle_check) = self.idle_check {
             violations.check_within("idle_check", idle_check, Millis::secs(1), bounds::AGE_MAX);
         }
+
         self.maintenance.validate(&mut violations);
         if self.reuse.max_uses == Some(0) {
             violations.add("reuse.max_uses", "must be at least 1");
@@ -242,6 +245,7 @@ impl PoolSpec {
         if let Some(max_age) = self.reuse.max_age {
             violations.check_within("reuse.max_age", max_age, Millis::secs(1), Millis::hours(24 * 3650));
         }
+
         violations.check_within("retention.lost", self.retention.lost, min, bounds::AGE_MAX);
         violations.check_within("retention.retired", self.retention.retired, min, bounds::AGE_MAX);
         violations.check_within("retention.hold_max_age", self.retention.hold_max_age, min, bounds::AGE_MAX);
@@ -274,6 +278,7 @@ impl PoolSpec {
         }
         violations.check_at_most("plan.steps", plan.steps.len(), limits::PLAN_STEPS_MAX);
         violations.check_at_most("plan.probes", plan.probes.len(), limits::PLAN_STEPS_MAX);
+
         if !plan.steps.iter().any(|step| step.kind == StepKind::Stop && step.from_attempt <= 1) {
             violations.add("plan.steps", "must have a stop step in every run");
         }
@@ -281,6 +286,7 @@ impl PoolSpec {
             let max = bounds::CLEANING_ATTEMPTS_MAX;
             violations.add("plan.steps", format!("must have a from_attempt of at most {max}"));
         }
+
         let steps = plan.steps.iter().map(|step| &step.name);
         for (path, names) in [("plan.steps", steps.collect::<Vec<_>>()), ("plan.probes", self.probe_names())] {
             let mut sorted = names.clone();
@@ -293,6 +299,7 @@ impl PoolSpec {
                 violations.add(path, "must have names of 1 to 63 bytes");
             }
         }
+
         if plan.budget() >= self.cleaning.timeout {
             let sum = plan.budget();
             let max = self.cleaning.timeout;

@@ -72,8 +72,8 @@ impl Durations {
         self.max = self.max.max(took);
     }
 
-    /// Estimates the quantile `quantile_permille`, given in permille, as the upper bound of its bucket, capped at the longest
-    /// duration. Returns `None` if the histogram is empty.
+    /// Estimates the quantile `quantile_permille`, given in permille, as the upper bound of its bucket, capped at the
+    /// longest duration. Returns `None` if the histogram is empty.
     pub fn permille(&self, quantile_permille: u64) -> Option<Millis> {
         let wanted = (self.count * quantile_permille).div_ceil(1_000).max(1);
         let mut seen = 0;

@@ -50,7 +50,8 @@ pub enum StateKind {
 /// A transition of a worker. The step and the current state determine the next state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Step {
-    /// An agent registers a worker that was retired as lost or departed, or that an operator released from another agent.
+    /// An agent registers a worker that was retired as lost or departed, or that an operator released from another
+    /// agent.
     Register,
     /// A lease begins.
     Acquire,

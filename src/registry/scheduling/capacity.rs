@@ -95,6 +95,7 @@ impl State {
                 (known.since, known.workers) = (known.since.max(since), known.workers + workers);
             }
         }
+
         let mut hosts: Vec<_> = idle.into_values().filter(|idle| !needed.contains(&idle.host)).collect();
         hosts.sort();
         hosts
@@ -130,6 +131,7 @@ impl Outlook {
                 }
             }
         }
+
         let mut demand: Vec<_> = demand.into_iter().map(|(key, wanted)| (&self.fitting[key], key, wanted)).collect();
         demand.sort_by_key(|(fitting, key, _)| (fitting.classes.len(), std::cmp::Reverse(key.1.requirements.len())));
         let mut short: Vec<u64> = Vec::new();
@@ -143,6 +145,7 @@ impl Outlook {
                     (wanted, added) = (wanted.plus(*theirs), added + for_them);
                 }
             }
+
             // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
             let free = fitting.workers[StateKind::Available as usize] + fitting.workers[StateKind::Cleaning as usize];
@@ -151,10 +154,13 @@ impl Outlook {
             let workers = count_in_service(&fitting.workers) + added;
             let max_wait = self.max_wait.0;
             let estimate = (waiting * usual).saturating_sub(workers * max_wait).div_ceil(usual + max_wait);
-            // The estimate is too low if the running jobs take unusually long, or if one job needs more workers than there are.
+
+            // The estimate is too low if the running jobs take unusually long, or if one job needs more workers than
+            // there are.
             let (overdue, largest) = urgent[key];
             short.push(estimate.max(overdue.saturating_sub(at_once)).max(largest.saturating_sub(workers)));
         }
+
         let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);
         short.map(|((_, key, _), short)| (key.1.clone(), short)).collect()
     }

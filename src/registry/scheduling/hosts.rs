@@ -14,8 +14,8 @@ use crate::scheduling::selector::Selector;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
-/// How long after the boot timeout a failure to start a host is still reported. It exceeds the controller's longest backoff, so
-/// an older failure means that no host has been needed since.
+/// How long after the boot timeout a failure to start a host is still reported. It exceeds the controller's longest
+/// backoff, so an older failure means that no host has been needed since.
 const START_FAILURE_REPORTED_FOR: Millis = Millis::mins(10);
 /// How often the calls of a controller are recorded, which takes a log entry.
 const CHECK_IN_INTERVAL: Millis = Millis::mins(1);

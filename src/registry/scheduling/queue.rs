@@ -152,6 +152,7 @@ impl State {
             };
             (key.clone(), Fitting { classes, workers: self.matching_worker_counts(pool, index, key, queue) })
         });
+
         let measured: Vec<_> = self.usage(pool).filter_map(|(team, usage)| Some((team, usage.usual()?))).collect();
         let leases: u64 = measured.iter().map(|(_, (_, leases))| leases).sum();
         let time: u64 = measured.iter().map(|(_, (usual, leases))| usual.0 * leases).sum();
@@ -159,6 +160,7 @@ impl State {
         let used = share.into_iter().flat_map(|share| {
             share.limit_counters_of_waiters().filter_map(|counter| Some((counter.clone(), *share.used.get(counter)?)))
         });
+
         Outlook {
             fitting: fitting.collect(),
             sharing: row.spec.placement.sharing.clone(),
@@ -245,6 +247,7 @@ impl Outlook {
                     held.insert(position, full.clone());
                     continue;
                 }
+
                 if self.fitting.get(&waiter.key).is_some_and(|fitting| !fitting.is_stuck(*count)) {
                     counters.iter().for_each(|counter| *used.entry(counter.clone()).or_default() += wanted);
                 }
@@ -317,10 +320,12 @@ impl Outlook {
             .map(|own| own.demand_ahead_of(position))
             .unwrap_or_default();
         let own = Rival { team: party.team.clone(), has: self.workers_held(party, fitting), jobs: earlier.jobs };
+
         let others = || competitors.iter().filter(|other| other.party != party);
         let mut first: Vec<_> =
             others().filter_map(|other| other.jobs_served_before(party, own.has + earlier.workers, position)).collect();
         let ahead = earlier.jobs + first.iter().map(|(rival, _)| rival.jobs).sum::<u64>();
+
         let wanted = earlier.plus(self.demand_of_waiter(waiter, *count));
         let is_served = !party.makes_way && !fitting.is_stuck(*count);
         let all_wanted = wanted.workers + first.iter().map(|(_, workers)| workers).sum::<u64>();
@@ -331,6 +336,7 @@ impl Outlook {
         let in_turn = (is_served && wanted.work > 0)
             .then(|| estimate_wait(own.has, wanted, rivals, count_in_service(&fitting.workers)));
         let expected = in_turn.into_iter().chain(gets_way.then_some(wait_with_preemption)).min();
+
         first.sort_by_key(|(rival, _)| std::cmp::Reverse(rival.jobs));
         let others = first.into_iter().take(MAX_LISTED_TEAMS_AHEAD).map(|(rival, _)| rival).collect();
         let team = self.sharing.share_by.as_ref().map(|_| TeamStanding { own, others });

@@ -1,9 +1,9 @@
 //! Fair sharing of a pool: the settings `share_by`, `make_way` and `limits`, and the order in which they put waiting
 //! jobs.
 //!
-//! All three settings use job labels. A free worker goes to the waiter with the lowest `FairShareRank` among those that no limit
-//! holds back, which favors the team that currently holds the fewest workers. Past usage does not count, so a team is
-//! not penalized for having used idle workers. Grants are made in `apply/shared_pools.rs` and preemptions in
+//! All three settings use job labels. A free worker goes to the waiter with the lowest `FairShareRank` among those that
+//! no limit holds back, which favors the team that currently holds the fewest workers. Past usage does not count, so a
+//! team is not penalized for having used idle workers. Grants are made in `apply/shared_pools.rs` and preemptions in
 //! `apply/preemption.rs`.
 //!
 //! # Invariants
@@ -149,8 +149,8 @@ impl Sharing {
         self.counters(job_labels).iter().map(|counter| self.applied_limit(counter)).collect()
     }
 
-    /// Returns `true` if changing a job's labels from `before` to `after` would end its preemptibility, or take it out of
-    /// its team or one of its limits.
+    /// Returns `true` if changing a job's labels from `before` to `after` would end its preemptibility, or take it out
+    /// of its team or one of its limits.
     ///
     /// A job that has no value yet for `share_by` or for a limit's `each` label may get one, because a CI runner may
     /// learn its repository only after it has started.

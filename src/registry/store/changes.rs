@@ -87,8 +87,8 @@ impl Changes {
         self.list.len()
     }
 
-    /// Writes a row unless its hash equals `previous_hash`, and returns the hash. A `previous_hash` of zero means that the row did
-    /// not exist.
+    /// Writes a row unless its hash equals `previous_hash`, and returns the hash. A `previous_hash` of zero means that
+    /// the row did not exist.
     pub(crate) fn put(
         &mut self,
         tag: Tag,
@@ -164,8 +164,11 @@ impl Changes {
                 *length = common_prefix_len(key, other, *length);
             }
         }
+
+        // The sort must be stable, so that the changes of each row stay in the order in which they were made.
         let mut changes: Vec<_> = self.list.iter().map(|change| (sort_prefix(key(change), &common), change)).collect();
         changes.sort_by(|one, other| one.0.cmp(&other.0).then_with(|| key(one.1).cmp(key(other.1))));
+
         let mut rows = Vec::with_capacity(changes.len());
         let mut changes = changes.into_iter().peekable();
         while let Some((hint, first)) = changes.next() {

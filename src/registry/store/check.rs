@@ -35,6 +35,7 @@ impl State {
         let recomputed = Digest(self.recompute_row_hash_sum().to_be_bytes());
         ensure(recomputed == self.digest(), || "the digest differs from the rows".into())?;
         self.deadlines.check(self.log_time(), |slot| self.workers.key_in_slot(slot).cloned())?;
+
         self.check_cluster_state()?;
         for (id, worker) in self.workers.iter() {
             self.check_worker(id, worker).map_err(|why| format!("worker {id}: {why}"))?;
@@ -43,6 +44,7 @@ impl State {
             let fits = self.workers.get(id).is_some() && visits.len() <= limits::VISITS_PER_WORKER_MAX;
             ensure(fits, || format!("{id} has too many visits or is not a worker"))?;
         }
+
         self.check_handovers()?;
         self.check_tokens_unique()?;
         self.check_agents()?;
@@ -59,7 +61,8 @@ impl State {
         self.check_digest_marks()
     }
 
-    /// Checks that no cleaning may start while a former holder has time to stop, and that only leases postpone annotations.
+    /// Checks that no cleaning may start while a former holder has time to stop, and that only leases postpone
+    /// annotations.
     fn check_handovers(&self) -> CheckResult {
         for (id, holder) in self.former_holders.iter() {
             let worker = self.workers.get(id).ok_or_else(|| format!("{id} has a former holder but is not a worker"))?;
@@ -159,11 +162,13 @@ impl State {
             ensure(pool.closed.is_none() || (empties && !pool.grants_pending), || {
                 format!("pool {id} is deleted but still in use")
             })?;
+
             let bounded = index.classes.len() <= limits::class_limit(self.feature_level())
                 && index.wait_queues.len()
                     <= with_reserve(limits::WAITING_SELECTORS_PER_POOL_MAX, self.feature_level())
                 && index.waiting <= with_reserve(limits::WAITERS_PER_POOL_MAX as usize, self.feature_level()) as u64;
             ensure(bounded, || format!("pool {id} has more classes or waiters than it may"))?;
+
             for (number, class) in &index.classes {
                 ensure(class.members > 0, || format!("pool {id}: class {number} has no worker"))?;
             }
@@ -177,6 +182,7 @@ impl State {
             }
             self.check_statistics(id).map_err(|why| format!("pool {id}: {why}"))?;
         }
+
         for ((pool, generation), _) in self.frozen.iter() {
             let used = self.index.pools.get(pool).is_some_and(|index| index.frozen.contains_key(generation));
             let old = self.pools.get(pool).is_some_and(|pool| pool.generation > *generation);

@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! * The sorted index contains every deadline that is less than [`DEADLINE_INDEXING_DELAY`] away.
-//! * One log entry defers at most [`MAX_DEFERRED_DEADLINES_PER_ENTRY`] deadlines, which bounds the work that it leaves for a
-//!   later entry.
+//! * One log entry defers at most [`MAX_DEFERRED_DEADLINES_PER_ENTRY`] deadlines, which bounds the work that it leaves
+//!   for a later entry.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -170,6 +170,7 @@ mod tests {
         let mut ends = DeadlineIndex::new();
         let start = LogTime(1_000);
         let far = LogTime(100_000);
+
         for slot in 0..4 {
             ends.set(slot, row_key(slot), far, start);
         }
@@ -178,14 +179,17 @@ mod tests {
             ends.sorted_deadlines().iter().map(|(_, row_key)| row_key.clone()).collect::<Vec<_>>()
         };
         assert_eq!(order(&ends), ["thing-4"]);
+
         ends.set(4, row_key(4), LogTime::MAX, start);
         assert!(order(&ends).is_empty() && !ends.is_empty(), "none is near");
+
         ends.set(0, row_key(0), LogTime::MAX, start);
         ends.set(1, row_key(1), LogTime(200_000), start);
         ends.set(1, row_key(1), far, start);
         ends.index_deferred_deadlines(start + DEADLINE_INDEXING_DELAY, named);
         assert_eq!(order(&ends), ["thing-1", "thing-2", "thing-3"], "each once");
         ends.check(start + DEADLINE_INDEXING_DELAY, |slot| (1..4).contains(&slot).then(|| row_key(slot)())).unwrap();
+
         ends.set(2, row_key(2), LogTime::MAX, start);
         assert_eq!(order(&ends), ["thing-1", "thing-3"]);
         assert!(ends.check(start, named).is_ok(), "what has no end needs no place");

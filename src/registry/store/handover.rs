@@ -29,8 +29,8 @@ impl State {
         candidates.filter_map(|id| Some((id, self.handover(id)?.deadline))).collect()
     }
 
-    /// Returns the time by which everyone who may still be using the worker's resource must have stopped, apart from the
-    /// worker's current holder. Returns `None` if that time has passed.
+    /// Returns the time by which everyone who may still be using the worker's resource must have stopped, apart from
+    /// the worker's current holder. Returns `None` if that time has passed.
     pub(crate) fn handover_deadline(&self, id: &WorkerId) -> Option<LogTime> {
         let own = self.awaited_holder(id).map(|holder| holder.stops_by);
         own.max(self.moved_resources_deadline(id))

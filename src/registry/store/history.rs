@@ -231,6 +231,7 @@ impl HistoryRows {
         let hash = row_hash(key, value);
         let mut parts = RowKeyReader(&key[1..]);
         let malformed = || RowError("the row's key is malformed".into());
+
         if table == Tag::Event {
             let revision = row::events_revision(key).ok_or_else(malformed)?;
             let (count, at) = row::count_events(value)?;
@@ -381,11 +382,13 @@ impl HistoryRows {
                 self.ended.remove(&entry).expect("the entry was just found in this collection");
             oldest[entry.0 as usize] = self.ended_returns(entry.0).next();
             self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
+
             if job != [0; 16] {
                 self.job_index.remove(entry.2);
                 changes.remove(Tag::Job, |key| key.number(!entry.2.0));
                 self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(job));
             }
+
             changes.remove(Tag::Return, |key| key.worker(&worker).number(entry.2.0));
             self.digest_delta = self.digest_delta.wrapping_sub(u128::from_le_bytes(hash));
             for (run, hash) in runs.iter() {

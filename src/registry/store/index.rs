@@ -238,6 +238,7 @@ impl Index {
             (true, false) => drop(self.admissions.remove(id)),
             (true, true) | (false, false) => {}
         }
+
         let pool = self.pools.get_mut(&id.pool).expect("every worker has a pool");
         if let Some(keys) = before {
             pool.remove(id, keys);
@@ -247,6 +248,7 @@ impl Index {
             pool.add(id, keys);
             self.leases += u64::from(keys.kind == StateKind::Busy);
         }
+
         // Most pools have no idle checks.
         if pool.idle_timer.is_some() || !pool.idle.is_empty() {
             self.update_idle_check_timer(&id.pool);
@@ -294,6 +296,7 @@ impl Index {
                 }
                 served.entry(worker.agent.clone()).or_default().push(id.clone());
             }
+
             self.leases += pool.counts[StateKind::Busy as usize];
             pool.idle = idle.into_iter().collect();
             for (class, free) in free {
@@ -303,6 +306,7 @@ impl Index {
             let heads = pool.classes.iter().filter_map(|(number, class)| Some((class.free.first()?.clone(), *number)));
             pool.best_free = heads.collect();
         }
+
         self.admissions = admissions.into_iter().collect();
         self.agent_workers =
             served.into_iter().map(|(agent, workers)| (agent, workers.into_iter().collect())).collect();
@@ -391,6 +395,7 @@ impl PoolIndex {
         let class = self.classes.get_mut(&keys.class).expect("every worker belongs to a label class");
         class.members -= 1;
         class.counts[keys.kind as usize] -= 1;
+
         if let Some(offer) = keys.offer {
             let entry = (offer, id.name.clone());
             let was_best = class.free.first() == Some(&entry);
@@ -400,6 +405,7 @@ impl PoolIndex {
                 self.best_free.extend(class.free.first().map(|next| (next.clone(), keys.class)));
             }
         }
+
         if let Some(at) = keys.idle {
             self.idle.remove(&(at, id.clone()));
         }
@@ -429,6 +435,7 @@ impl PoolIndex {
                 self.strikes.remove(&strike.cause);
             }
         }
+
         if let Some(probe) = &keys.failed_probe {
             let workers = self.failed_probes.get_mut(probe).expect("every failed probe is listed");
             workers.remove(id);
@@ -436,6 +443,7 @@ impl PoolIndex {
                 self.failed_probes.remove(probe);
             }
         }
+
         if let Some(cause) = &keys.delayed_retry {
             let workers = self.delayed_retries.get_mut(cause).expect("every delayed retry is listed");
             workers.remove(id);
@@ -443,6 +451,7 @@ impl PoolIndex {
                 self.delayed_retries.remove(cause);
             }
         }
+
         self.quarantined -= u64::from(keys.quarantined);
         if let Some((absence, since)) = &keys.absence {
             let workers = self.absent.get_mut(absence).expect("every absent worker is listed in the index");

@@ -72,6 +72,7 @@ impl StateLoader {
         let row = (key, value);
         let mut parts = RowKeyReader(&key[1..]);
         let is = |table: Tag| tag == table as u8;
+
         Some(if is(Tag::Applied) {
             decode(value).map(|revision| state.revision = revision).map(|()| 0)
         } else if is(Tag::Group) {
@@ -211,6 +212,7 @@ impl State {
                 }
             }
         }
+
         for ((pool, number), labels) in self.classes.iter() {
             let pool = index
                 .pools
@@ -218,11 +220,13 @@ impl State {
                 .ok_or_else(|| format!("label class {number} belongs to unknown pool {pool}"))?;
             pool.add_class(*number, labels);
         }
+
         for (id, agent) in self.agents.iter() {
             if let Some(session) = agent.session {
                 index.sessions.insert(session, id.clone());
             }
         }
+
         index.build_from_workers(self.workers.iter())?;
         for (id, caches) in self.warm.iter() {
             let worker = self.workers.get(id).ok_or_else(|| format!("caches belong to unknown worker {id}"))?;
@@ -231,6 +235,7 @@ impl State {
                 pool.warm.extend(caches.iter().map(|cache| (*cache, offer, id.name.clone())));
             }
         }
+
         for (id, check) in self.failed_checks.iter() {
             let pool = index
                 .pools
@@ -238,6 +243,7 @@ impl State {
                 .ok_or_else(|| format!("a failed check is recorded for worker {id}, whose pool does not exist"))?;
             *pool.failing.entry(check.cause.clone()).or_default() += 1;
         }
+
         for (id, waiter) in self.waiters.iter() {
             if !index.pools.contains_key(&waiter.pool) {
                 return Err(format!("waiter {id} belongs to unknown pool {}", waiter.pool));
@@ -249,12 +255,14 @@ impl State {
                 .shares
                 .insert(id.clone(), self.build_sharing_index(id, &index.pools[id], &pool.spec.placement.sharing));
         }
+
         for (id, row) in self.job_keys.iter() {
             if !index.pools.contains_key(&id.0) {
                 return Err(format!("job key {} belongs to unknown pool {}", id.1, id.0));
             }
             index.add_job_key(id, row);
         }
+
         self.hosts.iter().for_each(|(id, host)| index.hosts.add(id, host));
         index.client_ends = self.clients.iter().map(|(id, row)| (row.lives_until, id.clone())).collect();
         index.account_ends =

@@ -169,7 +169,8 @@ impl Outcomes {
         }
     }
 
-    /// Adds the expiry times whose insertion was deferred to the sorted index. See [`DeadlineIndex::index_deferred_deadlines`].
+    /// Adds the expiry times whose insertion was deferred to the sorted index. See
+    /// [`DeadlineIndex::index_deferred_deadlines`].
     pub(crate) fn index_deferred_deadlines(&mut self, now: LogTime) {
         self.ends.index_deferred_deadlines(now, |at| self.rows.get(at).map(|slot| slot.key.clone()));
     }

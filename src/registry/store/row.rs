@@ -513,6 +513,7 @@ mod tests {
             verdict: Verdict::Clean,
             report: None,
         };
+
         let encode_run = |report| {
             let mut bytes = vec![FORMAT];
             append_run(&row, report, &mut bytes);

@@ -50,9 +50,9 @@ use crate::time::LogTime;
 macro_rules! each_table {
     ($state:ident, $method:ident $arguments:tt) => {
         each_table!($state, $method $arguments:
-            group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts teams warm
-            visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders next_annotations
-            hosts fleets moved_resources restored_at host_statuses controllers_seen)
+            group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts
+            teams warm visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders
+            next_annotations hosts fleets moved_resources restored_at host_statuses controllers_seen)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -84,13 +84,15 @@ pub struct State {
     pub(crate) accounts: Table<AccountId, Account>,
     /// The team of each account that was given one. Any other account is its own team.
     pub(crate) teams: Table<AccountId, Arc<str>>,
-    /// The hashes of the access tokens that each account name had before its account was deleted. They are never removed.
+    /// The hashes of the access tokens that each account name had before its account was deleted. They are never
+    /// removed.
     pub(crate) revoked_tokens: Table<AccountId, Vec<SecretHash>>,
     /// The caches that each worker recently had, newest first.
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
     /// The most recent visits (temporary access without the lease) to each worker's jobs, oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
-    /// The former holder that may still be using each lease-only worker. An expired row is removed when the worker's next lease ends.
+    /// The former holder that may still be using each lease-only worker. An expired row is removed when the worker's
+    /// next lease ends.
     pub(crate) former_holders: Table<WorkerId, FormerHolder>,
     pub(crate) moved_resources: Table<AgentId, MovedResources>,
     /// The time at which the cluster was restored from a backup, if it was.
@@ -197,6 +199,7 @@ impl Default for State {
             pending: Changes::default(),
             buffer: Vec::new(),
         };
+
         state.settle_digest();
         state
     }

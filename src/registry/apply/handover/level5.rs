@@ -11,8 +11,9 @@ use crate::model::worker::{AuditInfo, Cause, Worker};
 use crate::scheduling::selector::Labels;
 
 impl Entry<'_> {
-    /// Protects the resources that are in use and that a new session moves to another of the agent's workers, by renaming a
-    /// worker or exchanging annotations. Their leases end, and their new workers are not cleaned until the holders have stopped.
+    /// Protects the resources that are in use and that a new session moves to another of the agent's workers, by
+    /// renaming a worker or exchanging annotations. Their leases end, and their new workers are not cleaned until the
+    /// holders have stopped.
     pub(super) fn hand_over_identical_annotations(&mut self, open: &OpenSession) {
         let moves = self.moved_resources(open);
         for (from, to) in &moves {
@@ -39,10 +40,12 @@ impl Entry<'_> {
                 given_up.remove(&presence.worker);
             }
         }
+
         let mut previous_workers: BTreeMap<&Labels, Vec<&WorkerId>> = BTreeMap::new();
         for (id, annotations) in given_up.into_iter().filter(|(_, annotations)| !annotations.is_empty()) {
             previous_workers.entry(annotations).or_default().push(id);
         }
+
         let mut moves = Vec::new();
         for presence in &open.workers {
             let Some(previous) = previous_workers.get(&presence.annotations) else { continue };

@@ -1,8 +1,8 @@
 //! Protects the resources that are in use when a lease-only agent changes its list of workers.
 //!
-//! The registry does not know which resource a worker stands for, because the pool's hooks may derive that from the worker's
-//! name, labels or annotations. It therefore assumes that the resource of any omitted or changed worker may have moved to any
-//! new or changed worker of the same agent, in this session or a later one.
+//! The registry does not know which resource a worker stands for, because the pool's hooks may derive that from the
+//! worker's name, labels or annotations. It therefore assumes that the resource of any omitted or changed worker may
+//! have moved to any new or changed worker of the same agent, in this session or a later one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,8 +22,8 @@ use crate::time::LogTime;
 type ListedWorkers<'a> = BTreeMap<&'a WorkerId, &'a WorkerPresence>;
 
 impl Entry<'_> {
-    /// Makes the new and changed workers of a session wait for the holders of the omitted and changed ones. This must run
-    /// while the state still describes the agent's previous session.
+    /// Makes the new and changed workers of a session wait for the holders of the omitted and changed ones. This must
+    /// run while the state still describes the agent's previous session.
     pub(in crate::apply) fn hand_over_moved_resources(&mut self, open: &OpenSession) {
         if !self.has_feature_level(limits::SCHEDULERS_LEVEL) {
             return self.hand_over_identical_annotations(open);
@@ -59,7 +59,8 @@ impl Entry<'_> {
         self.store_moved_resources(&open.agent, moved);
     }
 
-    /// Ends the leases of the lease-only workers that a session omits, or that it turns into workers which run commands.
+    /// Ends the leases of the lease-only workers that a session omits, or that it turns into workers which run
+    /// commands.
     fn end_leases_of_dropped_workers(&mut self, open: &OpenSession, listed: &ListedWorkers<'_>) {
         let stays_lease_only = lacks_commands(&open.missing_capabilities);
         let is_dropped = |worker: &&Worker| !(stays_lease_only && listed.contains_key(&worker.id));
@@ -82,7 +83,8 @@ impl Entry<'_> {
             || worker.annotations.iter().any(|(key, value)| presence.annotations.get(key) != Some(value))
     }
 
-    /// Returns `true` unless the agent's previous session listed the worker in the same way, or the worker cannot be its own.
+    /// Returns `true` unless the agent's previous session listed the worker in the same way, or the worker cannot be
+    /// its own.
     fn may_take_over_resource(
         &self,
         open: &OpenSession,
@@ -101,7 +103,8 @@ impl Entry<'_> {
             || was_lease_only != lacks_commands(&open.missing_capabilities)
     }
 
-    /// Returns the worker's former holder and its current one. Until a lease ends, its holder has the longest possible time.
+    /// Returns the worker's former holder and its current one. Until a lease ends, its holder has the longest possible
+    /// time.
     fn holders_of(&self, worker: &Worker) -> impl Iterator<Item = FormerHolder> {
         let current = worker.lease().filter(|_| self.needs_handover(worker)).map(|lease| FormerHolder {
             epoch: Some(lease.epoch),
@@ -146,7 +149,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Stores an agent's record, or deletes it if nothing in it matters any more. Then delays the successors' cleanings.
+    /// Stores an agent's record, or deletes it if nothing in it matters any more. Then delays the successors'
+    /// cleanings.
     fn store_moved_resources(&mut self, agent: &AgentId, mut moved: MovedResources) {
         moved.forget_stopped_holders(self.now());
         if moved == MovedResources::default() {

@@ -1,7 +1,7 @@
 //! Protects the resources that were leased after a backup was made.
 //!
-//! The restored state knows nothing of those leases, so it assumes that every lease-only worker has one, which was renewed
-//! for the longest possible time just before the restore.
+//! The restored state knows nothing of those leases, so it assumes that every lease-only worker has one, which was
+//! renewed for the longest possible time just before the restore.
 
 use crate::apply::entry::Entry;
 use crate::id::{Token, WorkerId};

@@ -126,9 +126,11 @@ fn repeated_creation_must_match_the_existing_account() {
             change(bot);
         })
     };
+
     group.ok(original(|_| {}));
     group.wait(Millis::mins(1));
     group.ok(original(|_| {}));
+
     let changes: [fn(&mut NewAccount); 5] = [
         |bot| bot.role = Role::Viewer,
         |bot| bot.pools = Scope(vec!["ci".into()]),
@@ -140,6 +142,7 @@ fn repeated_creation_must_match_the_existing_account() {
     for change in changes {
         assert_eq!(group.run(original(change)), refused, "{:?}", original(change));
     }
+
     let Command::CreateAccount(account) = original(|_| {}) else { unreachable!("it creates an account") };
     assert_eq!(group.run(Command::CreateTeamAccount { account, team: "web".into() }), refused);
 }

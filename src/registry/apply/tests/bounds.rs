@@ -93,6 +93,7 @@ fn class_limit_refuses_new_workers_and_keeps_old_labels() {
     let mut all = present(0, limits::CLASSES_PER_POOL_MAX);
     group.open(&all);
     group.checked = true;
+
     all.extend(present(limits::CLASSES_PER_POOL_MAX, names.len()));
     all[0].1 = labels(1);
     all[1].1 = labels(0);
@@ -103,9 +104,11 @@ fn class_limit_refuses_new_workers_and_keeps_old_labels() {
         .filter(|event| matches!(&event.fact, EventKind::WorkerNoted { note: Note::LabelsKept, .. }));
     assert_eq!(kept.count(), 0, "moving between classes that exist needs no room");
     assert_eq!(group.state.worker(&worker(&names[limits::CLASSES_PER_POOL_MAX])), None, "one too many was refused");
+
     all.truncate(limits::CLASSES_PER_POOL_MAX);
     all.extend([("w0-twin", labels(0))]);
     group.open(&all);
+
     // Relabeling one of two workers in a class would exceed the class limit, but relabeling a class's only worker would
     // not.
     all.last_mut().unwrap().1 = labels(5_000);
@@ -238,22 +241,26 @@ fn deleted_pool_is_emptied_in_bounded_batches() {
         group.ok(acquire(&format!("j{number}"), Millis::mins(30)));
     }
     group.checked = true;
+
     let pool = PoolId::from("ci");
     let ended = |group: &Group| group.events.iter().filter(|event| event.fact.name() != "PoolDeleted").count();
     let mut endings = Vec::new();
     group.ok(Command::DeletePool { pool: pool.clone(), etag: None, actor: "op".into() });
     endings.push(ended(&group));
     assert!(group.state.pool(&pool).is_none(), "it is gone for all who ask");
+
     assert_eq!(code(group.run(acquire("late", Millis::secs(1)))), RefusalCode::PoolDeleted);
     let spec = Box::new(PoolSpec::default());
     let again = Command::CreatePool { pool: pool.clone(), spec, actor: "op".into() };
     assert_eq!(code(group.run(again.clone())), RefusalCode::PoolExists, "until it is empty");
+
     while crate::due(&group.state).contains(&Command::EmptyPool { pool: pool.clone() }) {
         group.ok(Command::EmptyPool { pool: pool.clone() });
         endings.push(ended(&group));
     }
     assert_eq!(endings, [max, max, max / 2], "each within its bound");
     assert_eq!(group.events.last().map(|event| event.fact.name()), Some("PoolDeleted"));
+
     assert_eq!(code(group.run(Command::EmptyPool { pool })), RefusalCode::NothingOwed);
     group.ok(again);
 }

@@ -127,6 +127,7 @@ fn writes_stay_refused_while_a_later_mark_is_disputed() {
         group.ok(Command::Tick);
         marks.push(Revision(group.state.revision().0));
     }
+
     let report = |group: &mut Group, mark: usize, replica, value| {
         let digest = Digest([value; 16]);
         group.ok(Command::ReportDigest { mark: marks[mark], replica: ReplicaId(replica), digest });
@@ -137,8 +138,10 @@ fn writes_stay_refused_while_a_later_mark_is_disputed() {
     }
     assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark: marks[0] }));
     assert_eq!(crate::due(&group.state), []);
+
     report(&mut group, 0, 3, 1);
     assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark: marks[1] }));
+
     report(&mut group, 1, 3, 2);
     assert!(group.events.iter().any(|event| {
         matches!(&event.fact, EventKind::DigestAgreed { differing, .. } if *differing == [ReplicaId(1)])
@@ -236,7 +239,10 @@ fn a_run_keeps_the_settings_with_which_it_began() {
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Cleaning, "the clock was not measured");
-    let failed = |event: &crate::event::Event| matches!(&event.fact, EventKind::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_)));
+    let failed = |event: &crate::event::Event| matches!(
+        &event.fact,
+        EventKind::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_))
+    );
     assert!(!group.events.iter().any(failed), "attempts are left");
 }
 
@@ -333,16 +339,19 @@ fn events_match_selectors_by_labels_at_event_time() {
         let fits = group.events.iter().filter(|event| event.fits(&wants(value)));
         fits.map(|event| event.fact.name()).collect::<Vec<_>>()
     };
+
     let mut spec = PoolSpec::default();
     spec.retention.retired = Millis::secs(1);
     let mut group = Group::new(spec);
     group.open(&[("w1", label("linux"))]);
     assert_eq!(named(&group, "linux"), ["WorkerRegistered"], "the first event of a row too");
+
     group.open(&[("w1", label("plan9"))]);
     assert_eq!(named(&group, "linux"), ["LabelsChanged"], "it left");
     assert_eq!(named(&group, "plan9"), ["LabelsChanged", "RunReplaced"], "it came");
     group.report("w1");
     assert_eq!(named(&group, "plan9"), ["WorkerCleaned", "ReturnEnded", "WorkerAdmitted"]);
+
     group.operate("w1", Operation::Retire { now: false });
     let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::AcknowledgeRetired { worker: worker("w1"), session });
@@ -417,12 +426,14 @@ fn corruption_of_any_row_is_detected_on_load() {
     let (id, epoch) = group.acquire("j1");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
+
     let load = |rows: &BTreeMap<Vec<u8>, Vec<u8>>| {
         State::load(rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into())))
     };
     let whole = load(&group.rows).expect("the complete set of rows loads");
     assert_eq!(whole.digest(), group.state.digest());
     whole.check().expect("the digest matches the rows as they would be written");
+
     let mut events = 0;
     for (key, value) in &group.rows {
         if row::events_revision(key).is_some() {

@@ -60,6 +60,7 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
         group.ok(acquire_with_key(&format!("w{number}"), "nightly", Millis::mins(30)));
     }
     group.ok(acquire("last", Millis::mins(30)));
+
     // Block the key while its jobs are waiting.
     group.checked = true;
     group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
@@ -71,9 +72,11 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
         .map(|lease| (lease.job.clone(), lease.epoch))
         .expect("the first request holds the lease");
     assert_eq!(granted.0, "w0".into());
+
     let id = worker("w2");
     group.return_worker(&id, granted.1, JobOutcome::Broken).expect("the lease is still held");
     assert!(group.state.job_key(&(PoolId::from("ci"), "nightly".into())).is_some_and(|row| row.blocked.is_some()));
+
     group.report("w2");
     group.operate("w2", Operation::Resume);
     let waits = |group: &Group| group.state.waiters().count();
@@ -83,6 +86,7 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
     group.ok(Command::GrantOwed { pool: PoolId::from("ci") });
     assert_eq!(before - waits(&group), 2 * limits::GRANTS_PER_ENTRY_MAX, "and the next as many");
     assert_eq!(group.kind("w2"), StateKind::Available);
+
     group.settle();
     assert_eq!(waits(&group), 0);
     assert_eq!(group.row("w2").lease().map(|lease| lease.job.clone()), Some("last".into()));

@@ -91,16 +91,19 @@ fn cleaning_waits_for_the_granted_time_or_the_holders_return() {
             group.operate("w1", Operation::Depart { session, now: true });
         }),
     ];
+
     for (name, end) in endings {
         let (mut group, epoch) = leased(PoolSpec::default());
         end(&mut group);
         group.wait(Millis::secs(1));
         assert_eq!(group.delay("w1"), Millis::secs(29), "{name}");
         assert!(!group.renew(epoch), "{name}");
+
         let return_id = group.row("w1").last_return;
         let returned = group.return_worker(&worker("w1"), epoch, JobOutcome::Failure);
         assert_eq!(returned, Ok(Outcome::ReturnBegun { worker: worker("w1"), return_id }), "{name}");
         assert_eq!(group.delay("w1"), Millis(0), "{name}");
+
         let repeated = group.return_worker(&worker("w1"), epoch, JobOutcome::Failure);
         assert!(matches!(repeated, Err(Refusal::LeaseEnded { .. })), "{name}: {repeated:?}");
     }

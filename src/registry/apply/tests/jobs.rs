@@ -81,10 +81,12 @@ fn described_job_keeps_name_and_result_without_blaming_worker() {
             let labels = Box::new(labels.into_iter().map(|(key, value)| (key.into(), value.into())).collect());
             Command::DescribeJob { worker: id.clone(), epoch, secret, job: Some(job.into()), labels }
         };
+
         assert!(matches!(group.run(describe(SecretHash([9; 32]), "build")), Err(Refusal::StaleLease { .. })));
         group.ok(describe(secret, "first"));
         group.ok(describe(secret, "build (1)"));
         group.reload();
+
         let worker = id.clone();
         let outcome = JobOutcome::Success;
         let return_worker = |job: &str| Command::BeginReturn {
@@ -98,6 +100,7 @@ fn described_job_keeps_name_and_result_without_blaming_worker() {
         assert!(group.run(return_worker("first")).is_err());
         group.ok(return_worker(if result == "failed" { "runner" } else { "build (1)" }));
         assert!(matches!(group.run(describe(secret, "late")), Err(Refusal::LeaseEnded { .. })));
+
         group.report("w");
         let job = &ended(&group)[0];
         let labels: Vec<_> = job.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -118,6 +121,7 @@ fn running_job_cannot_relabel_its_way_out_of_preemption_limits_or_its_share() {
             Limit { jobs: selector("small", Condition::DoesNotExist), each: Some("repository".into()), workers: 1 },
         ],
     };
+
     let relabel = |level, acquired: &[(&str, &str)], described: &[(&str, &str)]| {
         let mut group = group(level);
         let mut spec = PoolSpec::default();
@@ -130,6 +134,7 @@ fn running_job_cannot_relabel_its_way_out_of_preemption_limits_or_its_share() {
         let labels = group.row("w").lease().expect("the lease is still held").job_labels.clone();
         labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
     };
+
     let acquired = [("env", "prod"), ("nightly", "yes"), ("user", "ann")];
     let escape = [("env", "test"), ("nightly", "no"), ("note", "kept"), ("small", "yes"), ("user", "bob")];
     assert_eq!(relabel(limits::SHARING_LABELS_LEVEL, &acquired, &escape), "env=prod,nightly=yes,note=kept,user=ann");
@@ -138,6 +143,7 @@ fn running_job_cannot_relabel_its_way_out_of_preemption_limits_or_its_share() {
         "env=test,nightly=no,note=kept,small=yes,user=bob",
         "a released level must not change"
     );
+
     let learned = [("env", "prod"), ("nightly", "yes"), ("repository", "shop"), ("user", "ann")];
     assert_eq!(relabel(limits::SHARING_LABELS_LEVEL, &[], &learned), "env=prod,nightly=yes,repository=shop,user=ann");
 }
@@ -221,15 +227,19 @@ fn visits_expire_and_read_only_visits_are_evicted_first() {
         let lasts = |number: &u8| state.visit((&worker, Token(epoch)), &SecretHash([*number; 32]), state.log_time());
         (0..9).filter(|number| lasts(number).is_some()).collect::<Vec<_>>()
     };
+
     group.ok(create("bob", Role::Client));
     (0..5).for_each(|number| visit(&mut group, number, number == 0));
     group.reload();
     assert_eq!((valid_visits(&group, 7), valid_visits(&group, 8)), (vec![0, 3, 4], vec![]));
+
     group.ok(Command::RemoveAccount { account: "bob".into() });
     assert_eq!(valid_visits(&group, 7), []);
+
     group.ok(create("bob", Role::Client));
     visit(&mut group, 5, true);
     assert_eq!(valid_visits(&group, 7), [5], "an account of the same name is another");
+
     group.wait(limits::VISIT);
     assert_eq!(valid_visits(&group, 7), []);
 }

@@ -9,7 +9,8 @@ use crate::refusal::RefusalCode;
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
 use crate::time::Millis;
 
-/// Registers the workers with these numbers, each with the label `host` that the function gives it, through a new agent.
+/// Registers the workers with these numbers, each with the label `host` that the function gives it, through a new
+/// agent.
 fn join(group: &mut Group, numbers: std::ops::Range<usize>, host: impl Fn(usize) -> usize) {
     let names: Vec<_> = numbers.clone().map(|number| format!("w{number}")).collect();
     let labels = |number: usize| Labels::from([("host".into(), host(number).to_string().into())]);
@@ -65,6 +66,7 @@ fn acquires_get_the_same_workers_as_a_full_scan() {
         let name = format!("w{number}");
         group.report_with(&name, group.healthy_receipt(&name)).expect("the report is accepted");
     }
+
     for round in 0..60_usize {
         let hosts = (0..HOSTS).filter(|host| (host * 5 + round * 7) % HOSTS <= round % HOSTS);
         let selector = host_selector(Condition::In(hosts.map(|host| host.to_string().into()).collect()));
@@ -77,6 +79,7 @@ fn acquires_get_the_same_workers_as_a_full_scan() {
             })
             .collect();
         free.sort();
+
         let busy = group.count(StateKind::Busy);
         let result = group.run(acquire_matching(&selector, count.try_into().unwrap(), Millis(0)));
         assert_eq!(result.is_ok(), free.len() >= count, "round {round}: {result:?}");
@@ -85,5 +88,6 @@ fn acquires_get_the_same_workers_as_a_full_scan() {
             assert_eq!(group.count(StateKind::Busy), busy + count);
         }
     }
+
     assert!(group.count(StateKind::Busy) > 30);
 }

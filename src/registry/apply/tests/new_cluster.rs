@@ -210,6 +210,7 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
         let reason = "".into();
         Command::Operate { worker: worker(name), operation: Operation::Cordon, actor, reason, etag }
     };
+
     let backup = group.state.clone();
     // These changes are made after the backup and are lost.
     group.ok(describe("ci", "seen", None));
@@ -217,11 +218,13 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
     group.ok(cordon("w1", None));
     group.state = backup;
     group.restore();
+
     // The same number of changes in the new cluster must lead to different etags.
     group.ok(describe("ci", "other", None));
     group.ok(create());
     group.reconnect_agent(&[("w1", None), ("new", None)]);
     group.ok(cordon("w1", None));
+
     for etag in [Some(1), Some(2)] {
         let stale = [
             describe("ci", "lost", etag),
@@ -239,6 +242,7 @@ fn an_etag_from_before_the_restore_overwrites_nothing() {
             );
         }
     }
+
     let etag = group.state.pool(&"ci".into()).map(|pool| pool.generation);
     group.ok(describe("ci", "newest", etag));
 }

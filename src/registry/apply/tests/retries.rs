@@ -33,6 +33,7 @@ fn retry_reports_revision_of_original_response() {
     let session = group.row("w1").session.unwrap_or_default();
     let report = Command::CompleteCleaning { worker: worker("w1"), run, session, receipt: receipt.into() };
     group.report("w2");
+
     let spec = Box::new(PoolSpec::default());
     let mut other = PoolSpec::default();
     other.lease.ttl = Millis::secs(9);
@@ -49,6 +50,7 @@ fn retry_reports_revision_of_original_response() {
         Command::CancelAcquire { request: cancelled.id, not_after: cancelled.not_after },
         acquire("none is left", Millis(0)),
     ];
+
     let mut asked = Vec::new();
     for (seq, command) in (0..).zip(commands) {
         let mark = retry(&numbered(&group, seq, 0));
@@ -56,6 +58,7 @@ fn retry_reports_revision_of_original_response() {
         assert!(group.repeated.is_empty(), "nothing was asked before: {command:?}");
         asked.push((mark, command, answer, group.state.revision()));
     }
+
     for _ in 0..3 {
         group.now += 1_000;
         group.ok(Command::Tick);
@@ -85,6 +88,7 @@ fn retries_after_lease_end_report_original_revision() {
         panic!("it is free")
     };
     let granted = group.state.revision();
+
     let secret = SecretHash([1; 32]);
     let outcome = JobOutcome::Success;
     let back = Command::BeginReturn {
@@ -98,6 +102,7 @@ fn retries_after_lease_end_report_original_revision() {
     let returned = retry(&numbered(&group, 2, 0));
     let first = group.marked(returned.clone(), back.clone());
     let returned_at = group.state.revision();
+
     group.reload();
     assert_eq!(group.marked(returned, back), first);
     assert_eq!(group.repeated.get(&0), Some(&returned_at));
@@ -257,6 +262,7 @@ fn retried_refusal_of_return_keeps_its_details() {
     let mut group = ready();
     let (id, epoch) = group.acquire("j1");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
+
     let secret = SecretHash([1; 32]);
     let outcome = JobOutcome::Success;
     let back = Command::BeginReturn { worker: id.clone(), job: "j1".into(), epoch, secret, outcome, exit_code: None };
@@ -268,11 +274,13 @@ fn retried_refusal_of_return_keeps_its_details() {
         outcome,
         exit_code: None,
     };
+
     let asked = [(retry(&numbered(&group, 1, 0)), back), (retry(&numbered(&group, 2, 0)), stale)];
     let answers: Vec<_> = asked.iter().map(|(mark, command)| group.marked(mark.clone(), command.clone())).collect();
     let at = group.state.revision();
     assert!(matches!(&answers[0], Err(Refusal::LeaseEnded { end: Some(_), .. })), "{answers:?}");
     assert!(matches!(&answers[1], Err(Refusal::StaleLease { .. })), "{answers:?}");
+
     // Run further leases, so that the worker no longer has the record of the first.
     let cleaned = if group.kind("w1") == StateKind::Cleaning { "w1" } else { "w2" };
     group.report(cleaned);
@@ -280,6 +288,7 @@ fn retried_refusal_of_return_keeps_its_details() {
         let (id, epoch) = group.acquire(job);
         group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     }
+
     group.reload();
     for ((mark, command), answer) in asked.iter().zip(&answers) {
         assert_eq!(group.marked(mark.clone(), command.clone()), *answer);

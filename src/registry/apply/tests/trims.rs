@@ -44,15 +44,18 @@ fn only_expired_rows_are_trimmed_and_in_batches() {
         let slack_over = old + limits::TRIM_SLACK;
         (0..batch).for_each(|number| add(&mut group.state, number, old));
         add(&mut group.state, batch, slack_over + Millis(1));
+
         let trim = || Command::Trim { table };
         let advance_to = |group: &mut Group, to: LogTime| {
             group.now = to.0;
             group.ok(Command::Tick);
         };
+
         advance_to(&mut group, slack_over);
         assert_eq!(crate::due(&group.state), [], "{table:?}: it is not worth an entry yet");
         advance_to(&mut group, slack_over + Millis(1));
         assert_eq!(crate::due(&group.state), [trim()], "{table:?}: the newest row has not ended");
+
         advance_to(&mut group, slack_over + Millis(2));
         assert_eq!(group.ok(trim()), Outcome::Trimmed { rows: batch as u32 });
         add(&mut group.state, batch + 1, LogTime(group.now));

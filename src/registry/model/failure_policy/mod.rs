@@ -5,14 +5,14 @@
 //!
 //! | mechanism | what is counted | at the limit | until |
 //! |---|---|---|---|
-//! | blocked job key | workers that one team's jobs with the key left dirty | these jobs get no worker | `pool unfence` |
+//! | blocked job key | workers left dirty by one team's jobs with the key | these jobs get no worker | `pool unfence` |
 //! | quarantine | different jobs that failed in a row on a worker while another succeeded | Maintenance | its retry |
 //! | recovery margin | a missed threshold | it must be passed by a margin | it is passed |
 //! | retry backoff | retries out of Maintenance | the worker waits for an operator | `worker resume` |
-//! | probation | successful leases since a retry | a failure before that waits for an operator | enough leases succeed |
+//! | probation | successful leases since a retry | an earlier failure waits for an operator | enough leases succeed |
 //! | flapping | times in Maintenance | the worker waits for an operator | `worker resume` |
 //! | pool outage | workers that fail for one reason | the previous three limits do not apply | most workers pass |
-//! | suspended probe (opt-in) | workers that the probe sent to Maintenance | its result is ignored | `pool resume-probe` |
+//! | suspended probe (opt-in) | workers that it sent to Maintenance | its result is ignored | `pool resume-probe` |
 //! | suspect step | workers that the step sent to Maintenance | an event | the window ends |
 //!
 //! Below [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL), job keys are shared by all teams, any streak of

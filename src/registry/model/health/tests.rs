@@ -26,6 +26,7 @@ fn only(measure: Measure, bound: u64, margin: u32) -> Thresholds {
         recovery_margin_permille: margin,
         ..Thresholds::default()
     };
+
     let place = match measure {
         Measure::DiskFreeBytes => &mut t.disk_free_bytes_min,
         Measure::DiskFreePermille => &mut t.disk_free_permille_min,
@@ -140,6 +141,7 @@ fn a_stricter_bound_can_be_met() {
         ],
         [18, 0, 0]
     );
+
     assert_eq!(ThresholdKind::AtLeast { max: u64::MAX }.apply_recovery_margin(u64::MAX, 500), u64::MAX);
     assert_eq!(
         [least.apply_recovery_margin(2_000, 0), ThresholdKind::AtMost.apply_recovery_margin(7, 0)],
@@ -166,6 +168,7 @@ fn a_worker_at_the_edge_does_not_flap() {
         seed ^= seed << 17;
         seed % below
     };
+
     let mut flips = 0;
     let mut flips_without_margin = 0;
     for _ in 0..2_000 {
@@ -175,6 +178,7 @@ fn a_worker_at_the_edge_does_not_flap() {
         let margin = u32::try_from(random(501)).unwrap();
         let thresholds = only(measure, bound, margin);
         let plain = only(measure, bound, 0);
+
         let mut missed = MissedThresholds::default();
         let mut was_failing = false;
         let mut was_failing_without_margin = false;
@@ -186,11 +190,13 @@ fn a_worker_at_the_edge_does_not_flap() {
             assert_eq!(assessment.missed.has(measure), expected);
             flips += u32::from(expected != was_failing);
             (missed, was_failing) = (assessment.missed, expected);
+
             let bare =
                 plain.assess_health(&measured(measure, Some(value)), MissedThresholds::default()).first.is_some();
             flips_without_margin += u32::from(bare != was_failing_without_margin);
             was_failing_without_margin = bare;
         }
     }
+
     assert!(flips_without_margin > 3 * flips, "{flips} turns with a margin, {flips_without_margin} without");
 }

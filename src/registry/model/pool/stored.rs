@@ -1,8 +1,8 @@
 //! The stored encoding of a pool's settings.
 //!
-//! Rows and log entries are encoded without field names, so a stored struct can never gain a field. Feature levels 1 and 2 store
-//! a bare [`Policy`] as the second field of a spec. Later levels extend that enum with a variant that holds a list, and every
-//! setting added since then is an entry of the list.
+//! Rows and log entries are encoded without field names, so a stored struct can never gain a field. Feature levels 1
+//! and 2 store a bare [`Policy`] as the second field of a spec. Later levels extend that enum with a variant that holds
+//! a list, and every setting added since then is an entry of the list.
 //!
 //! Invariants
 //! * A spec that an earlier level can express has the bytes that it had at that level.
@@ -74,6 +74,7 @@ impl StoredPlacement {
             Self::LeastUsed => (Policy::LeastUsed, &[][..]),
             Self::WithSettings(policy, settings) => (*policy, &settings[..]),
         };
+
         let mut placement = Placement { policy, ..Placement::default() };
         let mut options = FailureOptions::default();
         let mut hosts = HostRules::default();
@@ -89,6 +90,7 @@ impl StoredPlacement {
                 Setting::KeepResults(time) => hosts.keep_results = *time,
             }
         }
+
         if Self::pack(placement.clone(), options, hosts) != *self {
             return Err("the pool's settings are not in their canonical encoding");
         }
@@ -151,6 +153,7 @@ impl<'de> Deserialize<'de> for PoolSpec {
             breaker,
         ) = Deserialize::deserialize(deserializer)?;
         let (placement, failure_options, hosts) = StoredPlacement::unpack(&stored).map_err(D::Error::custom)?;
+
         Ok(Self {
             description,
             placement,

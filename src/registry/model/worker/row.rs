@@ -139,7 +139,8 @@ pub struct Worker {
     /// The time at which the last lease ended, or the registration time if there was none. The placement policy sorts
     /// by this.
     pub last_used_at: LogTime,
-    /// The number of retries out of Maintenance since the worker last recovered fully. See [`crate::model::failure_policy`].
+    /// The number of retries out of Maintenance since the worker last recovered fully. See
+    /// [`crate::model::failure_policy`].
     pub retries: u16,
     /// The last cleaning run that the agent completed with a receipt, kept to answer a repeated report.
     pub closed: Option<Box<ClosedRun>>,

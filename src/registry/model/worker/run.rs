@@ -99,8 +99,8 @@ pub enum Verdict {
     Replaced,
     /// The worker was lost while the cleaning run was open.
     Lost,
-    /// The cleaning run was replaced: by one that only stops the job after a hold, by a full one after a resume, or by an
-    /// immediate one after the return of the holder that it waited for.
+    /// The cleaning run was replaced: by one that only stops the job after a hold, by a full one after a resume, or by
+    /// an immediate one after the return of the holder that it waited for.
     Overtaken,
 }
 

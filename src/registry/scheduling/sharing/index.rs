@@ -100,6 +100,7 @@ impl FairShareIndex {
         let key = (waiter.key.clone(), count);
         self.lanes.entry(key.clone()).or_default();
         self.update_preempting_waiter(waiter, count, insert);
+
         let lanes = self.lanes.get_mut(&key).expect("the entry was just found in this collection");
         let has = |_: &Team, scope: &WorkerScope| workers_held(self.has.get(&party), pool, scope);
         let (before, after) =
@@ -107,12 +108,14 @@ impl FairShareIndex {
         if lanes.iter().all(|lane| lane.lines.is_empty()) {
             self.lanes.remove(&key);
         }
+
         if count > 1 {
             self.several = self.several.strict_add_signed(if insert { 1 } else { -1 });
             for counter in counters.iter() {
                 self.update_limit_reservation(counter, &key, (party.makes_way, (waiter.rank, waiter.id)), insert);
             }
         }
+
         match (before, after) {
             (None, _) => drop(self.lines.insert((party, key))),
             (_, None) => drop(self.lines.remove(&(party, key))),
@@ -293,6 +296,7 @@ impl FairShareIndex {
                 keys.iter().copied().filter(|key| self.has_eligible_waiter(pool, key, makes_way)).collect();
             (!open.is_empty()).then_some((makes_way, open))
         })?;
+
         let is_fair = self.sharing.share_by.is_some();
         let unnamed = open.iter().filter(|key| is_fair && key.0.0.is_none());
         let scope = unnamed.max_by_key(|key| (pool.wait_queues[**key].classes.len(), **key)).map(|key| key.0.1.clone());
@@ -303,6 +307,7 @@ impl FairShareIndex {
             self.lanes.get_mut(*key).expect("every queue has an entry in the sharing index")[usize::from(makes_way)]
                 .ensure_sorted(&scope, &has);
         }
+
         let late_before = if is_fair && !makes_way { late_before } else { LogTime(0) };
         let first = |key: &&QueueKey| {
             let is_held = |counters: &LimitCounterKeys, place| {

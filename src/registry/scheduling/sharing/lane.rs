@@ -149,6 +149,7 @@ impl WaitersByTeam {
         if before == after {
             return;
         }
+
         if let Some(line) = before {
             self.lines.remove(team);
             self.by_age.remove(&(line.waiting_since(), line.first, team.clone()));
@@ -157,6 +158,7 @@ impl WaitersByTeam {
             self.lines.insert(team.clone(), line);
             self.by_age.insert((line.waiting_since(), line.first, team.clone()));
         }
+
         for order in &mut self.orders.0 {
             let known = before.map(|line| order.remove(team, line));
             if let Some(line) = after {
@@ -204,6 +206,8 @@ impl WaitersByTeam {
             let mut fronts = self.waiters.first_members_of(team);
             fronts.find(|((place, _), counters)| !(search.is_held)(counters, *place)).map(|((place, _), _)| place)
         };
+
+        // Overdue teams are served first, however many workers they hold.
         let late = self.by_age.iter().take_while(|(waiting_since, ..)| *waiting_since < late_before);
         let late = late.map(|(waiting_since, place, team)| {
             (FairShareRank { makes_way, in_time: false, has: 0, standing: waiting_since.0, place: *place }, team)
@@ -213,6 +217,7 @@ impl WaitersByTeam {
         {
             return Some(turn);
         }
+
         let order = self
             .orders
             .0

@@ -153,6 +153,7 @@ impl State {
                 update_preemptible_lease(&mut share, worker, asked_for.is_some());
             }
         }
+
         let waiters = || {
             let places =
                 index.wait_queues.iter().flat_map(|(key, queue)| queue.waiters.iter().map(move |at| (key, at)));

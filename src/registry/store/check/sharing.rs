@@ -33,6 +33,7 @@ impl State {
                 format!("waiter {id} has a line start time but is not first in its line")
             })?;
         }
+
         for (id, waiter) in self.asked.iter() {
             let worker = self.workers.get(id);
             let share = self.index.shares.get(&id.pool);
@@ -47,12 +48,14 @@ impl State {
                 share.workers_being_freed_for(waiter.id).count() <= self.requested_worker_count(waiter.id) as usize;
             ensure(may_ask && few, || format!("too many jobs make way for waiter {}", waiter.id))?;
         }
+
         for ((pool, _), _) in self.usage.iter() {
             ensure(self.pools.get(pool).is_some(), || format!("usage is stored for unknown pool {pool}"))?;
         }
         for (pool, _) in self.pools.iter() {
             ensure(self.usage(pool).count() <= limits::TEAMS_PER_POOL_MAX, || format!("{pool} has too many teams"))?;
         }
+
         self.index
             .shares
             .keys()
@@ -65,11 +68,13 @@ impl State {
         if index.waiting == 0 {
             return Ok(());
         }
+
         let mut waiters: Vec<_> = self.waiters.iter().map(|(_, row)| row).filter(|row| row.pool == *pool).collect();
         waiters.sort_by_key(|waiter| (waiter.rank, waiter.id));
         let workers = self.workers().filter(|worker| worker.id.pool == *pool).collect();
         let rows = PoolRows { state: self, sharing: &row.spec.placement.sharing, workers, waiters };
         let open: Vec<_> = rows.waiters.iter().copied().filter(|waiter| rows.is_eligible(waiter)).collect();
+
         // Work on a copy, because a query sorts the index. The copy starts with the same cached order.
         let mut share = self.index.shares[pool].clone();
         let late_before = self.log_time() - row.spec.lease.max;
@@ -86,6 +91,7 @@ impl State {
                 *free.entry(turn.place.1).or_default() += 1;
             }
         }
+
         // The passage of time alone can move an overdue waiter ahead of one that has reserved workers. It is served at
         // the pool's next change.
         let excused = row.grants_pending || (is_anybody_late && share.several > 0);
@@ -144,6 +150,7 @@ impl PoolRows<'_> {
         let mut rivals: Vec<_> = open.iter().filter(|waiter| self.matches_wait_key(&waiter.key, worker)).collect();
         let makes_way = rivals.iter().all(|waiter| self.sharing.makes_way(&waiter.job_labels));
         rivals.retain(|waiter| self.sharing.makes_way(&waiter.job_labels) == makes_way);
+
         let classes = |selector: &Selector| {
             let classes = self.state.classes.iter().filter(|((pool, _), _)| *pool == worker.id.pool);
             classes.filter(|(_, labels)| selector.matches(labels)).count()
@@ -151,6 +158,7 @@ impl PoolRows<'_> {
         let is_fair = self.sharing.share_by.is_some();
         let selectors = rivals.iter().filter(|waiter| is_fair && waiter.key.0.is_none()).map(|waiter| &waiter.key.1);
         let widest = selectors.max_by_key(|selector| (classes(selector), Arc::clone(selector)));
+
         let turn = |waiter: &&&Waiter| {
             let party = self.sharing.party(&waiter.job_labels);
             let is_same_party = |labels: &Labels| self.sharing.party(labels) == party;
@@ -160,12 +168,14 @@ impl PoolRows<'_> {
                     && is_same_party(&other.job_labels)
             };
             let first = self.waiters.iter().find(is_in_line).expect("a queued request is in its own team's queue");
+
             let since = self.state.since.get(&first.id).copied();
             let place = (waiter.rank, waiter.id);
             let stood = since.unwrap_or_default().max(first.queued_at);
             if is_fair && !makes_way && stood < late_before {
                 return FairShareRank { makes_way, in_time: false, has: 0, standing: stood.0, place };
             }
+
             let counted = self.workers.iter().filter(|worker| {
                 worker.lease().is_some_and(|lease| is_same_party(&lease.job_labels))
                     && widest.is_some_and(|selector| selector.matches(self.state.labels(worker)))
@@ -173,6 +183,7 @@ impl PoolRows<'_> {
             let standing = waiter.rank.max(since.map_or(0, |since| rank(since, 0)));
             FairShareRank { makes_way, in_time: true, has: counted.count() as u64, standing, place }
         };
+
         rivals.iter().map(turn).min()
     }
 }

@@ -20,11 +20,13 @@ impl State {
         ensure(worker.last_return <= worker.token, || "its return is newer than its token".into())?;
         let ordered = worker.registered.at <= worker.entered.at && worker.entered.at <= now;
         ensure(ordered, || "its times are out of order".into())?;
+
         ensure(self.agents.get(&worker.agent).is_some(), || format!("its agent {} is unknown", worker.agent))?;
         let live = worker.session.is_none_or(|session| self.agent_of_session(session) == Some(&worker.agent));
         ensure(live, || "its session is not its agent's".into())?;
         let served = matches!(kind, StateKind::Cleaning | StateKind::Ready | StateKind::Available);
         ensure(!served || worker.session.is_some(), || format!("{kind} without a session"))?;
+
         match &worker.state {
             WorkerState::Cleaning(cleaning) => self.check_cleaning(worker, cleaning)?,
             WorkerState::Ready { cleaned_at } => check_verified_clean(worker, *cleaned_at, now)?,
@@ -40,6 +42,7 @@ impl State {
             }
             WorkerState::Retired { .. } => {}
         }
+
         let kept = self.cold.has_evidence(id);
         ensure(!kept || kind == StateKind::Maintenance, || {
             "evidence is stored although it is not in Maintenance".into()
@@ -84,6 +87,7 @@ impl State {
                 (!awaited).then_some(*remove_at)
             }
         };
+
         let timed =
             self.workers.find(id).map(|slot| self.deadlines.get(slot)) == Some(deadline.unwrap_or(LogTime::MAX));
         ensure(timed, || format!("{} is due at {deadline:?}, and has no timer", worker.state))
@@ -184,6 +188,7 @@ fn check_operator_actions(worker: &Worker, kind: StateKind) -> CheckResult {
     let drained =
         worker.drain.is_none() || (kind == StateKind::Busy && (worker.cordon.is_some() || worker.is_making_way()));
     ensure(drained, || "is drained though it is not Busy under a cordon".into())?;
+
     if let Some(next) = &worker.pending_move {
         let waits = matches!(kind, StateKind::Cleaning | StateKind::Busy | StateKind::Lost);
         ensure(waits && next.then != TargetState::Ready, || format!("{kind} with {} to come", next.then))?;
@@ -194,6 +199,7 @@ fn check_operator_actions(worker: &Worker, kind: StateKind) -> CheckResult {
         };
         ensure(whole, || format!("its pending move comes from a {:?} that no longer exists", next.by))?;
     }
+
     let gone = match &worker.state {
         WorkerState::Lost { .. } => true,
         WorkerState::Retired { reason, .. } => reason.allows_return() || *reason == RetiredReason::Operator,

@@ -125,12 +125,14 @@ impl Cluster {
         let clock = clock_overhead();
         let mut cluster =
             Self { state: State::new(), revision: 0, frame_ms, requests: 0, held, returned, spare, spent, clock };
+
         let bootstrap = Bootstrap { cluster: ClusterId::from("bench"), unix_ms: 1, voters: [ReplicaId(1)].into() };
         let mut spec = PoolSpec::default();
         spec.lease.ttl = Millis::hours(1);
         let create = Command::CreatePool { pool: pool(), spec: Box::new(spec), actor: "bench".into() };
         let level = Command::RaiseFeatureLevel { level: FEATURE_LEVEL };
         cluster.entry([Command::Bootstrap(bootstrap), level, create].map(Request::unmarked).into());
+
         let workers: Vec<_> = (0..WORKERS).map(|number| WorkerId::new(pool(), format!("sim-{number:04}"))).collect();
         for (number, workers) in workers.chunks(1_000).enumerate() {
             cluster.entry(vec![Request::unmarked(Command::OpenSession(Box::new(opening(number, workers))))]);
@@ -219,24 +221,29 @@ impl Cluster {
         let wall_ms = 1_700_000_000_000 + self.revision * self.frame_ms;
         let bytes = Frame::join(1, now, wall_ms, false, &[encoded]);
         times.push(cpu_time());
+
         let frame = Frame::decode(&bytes).expect("the frame was just encoded");
         times.push(cpu_time());
         self.revision += 1;
         let applied = apply(&mut self.state, Revision(self.revision), 1, &frame);
         times.push(cpu_time());
+
         // In the simulated day each frame lasts about a second, and the caller takes and counts its rows.
         let is_time = self.frame_ms == FRAME_MS && self.revision.is_multiple_of(FRAMES_PER_FLUSH);
         let taken = is_time.then(|| self.state.swap_changes(std::mem::take(&mut self.spare)));
         let rows = taken.as_ref().map(Changes::rows);
         times.push(cpu_time());
+
         drop((frame, applied.events, rows));
         if let Some(taken) = taken {
             self.spare = taken.emptied();
         }
         times.push(cpu_time());
+
         for (spent, step) in self.spent.iter_mut().zip(times.windows(2)) {
             *spent += (step[1] - step[0]).saturating_sub(self.clock);
         }
+
         // The first trims in a frame may use up the entry's budget, so later ones can be refused.
         for result in applied.results.into_iter().filter(|result| !matches!(result, Err(Refusal::NothingOwed))) {
             match result.expect("no other command is refused") {

@@ -50,6 +50,7 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
     let mut jobs = Vec::new();
     let mut add =
         |team, (at, takes), kinds, priority| jobs.push(Job { priority, ..Job::of(team, at, takes).on(kinds) });
+
     for _ in 0..330 {
         let at = pipeline_arrival(rng, [9 * HOUR, 13 * HOUR + 30 * MIN]);
         (0..between(rng, 2, 9)).for_each(|_| add("web", (at + rng.below(5), length(rng, 4 * MIN, 0.6)), X86, 5));
@@ -61,6 +62,7 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
             add("mobile", (at + rng.below(5), length(rng, 9 * MIN, 0.6)), kinds, 5);
         }
     }
+
     for _ in 0..36 {
         let kinds = if rng.chance(500) { &["gpu"] } else { X86 };
         add("data", (between(rng, 7 * HOUR, 20 * HOUR), length(rng, 70 * MIN, 0.4)), kinds, 5);
@@ -72,6 +74,7 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
             add(team, (between(rng, hours.0 * HOUR, hours.1 * HOUR), length(rng, median * MIN, 0.6)), ANY, priority);
         }
     }
+
     (0..600).for_each(|number| add("bots", (10 * HOUR + number / 10, length(rng, 8 * MIN, 0.3)), X86, 5));
     (0..800).for_each(|number| add("nightly", (2 * HOUR + number / 5, length(rng, 32 * MIN, 0.3)), ANY, 0));
     jobs

@@ -303,11 +303,13 @@ impl Farm {
             EventKind::Worker(moved) => moved,
             _ => return,
         };
+
         let worker = moved.worker.clone();
         let now = self.now;
         if let Some(run) = moved.run.filter(|_| moved.to == Some(StateKind::Cleaning)) {
             self.plan.insert((now + CLEANING_SECS, Action::Report(worker.clone(), run)));
         }
+
         let Some((number, epoch)) = moved.job.as_ref().map(number).zip(moved.epoch) else { return };
         let job = &mut self.jobs[number];
         let is_running = job.starts.len() > job.made_way.len();

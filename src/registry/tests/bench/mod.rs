@@ -105,6 +105,7 @@ impl Bench {
         };
         let bytes = frame.encode();
         let frame = Frame::decode(&bytes).expect("a frame survives its encoding");
+
         let attempts = self.attempts(&frame);
         self.revision += 1;
         self.log.push((self.revision, self.term, Content::Frame(bytes)));
@@ -113,6 +114,7 @@ impl Bench {
         let moved = self.state.log_time() > before.log_time;
         assert!(!moved || stamp_term == self.term, "a stamp of term {stamp_term} moved log time: {frame:?}");
         assert_eq!(applied.results.len(), frame.requests.len(), "one result per request");
+
         let changed = self.write_rows();
         self.note(&attempts, &applied.events);
         if applied.results.iter().all(Result::is_err) && frame.requests.iter().all(leaves_no_row_when_refused) {

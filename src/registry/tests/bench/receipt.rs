@@ -23,6 +23,7 @@ pub(crate) fn clean(plan: &CleaningPlan, generation: u64) -> Receipt {
         took: Millis(3),
         evidence: Evidence::default(),
     };
+
     Receipt {
         generation,
         steps: plan.steps.iter().map(|planned| step(&planned.name)).collect(),

@@ -54,6 +54,7 @@ fn by_team() -> Sharing {
 fn days(days: &[Vec<Job>]) {
     let nightly = among("team", &["nightly"]);
     let cap = vec![Limit { jobs: nightly.clone(), each: None, workers: 20 }];
+
     println!("Median / longest wait in minutes of the jobs that came from 8:00 to 19:00.\n");
     println!("| settings | {} | had: web, bots | free | again | night | told well: bots, others |", TEAMS.join(" | "));
     for (name, sharing) in [
@@ -70,18 +71,21 @@ fn days(days: &[Vec<Job>]) {
             let longest = mean(&|it| day::waits(it, team).1);
             format!("{} / {}", minutes(median), minutes(longest))
         });
+
         let had = |team| mean(&|it| it.shares(10 * HOUR + 15 * MIN, 11 * HOUR + 15 * MIN)[team]);
         let lost = |job: &Job| job.made_way.iter().zip(&job.starts).map(|(end, start)| end - start).sum::<u64>();
         let done = |job: &Job| job.starts.get(job.made_way.len()).map_or(24 * HOUR, |start| start + job.takes);
         let night = mean(&|it| it.jobs.iter().filter(|job| job.team() == "nightly").map(done).max().unwrap_or(0));
         let [free, again, night] =
             [mean(&|it| it.free), mean(&|it| it.jobs.iter().map(lost).sum()), night].map(|s| s / 3600.0);
+
         let told = [true, false].map(|flood| {
             let counts = |it: &Farm| {
                 day::estimate_accuracy(it, |job| job.team() != "nightly" && (job.team() == "bots") == flood)
             };
             100.0 * mean(&|it| counts(it).1 as u64) / mean(&|it| counts(it).0 as u64)
         });
+
         let waits = waits.join(" | ");
         let had = format!("{:.0}, {:.0} %", had("web"), had("bots"));
         println!(
@@ -135,6 +139,7 @@ fn cost() {
         spec
     };
     let mut pool = cost::Pool::full(Farm::new(long(Sharing::default()), &kinds));
+
     let each = Limit { jobs: Default::default(), each: Some("team".into()), workers: 100_000 };
     let full = Limit { jobs: among("db", &["yes"]), each: None, workers: 5 };
     println!("\n| settings | changing to them | acquire, return and receipt | receipt with its grant |");
@@ -154,6 +159,7 @@ fn cost() {
         let (cycle, grant) = pool.measure();
         println!("| {name} | {change:.2?} | {cycle} | {grant} |");
     }
+
     println!("a receipt for whose worker nobody waits: {}", pool.receipts_alone());
 }
 

@@ -72,9 +72,11 @@ impl Chaos {
             accounts: 0,
         };
         chaos.bench.record_denied = false;
+
         let voters = (1..=3).map(ReplicaId).collect();
         let bootstrap = Bootstrap { cluster: ClusterId::from("test"), unix_ms: 1, voters };
         chaos.entry(vec![Request::unmarked(Command::Bootstrap(bootstrap))]);
+
         for number in 0..POOLS {
             let pool = pool(number);
             let spec = Box::new(spec(number));
@@ -112,6 +114,7 @@ impl Chaos {
             // Simulate an entry stamped by an earlier leader whose clock was ahead.
             self.bench.stamp = Some((self.bench.term - 1, self.bench.now + 7_200_000));
         }
+
         let pending = due(&self.bench.state);
         if self.rng.chance(400)
             && let Some(command) = self.pending(&pending)
@@ -119,6 +122,7 @@ impl Chaos {
             self.entry(vec![Request::unmarked(command)]);
             return;
         }
+
         if self.rng.chance(40)
             && let Some((mark, command)) = self.rng.pick(&self.requests).cloned()
         {
@@ -126,6 +130,7 @@ impl Chaos {
             self.entry(vec![Request { mark: Some(mark), command }]);
             return;
         }
+
         let mut requests = vec![self.request()];
         while self.rng.chance(100) {
             requests.push(self.request());
@@ -133,6 +138,7 @@ impl Chaos {
         if self.bench.state.feature_level() >= limits::COUNT_LEVEL && self.bench.revision.is_multiple_of(16) {
             requests.push(self.acquire_all());
         }
+
         // Add these only sometimes, so that some entries are refused entirely and can be checked to change nothing.
         if self.bench.state.feature_level() >= limits::ACCOUNTS_LEVEL && self.bench.revision.is_multiple_of(4) {
             requests.push(Request::unmarked(self.account()));
@@ -151,6 +157,7 @@ impl Chaos {
             requests.extend(self.return_job().map(Request::unmarked));
         }
         self.entry(requests);
+
         if self.bench.state.feature_level() >= limits::SHARING_LEVEL && self.bench.revision % 64 == 7 {
             self.force_preemption();
         }
@@ -355,10 +362,12 @@ impl Chaos {
             Request::unmarked(Command::CreatePool { pool, spec, actor })
         };
         self.entry(pools.iter().map(create).collect());
+
         let crowd = std::iter::repeat_n(&pools[0], limits::GRANTS_PER_ENTRY_MAX).chain(&pools[1..]);
         let workers = (0..).zip(crowd).map(|(number, pool)| WorkerId::new(pool.clone(), format!("crowd-{number}")));
         let workers: Vec<_> = workers.collect();
         self.entry(vec![open_crowd_session(1, &workers, &Labels::new())]);
+
         let reports = workers.iter().map(|worker| {
             let row = self.bench.worker(worker).expect("the worker was registered");
             let receipt = receipt::clean(&CleaningPlan::default(), 1).into();
@@ -368,12 +377,14 @@ impl Chaos {
             Request::unmarked(Command::CompleteCleaning { worker, run, session, receipt })
         });
         let reports: Vec<_> = reports.collect();
+
         let gpu = Selector::new(vec![Requirement { key: "gpu".into(), condition: Condition::Exists }]);
         let waits = workers.iter().map(|worker| self.waiting_acquire(&worker.pool, gpu.clone()));
         let waits: Vec<_> = waits.collect();
         for requests in [reports, waits].iter().flat_map(|requests| requests.chunks(limits::FRAME_COMMANDS_MAX)) {
             self.entry(requests.to_vec());
         }
+
         self.entry(vec![open_crowd_session(2, &workers, &[("gpu".into(), "yes".into())].into())]);
         let pending = due(&self.bench.state).into_iter().filter(|command| matches!(command, Command::GrantOwed { .. }));
         assert_eq!(pending.count(), pools.len() - 1, "each pool but the first has grants pending");
@@ -392,6 +403,7 @@ impl Chaos {
             let (worker, run) = (worker.id, worker.token);
             self.entry(vec![Request::unmarked(Command::CompleteCleaning { worker, run, session, receipt })]);
         }
+
         for _ in 0..size {
             let mut command = self.acquire();
             if let Command::AcquireWorker(acquire) = &mut command {
@@ -403,6 +415,7 @@ impl Chaos {
             let mark = RequestMark { answered_below: 0, retry: false, not_after, ..self.mark() };
             self.entry(vec![Request { mark: Some(mark), command }]);
         }
+
         let grants = |applied: &Applied| {
             let busy =
                 |event: &&remuda_registry::Event| moved(event).is_some_and(|moved| moved.to == Some(StateKind::Busy));
@@ -468,11 +481,13 @@ fn spec(number: u64) -> PoolSpec {
     spec.retention.retired = Millis::secs(2);
     spec.retention.hold_max_age = Millis::secs(10);
     spec.ready_max_age = Millis::secs(10);
+
     (spec.faults.job_key_workers, spec.faults.worker_jobs) = (1, 3);
     spec.faults.window = Millis::mins(30);
     spec.faults.exit_codes = [(75, Declaration::Broken), (76, Declaration::DoNotReuse)].into();
     (spec.maintenance.probation, spec.maintenance.flaps) = (2, 3);
     spec.maintenance.flap_window = Millis::mins(10);
+
     // Let a single failing worker open the breaker of a probe or of almost any step.
     spec.breaker = BreakerRules { share_permille: 1, workers: 1, window: Millis::mins(5) };
     spec.plan.probes.push(Probe {
@@ -485,6 +500,7 @@ fn spec(number: u64) -> PoolSpec {
         failure_threshold: 1,
     });
     spec.plan.steps.last_mut().expect("the default plan has steps").from_attempt = 2;
+
     if number > 0 {
         spec.idle_check = Some(Millis::secs(4));
     }

@@ -138,16 +138,19 @@ fn every_release_s_log_replays_to_its_digests() {
         fs::write(&own, generate_log()).expect("the file can be written");
     }
     assert!(own.is_file(), "{} is missing: `make golden` writes it", own.display());
+
     let files = fs::read_dir(golden_dir()).expect("the directory of logs can be read");
     let files = files.map(|file| file.expect("the directory's entries can be read").path());
     // The directory also holds each release's data directory, which the cluster tests open.
     let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|extension| extension == "log")).collect();
     files.sort();
+
     for file in files {
         let name = file.display();
         let text = fs::read_to_string(&file).expect("a log can be read");
         let entries = parse_log(&text).unwrap_or_else(|| panic!("{name} is malformed"));
         assert!(entries.len() >= COMMANDS_MIN / 2, "{name} has only {} entries", entries.len());
+
         let now = replay(&entries).unwrap_or_else(|error| panic!("{name}: {error}"));
         let differs = text.lines().zip(now.lines()).find(|(then, now)| then != now);
         if let Some((then, now)) = differs {

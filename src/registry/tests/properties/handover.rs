@@ -1,5 +1,6 @@
 //! Checks the rule for handing over a lease-only worker: its resource is cleaned or offered only when every holder has
-//! confirmed that it stopped, has passed the last deadline that it was promised, or was declared stopped by an operator.
+//! confirmed that it stopped, has passed the last deadline that it was promised, or was declared stopped by an
+//! operator.
 //!
 //! The model knows what the registry cannot: which resource each worker stands for, and which holders are using it. It
 //! never reads the registry's own record of former holders to check the rule.
@@ -210,8 +211,8 @@ fn resource_is_not_cleaned_or_offered_while_a_holder_may_use_it() {
     }
 
     if seeds.count() as u64 >= SEEDS {
-        let expected = "BeginReturn ReturnJob CancelAcquire EndLease StopJob Drain Maintain Hold Retire Depart AskToMakeWay \
-            Release RemoveWorker DeletePool ConfirmStopped";
+        let expected = "BeginReturn ReturnJob CancelAcquire EndLease StopJob Drain Maintain Hold Retire Depart \
+            AskToMakeWay Release RemoveWorker DeletePool ConfirmStopped";
         let missing: Vec<_> = expected.split(' ').filter(|kind| !accepted.contains(kind)).collect();
         assert!(missing.is_empty(), "these were never accepted: {missing:?}");
         assert!(leases as u64 >= 10 * SEEDS, "only {leases} leases were granted");

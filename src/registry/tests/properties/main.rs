@@ -95,12 +95,14 @@ fn run(seed: u64) {
     }
     settle(&mut chaos);
     assert_restored(&chaos, true);
+
     let mut crowded = Chaos::new(seed);
     crowded.crowd_in_many_pools();
     // The pending grants must survive an upgrade.
     crowded.upgrade();
     settle(&mut crowded);
     *chaos.accepted.entry("GrantOwed").or_default() += crowded.accepted["GrantOwed"];
+
     println!("seed {seed}: accepted {:?}, refused {:?}", chaos.accepted, chaos.refused);
     let rare: Vec<_> = rare(&chaos).into_iter().map(|(_, description)| description).collect();
     assert!(rare.is_empty(), "seed {seed}: accepted too rarely: {}", rare.join(", "));

@@ -231,8 +231,10 @@ fn any_lease_end_frees_limit_capacity_for_one_job() {
         let job = LiveJob::Running(worker.id.clone(), worker.token);
         Command::StopJob { job, actor: "bob".into(), reason: "".into() }
     };
+
     lose_host(&mut farm, "a");
     assert_eq!((started(&farm, &[first]), started(&farm, &next)), (1, 0), "its job may still run");
+
     operate(
         &mut farm,
         "a-0",
@@ -240,12 +242,14 @@ fn any_lease_end_frees_limit_capacity_for_one_job() {
     );
     farm.run_until(21);
     assert_eq!(started(&farm, &next), 1);
+
     let twice = stop(&farm);
     farm.ok(twice.clone());
     assert_eq!(started(&farm, &next), 2);
     farm.run(twice).expect_err("it has ended");
     farm.run_until(40);
     assert_eq!(started(&farm, &next), 2);
+
     farm.set(spec(Sharing::default()));
     assert_eq!(started(&farm, &next), 4, "without the limit all begin");
 }

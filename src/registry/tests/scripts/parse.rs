@@ -200,6 +200,7 @@ fn open(script: &Script, args: &mut Args<'_>) -> Parsed<Command> {
         version: "test".into(),
         workers: Vec::new(),
     };
+
     while let Some(name) = args.positional() {
         let worker = worker_id(name);
         let lease = script.bench.worker(&worker).and_then(|row| row.lease().map(|lease| lease.epoch));
@@ -373,6 +374,7 @@ fn operate(name: &str, args: &mut Args<'_>) -> Parsed<Command> {
         "hold" => Operation::Hold { now: args.flag("now")? },
         _ => return Err(format!("unknown operation {name}").into()),
     };
+
     let operation = match args.token("lease")? {
         Some(epoch) => Operation::OfLease { epoch, operation: Box::new(operation) },
         None => operation,

@@ -66,12 +66,14 @@ impl Script {
                 None => writeln!(out)?,
             }
         }
+
         for event in &applied.events {
             writeln!(out, "  * {event}")?;
         }
         if applied.mark {
             writeln!(out, "  * (digest mark)")?;
         }
+
         let after = self.bench.workers();
         for (id, worker) in &after {
             if before.get(id) != Some(worker) {
@@ -210,6 +212,7 @@ impl Runner for Script {
                 self.request(request)?
             }
         };
+
         args.end()?;
         Ok(out)
     }
@@ -250,6 +253,7 @@ fn show(worker: &Worker) -> String {
             line += &format!(" stop_only={why}");
         }
     }
+
     if let Some(session) = worker.session {
         line += &format!(" session={session}");
     }
@@ -257,6 +261,7 @@ fn show(worker: &Worker) -> String {
     if worker.retries > 0 {
         line += &format!(" retries={}", worker.retries);
     }
+
     let failures = worker.failures();
     if failures.probation > 0 {
         line += &format!(" probation={}", failures.probation);
@@ -264,6 +269,7 @@ fn show(worker: &Worker) -> String {
     if !failures.outages.is_empty() {
         line += &format!(" outages={}", failures.outages.len());
     }
+
     if let Some(audit) = &worker.cordon {
         line += &format!(" cordoned_by={}", audit.actor);
     }
@@ -273,6 +279,7 @@ fn show(worker: &Worker) -> String {
     if let Some(next) = &worker.pending_move {
         line += &format!(" next={}", next.then);
     }
+
     if !worker.missed_thresholds().is_empty() {
         line += &format!(" missed=({})", worker.missed_thresholds());
     }
@@ -282,6 +289,7 @@ fn show(worker: &Worker) -> String {
     if worker.do_not_reuse {
         line += " do_not_reuse";
     }
+
     if !failures.failed_jobs.is_empty() {
         line += &format!(" failed_jobs={}", failures.failed_jobs.len());
     }

@@ -90,6 +90,7 @@ impl Chaos {
         };
         let count = 2 + u32::try_from(turn % 3).expect("the number fits in the target type");
         let command = Command::AcquireWorkers { acquire: Box::new(acquire), count };
+
         let mark = RequestMark {
             id: RequestId::Named(format!("jobs-{turn}").into()),
             identity: Identity([7; 16]),
@@ -186,6 +187,7 @@ impl Chaos {
         let plan = if stop_only { plan.stop_only() } else { plan };
         let generation = cleaning.map_or(1, |cleaning| cleaning.generation);
         let mut receipt = receipt::clean(&plan, generation);
+
         match self.rng.below(20) {
             0 => receipt.measures.disk_free_bytes = Some(0),
             1 => receipt.steps[0].outcome = StepOutcome::Failed,
@@ -207,6 +209,7 @@ impl Chaos {
         {
             check.outcome = CheckOutcome::Failed;
         }
+
         let session = session_of(Some(&worker));
         debug_assert!(is_cleaning(&worker) || cleaning.is_none());
         Some(Command::CompleteCleaning { worker: worker.id, run, session, receipt: receipt.into() })
@@ -233,6 +236,7 @@ impl Chaos {
             29..=34 => (Operation::Drain { within: Millis::secs(self.rng.below(10)), then }, vec![Busy]),
             _ => (Operation::Uncordon, vec![Ready]),
         };
+
         let worker = self.worker(&states)?;
         let may_depart = self.bench.state.feature_level() >= limits::DEPARTURES_LEVEL;
         let operation = match operation {
@@ -241,6 +245,7 @@ impl Chaos {
             }
             other => other,
         };
+
         let etag = self.rng.chance(300).then_some(worker.generation);
         let actor = "operator".into();
         let reason = "because".into();
@@ -271,6 +276,7 @@ impl Chaos {
         let mut spec = spec(number);
         spec.placement.policy = [Policy::LeastRecentlyUsed, Policy::MostRecentlyUsed, Policy::LeastUsed]
             [usize::try_from(self.rng.below(3)).unwrap()];
+
         // Use no random numbers here, so that the sequence of other commands is unaffected.
         if self.seq.is_multiple_of(3) {
             spec.placement.policy = Policy::Warm;
@@ -282,6 +288,7 @@ impl Chaos {
             let limits = self.seq.is_multiple_of(2).then_some(limit).into_iter().collect();
             spec.placement.sharing = Sharing { share_by: Some("job-key".into()), make_way: Some(has_key), limits };
         }
+
         if self.bench.state.feature_level() >= limits::AVAILABILITY_LEVEL {
             spec.failure_options.never_suspend_probes = self.seq.is_multiple_of(4);
             spec.failure_options.advisory_declarations = self.seq.is_multiple_of(5);
@@ -290,6 +297,7 @@ impl Chaos {
             spec.hosts.max = 2;
             spec.hosts.boot_timeout = Millis::secs(40);
         }
+
         if self.seq.is_multiple_of(9) {
             let parameters = [("from".to_owned(), format!("/{}", self.seq % 2))].into();
             let name = "root".into();
@@ -298,6 +306,7 @@ impl Chaos {
             let stop = spec.plan.steps[0].clone();
             spec.plan.steps.push(remuda_registry::plan::PlanStep { name, kind, timeout, parameters, ..stop });
         }
+
         if self.rng.chance(50) {
             spec.cleaning.attempts = 0;
         }
@@ -391,6 +400,7 @@ impl Chaos {
         if self.accounts % 60 >= 45 && (!is_agent || number >= AGENTS) {
             return Command::RemoveAccount { account };
         }
+
         let wrong_secret = !is_agent && self.accounts.is_multiple_of(17);
         // A removed account needs a new token, so each round of creations and removals has its own.
         let mut token = secret(if wrong_secret { 99 } else { number });
@@ -406,6 +416,7 @@ impl Chaos {
             join: joins.then(|| AccountId::from("account-1")),
             actor: "test".into(),
         });
+
         if self.accounts % 8 == 1 {
             Command::CreateTeamAccount { account, team: "web".into() }
         } else {

@@ -1,5 +1,5 @@
-//! Generates the commands of a controller of managed hosts, and of the agents that join with its invites. The other generators
-//! then lease, clean and operate those agents' workers like any others.
+//! Generates the commands of a controller of managed hosts, and of the agents that join with its invites. The other
+//! generators then lease, clean and operate those agents' workers like any others.
 
 use std::sync::Arc;
 
@@ -20,6 +20,7 @@ impl Chaos {
         let hosts: Vec<_> = self.bench.state.hosts_of(&pool).map(|(name, host)| (name.clone(), host.state)).collect();
         let etag = self.bench.state.fleet(&pool).etag;
         let has_status = self.bench.state.feature_level() >= remuda_registry::limits::HOST_STATUS_LEVEL;
+
         let action = match (hosts.get(usize::try_from(turn % 2).unwrap()).cloned(), turn % 7) {
             _ if self.bench.state.fleet(&pool).awaits_adoption => HostAction::Adopt,
             (None, _) => {
@@ -40,6 +41,7 @@ impl Chaos {
             (Some(_), 4) => HostAction::ReportProvider { error: turn.is_multiple_of(3).then(|| "denied".into()) },
             (Some((host, _)), _) => HostAction::Drain { host, etag: Some(etag), reason: "idle".into() },
         };
+
         self.entry(vec![Request::unmarked(Command::ManageHosts {
             pool,
             action: Box::new(action),
@@ -65,6 +67,7 @@ impl Chaos {
         if self.entry(vec![Request::unmarked(Command::CreateAccount(Box::new(account)))]).results[0].is_err() {
             return;
         }
+
         let worker = WorkerId::new(pool(MANAGED_POOL), format!("managed-{number}"));
         let epoch = self.bench.worker(&worker).and_then(|row| row.lease().map(|lease| lease.epoch));
         let presence = WorkerPresence {

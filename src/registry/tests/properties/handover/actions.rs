@@ -1,4 +1,5 @@
-//! The random actions of holders, operators and the agent: everything that can end a lease or change a worker's identity.
+//! The random actions of holders, operators and the agent: everything that can end a lease or change a worker's
+//! identity.
 
 use remuda_registry::agent::COMMANDS_CAPABILITY;
 use remuda_registry::command::{AcquireWorker, JobPresence, OpenSession, Operation, ReturnJob, WorkerPresence};
@@ -245,8 +246,8 @@ impl World {
         self.apply(Command::EndSession { session: self.session() }).map(drop)
     }
 
-    /// Lets another agent take over all workers. The registry cannot follow a resource that changes both its agent and its
-    /// name, so this happens only if every resource has a worker that can be released.
+    /// Lets another agent take over all workers. The registry cannot follow a resource that changes both its agent and
+    /// its name, so this happens only if every resource has a worker that can be released.
     fn replace_agent(&mut self) -> Checked {
         let is_served = |id| self.bench.state.worker(id).is_some_and(|worker| worker.session.is_some());
         if self.listed.len() as u64 != RESOURCES || !self.listed.keys().all(is_served) {

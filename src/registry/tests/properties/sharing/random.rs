@@ -56,6 +56,7 @@ fn check_events(state: &State, events: &[Event], seen: &Seen) {
     let sharing = &state.pool(&pool()).unwrap().spec.placement.sharing;
     let note = |what| *seen.borrow_mut().entry(what).or_default() += 1;
     let labels = |id: &WorkerId| Some(&state.worker(id)?.lease()?.job_labels);
+
     for event in events {
         match &event.fact {
             EventKind::Worker(moved) if moved.step == Some(Step::Acquire) => {
@@ -112,6 +113,7 @@ fn run(seed: u64, seen: &Seen) {
             check_events(state, events, &seen);
         }
     });
+
     while farm.now < SECONDS {
         if rng.chance(if farm.state.waiters().count() < 12 { 200 } else { 20 }) {
             farm.add(job(&mut rng, 0));
@@ -119,6 +121,8 @@ fn run(seed: u64, seen: &Seen) {
         inject_fault(&mut farm, &mut rng);
         farm.run_until(farm.now + 1);
     }
+
+    // Once the faults are undone, every waiting job must get a worker.
     for (kind, count) in KINDS {
         farm.connect(kind, kind);
         (0..count).for_each(|number| operate(&mut farm, &format!("{kind}-{number}"), Operation::Uncordon));

@@ -18,6 +18,7 @@ pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
         "join" => Role::Join,
         role => return Err(format!("unknown role {role}").into()),
     };
+
     let pools = args.key("pools").unwrap_or("*").split(',').filter(|pool| !pool.is_empty());
     let account = Box::new(NewAccount {
         account: AccountId::from(name),
@@ -29,6 +30,7 @@ pub(super) fn account(args: &mut Args<'_>) -> Parsed<Command> {
         join: args.key("join").map(AccountId::from),
         actor: actor(args),
     });
+
     Ok(match args.key("team") {
         Some(team) => Command::CreateTeamAccount { account, team: team.into() },
         None => Command::CreateAccount(account),

@@ -52,6 +52,7 @@ fn apply_faults(receipt: &mut Receipt, args: &mut Args<'_>) -> Parsed<()> {
     if let Some(name) = args.key("omit") {
         receipt.steps.retain(|step| &*step.name != name);
     }
+
     match args.key("low") {
         None => {}
         Some("disk") => receipt.measures.disk_free_bytes = Some(1),
@@ -62,6 +63,7 @@ fn apply_faults(receipt: &mut Receipt, args: &mut Args<'_>) -> Parsed<()> {
     if args.key("unmeasured") == Some("disk") {
         receipt.measures.disk_free_bytes = None;
     }
+
     let m = &mut receipt.measures;
     for (key, place) in [
         ("runnable", &mut m.runnable_per_cpu_permille),
@@ -78,6 +80,7 @@ fn apply_faults(receipt: &mut Receipt, args: &mut Args<'_>) -> Parsed<()> {
     ] {
         *place = args.parsed(key)?.or(*place);
     }
+
     for (key, outcome) in [
         ("probe_failed", CheckOutcome::Failed),
         ("probe_unknown", CheckOutcome::Unknown),
@@ -88,6 +91,7 @@ fn apply_faults(receipt: &mut Receipt, args: &mut Args<'_>) -> Parsed<()> {
             check.ok_or_else(|| format!("no probe {name}"))?.outcome = outcome;
         }
     }
+
     receipt.shared_residue = args.key("shared").is_some();
     receipt.declared = args.key("declared").map(super::declared).transpose()?;
     Ok(())

@@ -29,12 +29,14 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
         "flap_window" millis maintenance.flap_window, "breaker_share" count breaker.share_permille,
         "breaker_workers" count breaker.workers, "breaker_window" millis breaker.window,
     }
+
     if let Some(max_uses) = args.parsed("max_uses")? {
         spec.reuse.max_uses = Some(max_uses);
     }
     if let Some((code, positional)) = args.key("exit").and_then(|rule| rule.split_once('/')) {
         spec.faults.exit_codes.insert(code.parse()?, super::declared(positional)?);
     }
+
     let t = &mut spec.thresholds;
     for (key, place) in [
         ("runnable_max", &mut t.runnable_per_cpu_permille_max),
@@ -52,6 +54,7 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
     if let Some(margin) = args.parsed("margin")? {
         t.recovery_margin_permille = margin;
     }
+
     spec.placement.policy = match args.key("policy") {
         None => spec.placement.policy,
         Some("lru") => Policy::LeastRecentlyUsed,
@@ -61,6 +64,7 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
         Some(policy) => return Err(format!("unknown policy {policy}").into()),
     };
     spec.placement.cache_bytes = args.parsed("cache_bytes")?.or(spec.placement.cache_bytes);
+
     if let Some(from) = args.key("root") {
         use remuda_registry::plan::{PlanStep, PostCondition, StepKind};
         let further =
@@ -77,6 +81,7 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
             parameters: [("from".to_owned(), from.to_owned())].into_iter().chain(further).collect(),
         }));
     }
+
     if let Some(probe) = args.key("probe") {
         spec.plan.probes.push(remuda_registry::plan::Probe {
             name: probe.into(),
@@ -91,6 +96,7 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
     if let Some(period) = args.millis("probe_period")? {
         spec.plan.probes.iter_mut().for_each(|probe| probe.period = period);
     }
+
     if let Some((name, attempt)) = args.key("from").and_then(|rule| rule.split_once('/')) {
         let step = spec.plan.steps.iter_mut().find(|step| &*step.name == name);
         step.ok_or_else(|| format!("no step {name}"))?.from_attempt = attempt.parse()?;
@@ -113,6 +119,7 @@ pub(super) fn spec(mut spec: PoolSpec, args: &mut Args<'_>) -> Parsed<PoolSpec> 
     if args.key("steps") == Some("none") {
         spec.plan.steps.clear();
     }
+
     let left = spec.plan.default_check_timeout(spec.cleaning.timeout);
     spec.plan.check_timeout = args.millis("check_timeout")?.unwrap_or(left);
     Ok(spec)
