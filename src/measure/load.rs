@@ -107,6 +107,7 @@ impl Load {
         let count = self.count.unwrap_or(u64::MAX);
         let until = began + self.time;
         let next = Arc::new(AtomicU64::new(0));
+
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
             let work = work.clone();
@@ -124,6 +125,7 @@ impl Load {
                 made
             });
         }
+
         let made = join_callers(callers).await;
         LoadResult { took: began.elapsed(), made, not_begun: 0 }
     }
@@ -136,9 +138,11 @@ impl Load {
         let schedule = OpenLoopSchedule { began: Instant::now(), per_second };
         let total = schedule.calls_due_within(self.time).min(self.count.unwrap_or(u64::MAX));
         let start_deadline = schedule.began + self.time * limits::LATE;
+
         let gate = Arc::new(Semaphore::new(0));
         let next = Arc::new(AtomicU64::new(0));
         let pacer = PacingThread::start(schedule, total, self.callers, Arc::clone(&gate));
+
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
             let work = work.clone();
@@ -157,6 +161,7 @@ impl Load {
                 }
             });
         }
+
         let made = join_callers(callers).await;
         drop(pacer);
         LoadResult { took: schedule.began.elapsed(), made, not_begun: total - made }
