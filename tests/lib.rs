@@ -1,5 +1,6 @@
 //! Shared test support: checkers that verify Remuda's guarantees against a recorded history, and fixtures for tests
-//! that start real processes. The simulation, the cluster tests and the cleanup tests are separate test targets of this package.
+//! that start real processes. The simulation, the cluster tests and the cleanup tests are separate test targets of this
+//! package.
 //!
 //! The checkers must not share code with the registry that they check.
 

@@ -190,8 +190,9 @@ impl TestCluster {
         isolation::run_shell(&match setup {
             // Older kernels do not support id-mapped mounts on tmpfs, so use ext4.
             AgentSetup::Fresh => format!(
-                "mkdir -p {TEST_ROOT}/system/etc {TEST_ROOT}/system/usr {TEST_ROOT}/system/var/spool/cron/crontabs && cd {TEST_ROOT}/system && \
-                 cp -P --remove-destination /etc/passwd /etc/group etc && for link in bin lib lib64 sbin; do ln -sfn usr/$link $link; done && \
+                "mkdir -p {TEST_ROOT}/system/etc {TEST_ROOT}/system/usr {TEST_ROOT}/system/var/spool/cron/crontabs && \
+                 cd {TEST_ROOT}/system && cp -P --remove-destination /etc/passwd /etc/group etc && \
+                 for link in bin lib lib64 sbin; do ln -sfn usr/$link $link; done && \
                  mkdir -p var/spool/cron/atjobs etc/cron.daily etc/systemd/system && truncate -s 128M ../{name}.img && \
                  mkfs.ext4 -qm0 -b 4096 -N 60000 ../{name}.img && mount -o loop ../{name}.img {}",
                 directory.display()

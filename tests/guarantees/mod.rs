@@ -64,7 +64,8 @@ impl Verdict {
 /// A function that checks one guarantee against a history.
 pub type Judge = fn(&History) -> Verdict;
 
-/// The checkers that apply to every history. `in_turn` needs a shared pool, and `recovers` needs a period without faults.
+/// The checkers that apply to every history. `in_turn` needs a shared pool, and `recovers` needs a period without
+/// faults.
 pub const ALL: [Judge; 13] = [
     single_holder::judge,
     one_door::judge,

@@ -2,7 +2,7 @@
 //! registry.
 //!
 //! ```text
-//!   requests ──> inbox ──flush──> pending (in flight) ──commit──> log ──apply──> leader, then each follower at its own pace
+//!   requests ──> inbox ──flush──> pending (in flight) ──commit──> log ──apply──> leader, then followers at any pace
 //!                                     └── a new leader keeps a prefix of what was in flight, with its old term
 //! ```
 //!

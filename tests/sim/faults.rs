@@ -71,8 +71,13 @@ macro_rules! counts {
             /// per hundred seeds, and are about a third of the usual counts.
             pub(crate) fn ineffective(&self, seeds: u64) -> Vec<String> {
                 let counts = [$((stringify!($field), self.$field, $floor)),+];
-                let few = counts.into_iter().filter(|(_, count, floor)| seeds >= MIN_SEEDS_FOR_FLOORS && *count < floor * seeds / 100);
-                few.map(|(what, count, floor)| format!("{what}: only {count} in {seeds} seeds, at least {floor} in 100")).collect()
+                let few = counts
+                    .into_iter()
+                    .filter(|(_, count, floor)| seeds >= MIN_SEEDS_FOR_FLOORS && *count < floor * seeds / 100);
+                few.map(|(what, count, floor)| format!(
+                    "{what}: only {count} in {seeds} seeds, at least {floor} in 100"
+                ))
+                .collect()
             }
         }
     };

@@ -1,8 +1,8 @@
 //! Shifts a running replica's wall clock by preloading libfaketime.
 //!
-//! Only the time of day changes. The monotonic clock, which drives timers and log time, is unaffected. `.ci/deps system`
-//! installs the library, and callers decide what to do if it is missing. Callers should confirm that a shift took
-//! effect by reading the time that the replica reports.
+//! Only the time of day changes. The monotonic clock, which drives timers and log time, is unaffected.
+//! `.ci/deps system` installs the library, and callers decide what to do if it is missing. Callers should confirm that
+//! a shift took effect by reading the time that the replica reports.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Runs the Rust and Node.js examples while the leader is killed twice: once while the example holds its worker, and once
-//! while that worker is being cleaned.
+//! Runs the Rust and Node.js examples while the leader is killed twice: once while the example holds its worker, and
+//! once while that worker is being cleaned.
 
 use std::path::Path;
 use std::process::Stdio;

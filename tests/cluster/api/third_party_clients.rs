@@ -1,7 +1,7 @@
 //! Tests the cluster with third-party clients: `buf curl`, which discovers the API through gRPC reflection, and curl.
 //!
-//! `make check` and `make test-integration` install buf. If it is neither in their tool directory nor on the PATH, the test is
-//! skipped, or fails if `CI` is set.
+//! `make check` and `make test-integration` install buf. If it is neither in their tool directory nor on the PATH, the
+//! test is skipped, or fails if `CI` is set.
 
 use std::path::PathBuf;
 

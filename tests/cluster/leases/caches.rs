@@ -77,7 +77,8 @@ async fn restart_agent(cluster: &mut Cluster, failpoints: &str) -> Result<()> {
 }
 
 /// Restarts the agent in a mount namespace whose temporary directories hold only this test's files. An agent that gives
-/// its jobs a user but no namespaces searches those directories after each job, and the machine's own can be of any size.
+/// its jobs a user but no namespaces searches those directories after each job, and the machine's own can be of any
+/// size.
 async fn restart_agent_with_empty_temp_directories(cluster: &mut Cluster) -> Result<()> {
     const SCRIPT: &str = r#"executables=$(dirname "$1")
         exec 3<"$0" 4<"$executables"
@@ -150,7 +151,8 @@ fn symlinks_do_not_expose_other_caches() {
         std::fs::create_dir_all(&host)?;
         std::fs::write(host.join("left-by-the-host"), "")?;
         let links = format!(
-            "cd; rm -r .cache; mkdir go; ln -s {0}/.cache .cache; ln -s {0}/work .npm; ln -s {1}/.. .m2; ln -s {0} go/pkg",
+            "cd; rm -r .cache; mkdir go; ln -s {0}/.cache .cache; ln -s {0}/work .npm; ln -s {1}/.. .m2; \
+             ln -s {0} go/pkg",
             cache.display(),
             host.display()
         );

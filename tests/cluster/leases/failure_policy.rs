@@ -13,8 +13,8 @@ use crate::fixture::fake_agent::{FakeAgent, pool_spec, wait_for_state};
 
 const JOB_KEY_LABEL: &str = "job-key=nightly";
 
-/// Runs a script as a job with the job key [`JOB_KEY_LABEL`], checks its exit status, and returns the name of the worker that ran
-/// it.
+/// Runs a script as a job with the job key [`JOB_KEY_LABEL`], checks its exit status, and returns the name of the
+/// worker that ran it.
 async fn job(cluster: &Cluster, terminal: &Terminal, job: &str, status: i32, script: &str) -> Result<String> {
     let args = ["run", "--pool", "default", "--job", job, "--job-label", JOB_KEY_LABEL, "--", "sh", "-c", script];
     let output = terminal.run(&args).await?;

@@ -1,12 +1,12 @@
 //! Tests that an agent with stale information never cleans a worker that has been leased again.
 //!
-//! There are four scenarios: a restarted agent can reach only a lagging follower; a file deletion task is held while its
-//! cleaning run is replaced; a report from an ended session arrives after the next lease; and a second agent process
-//! starts.
+//! There are four scenarios: a restarted agent can reach only a lagging follower; a file deletion task is held while
+//! its cleaning run is replaced; a report from an ended session arrives after the next lease; and a second agent
+//! process starts.
 //!
 //! The new job writes into one of the pool's extra directories. Cleaning empties these in place, so a stale run would
-//! delete the new job's files. The late report comes from a fake agent (`fake_agent.rs`), because a real agent drops the
-//! report once it has a new session.
+//! delete the new job's files. The late report comes from a fake agent (`fake_agent.rs`), because a real agent drops
+//! the report once it has a new session.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -112,7 +112,8 @@ fn agent_on_a_lagging_follower_does_not_clean_a_leased_worker() {
         agent_failpoints: "agent.clean.before_receipt=hold*1",
         pool: pool_with_extra_directory,
         proxied: true,
-        // The agent opens its session through the lagging follower, which forwards calls only until it gives up on its leader.
+        // The agent opens its session through the lagging follower, which forwards calls only until it gives up on its
+        // leader.
         elections: "[raft]\nelection_min_ms = 60000\nelection_max_ms = 61000\n",
         ..ClusterOptions::default()
     };

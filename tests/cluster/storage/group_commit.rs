@@ -40,8 +40,8 @@ fn log_counters(cluster: &Cluster, replica: usize) -> Result<[f64; 3]> {
     Ok([commands?, entries?, syncs?])
 }
 
-/// Waits until the leader has synced `commands` more commands than `before`, and returns how much each counter has grown. The
-/// two followers form a majority, so commands may be acknowledged before the leader has synced them.
+/// Waits until the leader has synced `commands` more commands than `before`, and returns how much each counter has
+/// grown. The two followers form a majority, so commands may be acknowledged before the leader has synced them.
 async fn growth(cluster: &Cluster, leader: usize, before: [f64; 3], commands: f64) -> Result<[f64; 3]> {
     until("the leader's log to have all acknowledged commands", limits::WAIT, async || {
         let after = log_counters(cluster, leader)?;

@@ -40,7 +40,8 @@ async fn pools_at(endpoint: &str) -> Result<Vec<String>> {
     Ok(pools.into_iter().map(|pool| pool.name).collect())
 }
 
-/// Behind a port forward, the address that a replica advertises can lead to a different cluster on the client's machine.
+/// Behind a port forward, the address that a replica advertises can lead to a different cluster on the client's
+/// machine.
 #[test]
 fn commands_ignore_an_advertised_address_that_leads_to_another_cluster() {
     let programs = releases::all().into_iter().filter_map(|release| release.program()).chain([program::path()]);

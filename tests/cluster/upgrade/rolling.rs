@@ -323,7 +323,8 @@ fn features_missing_from_old_releases_give_explicit_errors() {
     });
 }
 
-/// Crashes a leader of each release in a mixed cluster, after a large entry that a follower of the other release missed.
+/// Crashes a leader of each release in a mixed cluster, after a large entry that a follower of the other release
+/// missed.
 async fn crash_leaders_of_both_releases(cluster: &mut Cluster, earlier: &'static Path) -> Result<()> {
     let [new, _, old] = upgrade_order(cluster).await?;
     replace(cluster, new, program::path(), earlier).await?;

@@ -35,7 +35,8 @@ fn survivors_of_the_first_releases_and_this_one_replace_a_killed_leader() {
     }
 }
 
-/// The survivor with the lower id is the candidate, so each release must honor the other's request to override the leader's lease.
+/// The survivor with the lower id is the candidate, so each release must honor the other's request to override the
+/// leader's lease.
 #[test]
 fn survivors_of_release_0_2_and_this_one_replace_a_killed_leader_without_an_election_timeout() {
     for upgraded in [0, 1] {
@@ -50,7 +51,8 @@ fn survive_in_a_mixed_cluster(release: &str, upgraded: usize, settings: &[&str])
     with_cluster(options, async |cluster| replace_leader(cluster, &[upgraded], settings).await);
 }
 
-/// Restarts the followers at the positions `upgraded` with this build and `settings`, kills the leader, and checks that the cluster continues.
+/// Restarts the followers at the positions `upgraded` with this build and `settings`, kills the leader, and checks that
+/// the cluster continues.
 async fn replace_leader(cluster: &mut Cluster, upgraded: &[usize], settings: &[&str]) -> Result<()> {
     let leader = cluster.leader(None).await?;
     let followers: Vec<_> = (0..cluster.replicas.len()).filter(|replica| *replica != leader).collect();
