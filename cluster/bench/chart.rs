@@ -43,7 +43,8 @@ pub(crate) fn of(rows: &Rows) -> String {
     let _ = writeln!(body, "<text x=\"8\" y=\"{y}\" class=\"n\">{}</text>", escape_xml(&note));
     let height = y + 12;
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" height=\"{height}\">\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" \
+         height=\"{height}\">\n\
          <style>text{{font:13px sans-serif;fill:#222}}.t{{font-weight:bold}}.n{{font-size:11px;fill:#777}}\
          .remuda{{fill:#2a7f62}}.other{{fill:#b0b8bf}}</style>\n\
          <rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>\n{body}</svg>\n"

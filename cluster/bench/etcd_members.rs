@@ -14,7 +14,8 @@ use crate::etcd::api::maintenance_client::MaintenanceClient;
 use crate::etcd::api::{StatusRequest, StatusResponse};
 use crate::process::{Process, run_checked, until};
 
-/// The flags that shorten etcd's election timeout to between 200 and 400 ms. etcd requires at least five heartbeats per timeout.
+/// The flags that shorten etcd's election timeout to between 200 and 400 ms. etcd requires at least five heartbeats per
+/// timeout.
 pub(crate) const SHORT_TIMEOUT_FLAGS: &[&str] = &["--election-timeout", "200", "--heartbeat-interval", "40"];
 /// How long to wait for the members to agree on a leader.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,8 +1,8 @@
 //! Measures a pool of up to ten thousand hosts, optionally next to an earlier release.
 //!
-//! Each scenario starts three fresh replicas for each release in turn. The hosts are the simulated agents of this build's
-//! `remuda bench`, because those of earlier releases share their connections and labels. The exceptions are the scenarios
-//! in `clients`, whose results depend on the release's own client.
+//! Each scenario starts three fresh replicas for each release in turn. The hosts are the simulated agents of this
+//! build's `remuda bench`, because those of earlier releases share their connections and labels. The exceptions are the
+//! scenarios in `clients`, whose results depend on the release's own client.
 
 mod clients;
 
@@ -75,7 +75,8 @@ pub(crate) fn measure(
     let run = machine::run(seconds, args.hosts);
     let names: Vec<&str> = releases.iter().map(|(name, _)| name.as_str()).collect();
     let mut table = format!(
-        "`remuda-bench fleet --seconds {seconds}`, {} build, {}.\n\nRanges are those of three measurements.\n\n| | {} |\n|---|{}\n",
+        "`remuda-bench fleet --seconds {seconds}`, {} build, {}.\n\nRanges are those of three measurements.\n\n\
+         | | {} |\n|---|{}\n",
         run.build,
         run.machine,
         names.join(" | "),
@@ -141,8 +142,8 @@ impl Setup<'_> {
         measure(&mut replicas)
     }
 
-    /// Runs `remuda bench` with one worker on each of `hosts` simulated agents, and returns its report. Calls `on_stderr`
-    /// with each line of its progress.
+    /// Runs `remuda bench` with one worker on each of `hosts` simulated agents, and returns its report. Calls
+    /// `on_stderr` with each line of its progress.
     fn simulate(&self, replicas: &mut Replicas, hosts: u32, args: &[&str], on_stderr: impl Fn(&str)) -> Result<Value> {
         replicas.use_client(self.simulator);
         let hosts = hosts.to_string();

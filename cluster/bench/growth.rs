@@ -260,7 +260,8 @@ fn table(run: &Run, rows: &[Row]) -> String {
         run.seconds, run.build, run.machine
     );
     text.push_str(
-        "| there are | measured | per second | p50 | p99 | peak memory | memory of one more | disk kept per change | elections |",
+        "| there are | measured | per second | p50 | p99 | peak memory | memory of one more | disk kept per change | \
+         elections |",
     );
     text.push_str(" serves again after | snapshot installed in |\n|---|---|---|---|---|---|---|---|---|---|---|\n");
     for row in rows {

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   change   one conditional UPDATE; each client has its own row
-//!   cycle    UPDATE .. WHERE id = (SELECT .. FOR UPDATE SKIP LOCKED LIMIT 1), then three more: cleaning, ready, available
+//!   cycle    UPDATE .. WHERE id = (SELECT .. FOR UPDATE SKIP LOCKED LIMIT 1),
+//!            then three more: cleaning, ready, available
 //! ```
 //! The setup favors PostgreSQL. The load comes from pgbench, with prepared statements over a Unix socket. An acquire is
 //! one statement instead of a four-statement transaction, no checkpoint occurs during a measurement, and pages have
@@ -96,9 +97,10 @@ impl Postgres {
         })?;
         let row = ROW_BYTES - 64;
         let schema = format!(
-            "CREATE TABLE workers (id integer PRIMARY KEY, state text NOT NULL, epoch bigint NOT NULL, row text NOT NULL) \
-             WITH (fillfactor = 50); \
-             INSERT INTO workers SELECT id, 'available', 0, repeat('.', {row}) FROM generate_series(1, {workers}) AS id; \
+            "CREATE TABLE workers (id integer PRIMARY KEY, state text NOT NULL, epoch bigint NOT NULL, \
+             row text NOT NULL) WITH (fillfactor = 50); \
+             INSERT INTO workers SELECT id, 'available', 0, repeat('.', {row}) \
+             FROM generate_series(1, {workers}) AS id; \
              CREATE INDEX free ON workers (id) WHERE state = 'available'; ANALYZE workers;"
         );
         run_checked(postgres.program("psql").args(["-v", "ON_ERROR_STOP=1", "-c", &schema, USER]))?;

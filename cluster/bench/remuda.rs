@@ -145,7 +145,8 @@ fn measure_failover(replicas: &mut Replicas, fault: Fault) -> Result<Measurement
     Ok(measured)
 }
 
-/// Measures the slowest acquire of Remuda's own client when the leader gets `signal`. The leader is restarted afterward.
+/// Measures the slowest acquire of Remuda's own client when the leader gets `signal`. The leader is restarted
+/// afterward.
 fn failover_under_load(replicas: &mut Replicas, signal: Signal) -> Result<Measurement> {
     let leader = replicas.wait_until_caught_up()?;
     let process = Pid::from_raw(i32::try_from(replicas.processes()[leader])?).context("a process has an id")?;

@@ -39,7 +39,8 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Returns the name of `system` for tables and charts. For etcd it includes the version, on which every ratio depends.
+    /// Returns the name of `system` for tables and charts. For etcd it includes the version, on which every ratio
+    /// depends.
     pub(crate) fn label(&self, system: &str) -> String {
         match &self.etcd_version {
             Some(version) if system.starts_with("etcd") => format!("{system} {version}"),

@@ -43,7 +43,8 @@ fn main() -> ExitCode {
         ["logs"] => logs::measure(),
         other => {
             eprintln!(
-                "usage: remuda-demo [--verbose|figures [--kills NUMBER]|failover [OPTIONS]|operate FOLDER|returns|cost|load|rest|logs], not {:?}",
+                "usage: remuda-demo [--verbose|figures [--kills NUMBER]|failover [OPTIONS]|\
+                 operate FOLDER|returns|cost|load|rest|logs], not {:?}",
                 other.join(" ")
             );
             return ExitCode::from(2);

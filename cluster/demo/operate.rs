@@ -2,11 +2,11 @@
 //! restored while clients use it and one job runs throughout.
 //!
 //! ```text
-//!   earlier release ──upgrade──> lost disk ──> 5 replicas ──> 3 ──> new addresses ──> backup ──> all destroyed ──> restored
-//!   one job         ───────────────────────────────────────────────────────────────────────────────────────────> its end
+//!   earlier release ─upgrade─> lost disk ─> 5 replicas ─> 3 ─> new addresses ─> backup ─> all destroyed ─> restored
+//!   one job         ─────────────────────────────────────────────────────────────────────────────────────> its end
 //! ```
-//! Replicas, agents and commands are real processes, run as docs/operations/maintenance.md describes. The clients measure the
-//! impact of each step. During planned steps, none of their calls may fail.
+//! Replicas, agents and commands are real processes, run as docs/operations/maintenance.md describes. The clients
+//! measure the impact of each step. During planned steps, none of their calls may fail.
 
 mod clients;
 mod deployment;

@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Forwards connections from `address` to `target`. Like most proxies, it accepts a connection and then closes it if the target
-/// is down.
+/// Forwards connections from `address` to `target`. Like most proxies, it accepts a connection and then closes it if
+/// the target is down.
 pub struct Proxy {
     /// The address on which the proxy listens.
     pub address: SocketAddr,

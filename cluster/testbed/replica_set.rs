@@ -29,7 +29,8 @@ impl Default for ReplicaOptions<'_> {
 
 /// The processes, ports and files of one cluster. Dropping it kills the processes, and then releases the rest.
 ///
-/// `D` is either a [`Directory`], which prints the logs after a failure, or the path of a directory that the caller owns.
+/// `D` is either a [`Directory`], which prints the logs after a failure, or the path of a directory that the caller
+/// owns.
 #[derive(Debug)]
 pub struct ReplicaSet<D = Directory> {
     /// The agents. The one at index 0 is `agent-1`.

@@ -9,7 +9,8 @@ use anyhow::{Error, Result, anyhow};
 const MIN_PAUSE: Duration = Duration::from_millis(30);
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 
-/// Calls `poll` until it returns `Some`, for at most `timeout`. Errors are retried, and the last one is returned on timeout.
+/// Calls `poll` until it returns `Some`, for at most `timeout`. Errors are retried, and the last one is returned on
+/// timeout.
 pub fn until<T>(what: &str, timeout: Duration, poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     poll_blocking(what, timeout, MAX_PAUSE, poll)
 }

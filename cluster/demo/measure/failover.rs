@@ -1,8 +1,9 @@
 //! Measures failover under load: the time from a fault of the leader to the next acquire that succeeds.
 //!
-//! The acquire is sent right after the signal, and the client library retries it. Meanwhile other jobs run at a fixed rate. With
-//! `--earlier`, a cluster of an earlier release runs next to that of this build, and the two take turns, so that both see the same
-//! machine. Only the cluster whose turn it is gets load. Both are driven by this build's client library.
+//! The acquire is sent right after the signal, and the client library retries it. Meanwhile other jobs run at a fixed
+//! rate. With `--earlier`, a cluster of an earlier release runs next to that of this build, and the two take turns, so
+//! that both see the same machine. Only the cluster whose turn it is gets load. Both are driven by this build's client
+//! library.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,7 +22,8 @@ use crate::cluster::{Cluster, beside_me, wait_for};
 
 const USAGE: &str =
     "usage: remuda-demo failover [--kills NUMBER] [--fault crash|hang] [--rate JOBS_PER_SECOND] [--earlier DIRECTORY]";
-/// The most jobs that the load runs at once. The remaining workers stay free, so the measured acquire never waits for one.
+/// The most jobs that the load runs at once. The remaining workers stay free, so the measured acquire never waits for
+/// one.
 const JOBS_IN_FLIGHT: usize = load::WORKERS as usize / 2;
 /// How long the load runs before each fault.
 const WARM_UP: Duration = Duration::from_secs(1);
