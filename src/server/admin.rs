@@ -71,7 +71,10 @@ pub async fn serve(listener: TcpListener, acceptor: Acceptor, admin: Arc<Admin>,
         .with_state(admin)
         .merge(more);
     if let Err(error) = axum::serve(port, router).with_graceful_shutdown(closing.cancelled_owned()).await {
-        tracing::error!(%error, "the admin port failed: metrics and health checks are unavailable until this replica is restarted");
+        tracing::error!(
+            %error,
+            "the admin port failed: metrics and health checks are unavailable until this replica is restarted"
+        );
     }
 }
 
@@ -180,11 +183,13 @@ async fn digest(
     query: Result<Query<DigestQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Response {
     let Ok(Query(DigestQuery { revision })) = query else { return bad_request("expected the query ?revision=N") };
+
     let now = admin.replica.get().map(|replica| replica.node.digest());
     let known = admin.publisher.digest(Revision(revision));
     if let Some(digest) = known.or(now.filter(|now| now.0.0 == revision).map(|now| now.1)) {
         return axum::Json(serde_json::json!({ "revision": revision, "digest": digest.to_string() })).into_response();
     }
+
     let last = now.map_or(0, |now| now.0.0);
     let message = if revision > last {
         format!("this replica has not applied revision {revision} yet; its latest is {last}")
@@ -195,6 +200,7 @@ async fn digest(
              {DIGEST_MARK_REVISIONS}th, and for each that it applied itself unless `raft.entry_digests` is false"
         )
     };
+
     let error = serde_json::json!({
         "error": reasons::REVISION_UNKNOWN.name,
         "message": message,
@@ -265,6 +271,7 @@ mod tests {
             eprintln!("skipped: there is no curl on this machine; `make test-integration` installs it");
             return;
         }
+
         let directory = tempfile::tempdir().unwrap();
         let ca = make::ca(Validity::days(1)).unwrap();
         let own = make::replica(&ca, &[], REPLICA_NAME, Validity::days(1)).unwrap();
@@ -275,6 +282,7 @@ mod tests {
                 std::fs::write(&path, text).unwrap();
                 path
             });
+
         let metrics = Arc::new(Metrics::new());
         let admin = Admin {
             replica: OnceLock::new(),
@@ -283,10 +291,12 @@ mod tests {
             metrics,
             closing: CancellationToken::new(),
         };
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let acceptor = Acceptor::with_files(&cert, &key, Protocol::Http).unwrap();
         tokio::spawn(serve(listener, acceptor, Arc::new(admin), Router::new()));
+
         let command = MANUAL.lines().find(|line| line.starts_with("curl ")).expect("the manual has a curl command");
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(command.replace("r1.example:7402", &address)).env("no_proxy", "*");

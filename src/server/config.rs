@@ -154,12 +154,13 @@ remuda_daemon::settings! {
     pub struct RaftSettings in "raft." {
         /// Milliseconds between the leader's heartbeats to its followers.
         heartbeat_ms: u64 = Form::Number { min: 10, max: 10_000 }, Unset::Default("100");
-        /// Shortest election timeout in milliseconds. An election must fit into it: two disk syncs and a round trip. Followers
-        /// replace a silent or stalled leader after half of this time, but no sooner than five heartbeats. If this is unset and
-        /// `election_max_ms` is at most 1000, it is 200.
+        /// Shortest election timeout in milliseconds. An election must fit into it: two disk syncs and a round trip.
+        /// Followers replace a silent or stalled leader after half of this time, but no sooner than five heartbeats. If
+        /// this is unset and `election_max_ms` is at most 1000, it is 200.
         election_min_ms: u64 = Form::Number { min: 50, max: 60_000 }, Unset::Default("1000");
         /// Longest election timeout in milliseconds. Each follower picks a random timeout between the minimum and this
-        /// value. A leader that has had no contact with a majority for this time, and at least ten heartbeats, refuses writes.
+        /// value. A leader that has had no contact with a majority for this time, and at least ten heartbeats, refuses
+        /// writes.
         election_max_ms: u64 = Form::Number { min: 60, max: 120_000 }, Unset::Default("1200");
         /// Log entries between two snapshots. Larger values mean fewer snapshots and a longer log on disk.
         snapshot_entries: u64 = Form::Number { min: 10, max: 100_000_000 }, Unset::Default("200000");
@@ -348,8 +349,8 @@ impl ServerConfig {
 
     /// Returns how long a replica may be without a leader before it ends streams and waiting calls.
     ///
-    /// This is a little more than an election timeout, and at least as long as an election normally takes. Otherwise every election
-    /// would make all agents and waiting clients switch replicas at once.
+    /// This is a little more than an election timeout, and at least as long as an election normally takes. Otherwise
+    /// every election would make all agents and waiting clients switch replicas at once.
     pub fn contact_lost_after(&self) -> Duration {
         const TYPICAL_ELECTION_TIME: Duration = Duration::from_millis(1_500);
         TYPICAL_ELECTION_TIME.max(Duration::from_millis(self.raft.election_max_ms * 5 / 4))
@@ -369,11 +370,13 @@ impl ServerConfig {
             }
             Some(_) | None => {}
         }
+
         let mut peers: Vec<&str> = self.cluster.values().map(|member| member.peer.as_str()).collect();
         peers.sort_unstable();
         if peers.windows(2).any(|pair| pair[0] == pair[1]) {
             found.push(("cluster", "must not name the same peer endpoint twice".to_owned()));
         }
+
         for (key, address) in [
             ("listen.client", self.listen.client),
             ("listen.peer", self.listen.peer),
@@ -384,6 +387,7 @@ impl ServerConfig {
                 found.push((key, problem));
             }
         }
+
         let listen = &self.listen;
         for (key, address, others) in [
             ("listen.peer", listen.peer, vec![listen.client]),
@@ -395,6 +399,7 @@ impl ServerConfig {
             }
         }
         found.extend(self.tls.rule_violations());
+
         let raft = &self.raft;
         if raft.election_min_ms < 2 * raft.heartbeat_ms {
             found.push(("raft.election_min_ms", "must be at least twice raft.heartbeat_ms".to_owned()));
@@ -402,6 +407,7 @@ impl ServerConfig {
         if raft.election_max_ms <= raft.election_min_ms {
             found.push(("raft.election_max_ms", "must be above raft.election_min_ms".to_owned()));
         }
+
         if self.agents.heartbeat_max_ms < self.agents.heartbeat_min_ms {
             found.push(("agents.heartbeat_max_ms", "must not be below agents.heartbeat_min_ms".to_owned()));
         }

@@ -111,7 +111,10 @@ impl Failure {
     /// Logs a bug and returns a failure for it: applying a command produced a result that belongs to another kind of
     /// command.
     pub fn unexpected(outcome: &Outcome) -> Self {
-        tracing::error!(%outcome, "bug: applying a command produced a result that belongs to a different kind of command");
+        tracing::error!(
+            %outcome,
+            "bug: applying a command produced a result that belongs to a different kind of command"
+        );
         Self::new(
             reasons::INTERNAL,
             "internal error: the command produced a result that belongs to a different kind of command",
@@ -133,6 +136,7 @@ impl Failure {
             Some(hint) if hint.term >= header.leader_term => (hint.client.as_str(), hint.term),
             Some(_) | None => (header.leader_endpoint.as_str(), header.leader_term),
         };
+
         let facts = self.metadata.iter();
         let mut metadata: HashMap<String, String> = facts
             .map(|(key, value)| ((*key).to_owned(), truncate::truncate_text(value, truncate::MAX_METADATA_VALUE_BYTES)))
@@ -149,6 +153,7 @@ impl Failure {
         ] {
             metadata.insert(key.to_owned(), value);
         }
+
         let mut details = ErrorDetails::new();
         details.set_error_info(reason.name, DOMAIN, metadata);
         if reason.retry_after_ms > 0 {
@@ -157,6 +162,7 @@ impl Failure {
         if !self.violations.is_empty() {
             details.set_bad_request(truncate::truncate_violations(self.violations));
         }
+
         let (kind, resource) = self.resource.unwrap_or_default();
         if reason.code == Code::FailedPrecondition {
             details.set_precondition_failure([PreconditionViolation::new(reason.name, &resource, &message)]);
@@ -164,6 +170,7 @@ impl Failure {
         if !resource.is_empty() {
             details.set_resource_info(kind, resource, "", &message);
         }
+
         details.add_help_link(reason.remedy, format!("remuda:explain/{}", reason.name));
         reasons::with_trailers(Status::with_error_details(reason.code, message, details), reason.name, self.unknown)
     }

@@ -150,15 +150,18 @@ async fn run_with_raft_runtime(
     config.listen.client = clients.local_addr().unwrap_or(config.listen.client);
     let operators = bind("admin", config.listen.admin).await?;
     config.listen.admin = operators.local_addr().unwrap_or(config.listen.admin);
+
     let transport = Transport::open(&config)?;
     let parts = StartupComponents::new(&config);
     // This guard also stops all tasks on an early return.
     let _closed = parts.closing.clone().drop_guard();
+
     let acceptor = transport.operators.clone();
     let console = console::router(parts.console.clone());
     let admin = tokio::spawn(admin::serve(operators, acceptor, parts.admin.clone(), console));
     tokio::spawn(transport.clone().keep(parts.closing.clone()));
     tokio::spawn(parts.closing.clone().run_until_cancelled_owned(report_state(parts.admin.clone())));
+
     let starting = raft.run(start_node(node_settings(&config, transport), parts.hooks()));
     let node = tokio::select! {
         node = starting => node.map_err(|panic| ServeError::Failed(panic.to_string()))??,
@@ -167,6 +170,7 @@ async fn run_with_raft_runtime(
             return Ok(());
         }
     };
+
     let shutdown_timeout = Duration::from_millis(config.shutdown.deadline_ms);
     let replica = parts.replica(&node, config);
     let address = replica.settings.listen.client;
@@ -174,24 +178,29 @@ async fn run_with_raft_runtime(
     let clients = clients.set_reuseaddr(true).and_then(|()| clients.listen(LISTEN_BACKLOG));
     let clients = clients.map_err(|source| ServeError::Listen { which: "client", address, source })?;
     let (client_port, health) = start_serving(&replica, clients, &parts.console)?;
+
     let accounts = if replica.access.is_required() { "required" } else { "not required" };
     tracing::info!(replica = node.replica_id().0, client = %replica.settings.client_endpoint(), accounts, "serving");
     if replica.access.is_required() && !node.transport().shuts_peer_port() {
         tracing::warn!(
             port = %replica.settings.listen.peer,
-            "anyone who can reach the peer port has full access and needs no account: set `[tls]`, and `insecure` to false"
+            "anyone who can reach the peer port has full access and needs no account: set `[tls]`, and \
+             `insecure` to false"
         );
     }
+
     let reason = tokio::select! {
         () = shutdown.cancelled() => None,
         reason = node.stopped() => Some(reason),
     };
+
     notify::extend_timeout(shutdown_timeout + EXIT_ALLOWANCE);
     let stopping = stop_serving(&replica, client_port, &health, reason.is_none());
     if tokio::time::timeout(shutdown_timeout, stopping).await.is_err() {
         tracing::warn!("shutdown.deadline_ms expired: closing the remaining connections");
     }
     admin.abort();
+
     match reason {
         None | Some(StopReason::Asked) => Ok(()),
         Some(StopReason::Fatal(why) | StopReason::Diverged(why)) => Err(ServeError::Failed(why)),
@@ -240,6 +249,7 @@ fn start_serving(
     let (routes, health) = serve::routes(replica)?;
     console.open(replica.clone(), routes.clone());
     service::leader_calls::serve_peers(replica);
+
     tokio::spawn(liveness.clone().run(node.clone(), closing.clone()));
     tokio::spawn(renewals.clone().run());
     tokio::spawn(tasks::coordinator::run(node.clone(), renewals.clone(), closing.clone()));
@@ -250,12 +260,14 @@ fn start_serving(
     tokio::spawn(monitor.clone().run(closing.clone()));
     tokio::spawn(waiting_calls.clone().run(monitor.clone(), acquires.clone(), closing.clone()));
     tokio::spawn(serve::report_health(health.clone(), replica.clone()));
+
     match serve::bind_socket(&replica.settings.data_dir) {
         Ok(socket) => drop(tokio::spawn(serve::serve_socket(socket, routes.clone(), replica.clone()))),
         Err(error) => {
             tracing::warn!(%error, "cannot create the local socket: creating an account will require an admin token")
         }
     }
+
     Ok((tokio::spawn(serve::serve(clients, routes, replica.clone())), health))
 }
 
@@ -320,6 +332,7 @@ impl StartupComponents {
         self.metrics.attach(node);
         let backups = Backups::new(node, &settings);
         node.introduce_host(health::host::probe(&settings, backups.as_ref(), self.metrics.connections()));
+
         let replica = Arc::new(Replica {
             node: node.clone(),
             hub: self.hub.clone(),
@@ -338,6 +351,7 @@ impl StartupComponents {
             settings,
             closing: self.closing.clone(),
         });
+
         // This is the only place that sets the replica, so it cannot fail.
         let _ = self.admin.replica.set(replica.clone());
         replica

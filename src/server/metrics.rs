@@ -92,7 +92,8 @@ impl Metrics {
         let lost = per_replica_help("Log lines that were lost because writing to standard error was too slow");
         ours.register("log_lines_lost", lost, log_lines_lost.clone());
         let health: Family<CheckName, Gauge> = Family::default();
-        let checks = "Checks of the cluster's health: 0 passed, 1 warning, 2 failed. Only the leader reports them: aggregate by max";
+        let checks = "Checks of the cluster's health: 0 passed, 1 warning, 2 failed. Only the leader reports them: \
+            aggregate by max";
         ours.register("health", checks, health.clone());
         replication.register(registry.sub_registry_with_prefix("remuda_raft"));
         Self { registry: Mutex::new(registry), calls, pools, replication, health, log_lines_lost, connections, limits }

@@ -102,6 +102,7 @@ impl PoolActivity {
                     if change == 0 {
                         continue;
                     }
+
                     let minute = self.minute(&moved.worker.pool, at);
                     minute.free.step(change);
                     if moved.step == Some(Step::Acquire) {
@@ -276,12 +277,14 @@ impl Minutes {
             *history = ActivityHistory { through, since: Some(through), ..ActivityHistory::default() };
             through
         };
+
         let mut earlier = PoolActivity::default();
         let mut read = 0;
         let mut first = None;
         let rows = node.rows().await?;
         let mut next = row::events_key(Revision(0));
         let until = row::events_key(Revision(since.0 + 1));
+
         loop {
             let found = rows.scan(next, until.clone(), REVISIONS_PER_SCAN).await.map_err(Failure::unreadable)?;
             for (_, value) in &found {
@@ -293,6 +296,7 @@ impl Minutes {
             let Some((last, _)) = found.last() else { break };
             next = key_after(Vec::new(), last.clone());
         }
+
         let mut history = self.history.lock();
         // If `since` has changed, a snapshot replaced the state in the meantime and the backfill must run again.
         if history.since == Some(since) {
@@ -325,10 +329,12 @@ fn minute_series(hour: &ActivityByMinute, first: u64, now: u64, free: u64, waiti
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     // The counted events may be a few entries ahead of the state, so a count can come out negative.
     let clamp_to_u32 = |count: i64| u32::try_from(count.max(0)).unwrap_or(u32::MAX);
+
     let mut free = signed(free);
     let mut waiting = signed(waiting);
     let empty = MinuteActivity::default();
     let mut series = Vec::new();
+
     // The leader's clock may be ahead.
     let first = first.clamp(now.saturating_sub(HISTORY_MINUTES - 1), now);
     for at in (first..=now).rev() {
@@ -344,9 +350,11 @@ fn minute_series(hour: &ActivityByMinute, first: u64, now: u64, free: u64, waiti
             return_p50: minute.returns.permille(500).map(duration),
             return_p99: minute.returns.permille(990).map(duration),
         });
+
         free = before;
         waiting -= minute.waiting.change;
     }
+
     series.reverse();
     series
 }
@@ -435,19 +443,23 @@ mod tests {
         };
         let queued =
             EventKind::WaiterQueued { pool: pool.clone(), waiter: WaiterId(1), job: "j".into(), request: None };
+
         counted.add(&[moved(100, Available, Busy), moved(100, Available, Busy)]);
         counted.add(&[event(101, queued)]);
         counted.add(&[moved(102, Cleaning, Available), moved(102, Available, Busy), event(102, wait(1_500))]);
         counted.add(&[returned(102, 40), returned(102, 70), returned(102, 70)]);
+
         let hour = &counted.0[&pool];
         let lengths = [0, 60, 101, 103, 104].map(|first| minute_series(hour, first, 103, 1, 0).len());
         assert_eq!(lengths, [60, 44, 3, 1, 1], "minutes before the pool was created are omitted");
+
         let series = minute_series(hour, 0, 103, 1, 0);
         let of = |minute: u64| &series[usize::try_from(minute).unwrap() + 59 - 103];
         assert_eq!(series.len(), 60);
         assert_eq!([99, 100, 101, 102, 103].map(|minute| of(minute).free), [3, 1, 1, 1, 1]);
         assert_eq!([99, 100, 102].map(|minute| of(minute).free_least), [3, 1, 1]);
         assert_eq!([100, 101, 102].map(|minute| of(minute).waiting), [0, 1, 0]);
+
         assert_eq!(of(100).acquire_wait_p99, Some(duration(Millis(0))), "they were served at once");
         assert_eq!(of(102).acquire_wait_p50, Some(duration(Millis(1_500))), "and this one was not");
         assert_eq!(of(101).acquire_wait_p50, None);

@@ -7,7 +7,8 @@
 //! A page ends when it reaches the requested size, the message size limit or the limit on rows read.
 //!
 //! # Invariants
-//! * All pages of one list show the same revision. A list that uses an index may omit rows that have been deleted since.
+//! * All pages of one list show the same revision. A list that uses an index may omit rows that have been deleted
+//!   since.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -148,6 +149,7 @@ impl Page {
     ) -> Result<(Vec<M>, Option<Vec<u8>>), Failure> {
         let (from, until) = key_range(table, prefix);
         let mut builder = PageBuilder::new(size, self.after.clone());
+
         loop {
             let next = key_after(from.clone(), builder.last_key().to_vec());
             let rows = self.rows.scan(next, until.clone(), chunk).await.map_err(Failure::unreadable)?;
@@ -158,6 +160,7 @@ impl Page {
                     return Ok(builder.partial());
                 }
             }
+
             if end {
                 return Ok(builder.last());
             }

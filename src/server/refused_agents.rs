@@ -87,16 +87,19 @@ impl RefusedAgents {
             }
             Ok(_) | Err(_) => return,
         };
+
         let mut refusals = self.0.lock();
         if refusals.pruned_at.is_none_or(|pruned_at| at.since(pruned_at) > LISTED_WITHOUT_SESSION) {
             refusals.attempts.retain(|_, attempt| at.since(attempt.at) < REFUSAL_RETENTION);
             refusals.pruned_at = Some(at);
         }
+
         let key = (open.agent.clone(), open.machine.clone());
         let since = refusals.attempts.remove(&key).map_or(at, |earlier| earlier.since);
         if workers.is_empty() || refusals.attempts.len() >= MAX_REMEMBERED_AGENTS {
             return;
         }
+
         let host = open.workers.iter().find_map(|row| row.labels.get("host")).unwrap_or(&open.agent.0).clone();
         let address = ExecutionEndpoint::parse(&open.endpoint).map(|endpoint| endpoint.address).unwrap_or_default();
         let attempt = RefusedSessionAttempt { agent: open.agent.clone(), host, address, session, workers, since, at };
@@ -111,6 +114,7 @@ impl RefusedAgents {
             None => now.since(attempt.at) < LISTED_WITHOUT_SESSION,
         });
         attempts.sort_by(|a, b| (a.since, &a.agent).cmp(&(b.since, &b.agent)));
+
         let mut needs = Vec::new();
         for attempt in &attempts {
             let mut groups = BTreeMap::<_, Vec<&WorkerId>>::new();
@@ -119,6 +123,7 @@ impl RefusedAgents {
                     groups.entry((&worker.pool, remedy)).or_default().push(worker);
                 }
             }
+
             for ((pool, remedy), workers) in groups {
                 let need = Need {
                     kind: NeedKind::WorkersRefused,
@@ -174,7 +179,8 @@ impl Remedy {
             Self::RenameReserved => format!("uses names that cannot be released ({names}): {RENAME}"),
             Self::CreatePool => format!("needs a pool that does not exist; run `remuda pool create {pool}`"),
             Self::ReduceLabels => {
-                "would exceed the pool's limit on distinct label sets: use another pool, or move unique labels to annotations".to_owned()
+                "would exceed the pool's limit on distinct label sets: use another pool, or move unique labels to \
+                 annotations".to_owned()
             }
             Self::EmptyStateDirectory => {
                 "runs from a copy of another agent's state_dir: stop it, empty that directory and start it again"

@@ -139,6 +139,7 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
         .add_service(HostServiceServer::new(HostService::new(replica.clone())))
         .add_service(JobServiceServer::new(JobService::new(replica.clone())))
         .add_service(RelayServiceServer::new(RelayService::new(replica.clone())));
+
     if replica.settings.reflection {
         let builder = || {
             tonic_reflection::server::Builder::configure()
@@ -237,6 +238,7 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
             accepted = socket.accept() => accepted,
             () = replica.closing.cancelled() => return,
         };
+
         let user = accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?.uid(), stream)));
         let (uid, stream) = match user {
             Ok((uid, stream)) if uid == 0 || uid == own_uid => (uid, stream),
@@ -250,6 +252,7 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
                 continue;
             }
         };
+
         let party = Party::new(Origin::Socket { uid }, None);
         let service = CallMiddleware::new(routes.clone(), replica.clone(), party);
         let tasks = JointTasks::default();

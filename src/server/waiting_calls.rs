@@ -1,7 +1,8 @@
 //! Tells the calls and streams that wait on this replica when to check whether they can continue.
 //!
 //! A waiting call must end soon after its replica loses contact with the leader. One task watches for that on behalf of
-//! all calls, because a short timer in each of ten thousand calls would cost more than everything else in an idle cluster.
+//! all calls, because a short timer in each of ten thousand calls would cost more than everything else in an idle
+//! cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,8 +30,8 @@ impl WaitingCalls {
         let _ = tokio::time::timeout_at(time.into(), self.0.notified()).await;
     }
 
-    /// Wakes the waiting calls whenever contact with the leader is lost, until the replica closes. The signal is repeated
-    /// for as long as that lasts, so a call cannot miss it.
+    /// Wakes the waiting calls whenever contact with the leader is lost, until the replica closes. The signal is
+    /// repeated for as long as that lasts, so a call cannot miss it.
     pub(crate) async fn run(
         self: Arc<Self>,
         health: Arc<HealthMonitor>,

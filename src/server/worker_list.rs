@@ -149,6 +149,7 @@ impl WorkerList<'_> {
         if !self.states.is_empty() && !self.states.contains(&worker.state.kind()) {
             return Ok(None);
         }
+
         let class = (worker.id.pool.clone(), worker.class);
         let labels = match cache.get(&class) {
             Some(labels) => labels.clone(),
@@ -166,6 +167,7 @@ impl WorkerList<'_> {
         if !self.selector.matches(&labels) {
             return Ok(None);
         }
+
         let mut evidence = String::new();
         if matches!(worker.state, WorkerState::Maintenance(_)) {
             evidence = read_maintenance_evidence(rows, worker).await?;

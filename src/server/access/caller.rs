@@ -320,11 +320,13 @@ impl Caller {
             }
             Identity::Account(proposer) => proposer,
         };
+
         let (role, expired) = state.role_of(account, secret, now).ok_or_else(|| unknown_account_error(account))?;
         if expired {
             let message = format!("the access token of account {account} has expired");
             return Err(Failure::new(reasons::TOKEN_EXPIRED, message).with("account", account));
         }
+
         let covers_all = || state.account(account).is_some_and(|account| account.pools.is_all());
         let covered = match about {
             About::None => !matches!(rule, Rule::Cluster(_)) || covers_all(),
@@ -337,6 +339,7 @@ impl Caller {
         if rule.allows(role) && covered {
             return Ok(());
         }
+
         let pools = match about.pool() {
             Some(pool) => format!("pool {pool}"),
             None if matches!(about, About::None) && !matches!(rule, Rule::Cluster(_)) => "its pools".to_owned(),

@@ -161,6 +161,7 @@ impl Access {
                 self.authenticate(node, presented, deadline).await.map_err(Refused::unauthenticated)?
             }
         };
+
         // Trusted callers pass through, so that the services report an unknown method themselves.
         let unknown = || Failure::new(reasons::UNKNOWN_METHOD, reasons::UNKNOWN_METHOD.meaning);
         let rule = rule.or(matches!(who, Identity::Trusted(_)).then_some(Rule::Anybody)).ok_or_else(unknown)?;
@@ -169,6 +170,7 @@ impl Access {
             // The lease may be newer than this replica's state.
             self.catch_up_with_leader(node, deadline).await?;
         }
+
         let share = match &who {
             Identity::Account(proposer) => Some(self.quotas.take_call(&proposer.account, CallClass::of(method))?),
             Identity::Trusted(_) | Identity::Anonymous => None,
@@ -190,6 +192,7 @@ impl Access {
         let token = presented.map(|value| AccessToken::from_header(value.as_bytes())).transpose();
         let token = token.map_err(|malformed| Failure::new(reasons::TOKEN_UNKNOWN, malformed.to_string()))?;
         let Some(token) = token.flatten() else { return Ok(anonymous) };
+
         let account = token.account().clone();
         let secret = token.hash();
         let is_known = || node.read(|state| state.role_of(&account, &secret, state.log_time()).is_some());
@@ -197,6 +200,7 @@ impl Access {
             // Agents always send their keys, but enroll only if accounts are required.
             return Ok(if is_known() { Identity::Trusted(Some(account.to_string())) } else { anonymous });
         }
+
         if !is_known() {
             // The account may be newer than this replica's state.
             self.catch_up_with_leader(node, deadline).await?;
@@ -212,7 +216,11 @@ impl Access {
     async fn catch_up_with_leader(&self, node: &Node, deadline: Instant) -> Result<(), Failure> {
         let waits = self.unrecognized_callers.try_acquire();
         let _waits = waits.map_err(|_| {
-            Failure::new(reasons::TOO_MANY_CALLS, "too many callers with unknown access tokens are waiting for this replica to check them; try again later")
+            Failure::new(
+                reasons::TOO_MANY_CALLS,
+                "too many callers with unknown access tokens are waiting for this replica to check them; \
+                 try again later",
+            )
         })?;
         node.read_index(deadline.min(Instant::now() + limits::CATCH_UP_TIMEOUT)).await?;
         Ok(())

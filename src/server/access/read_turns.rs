@@ -1,7 +1,8 @@
 //! Makes each account's expensive reads take turns.
 //!
 //! A list can take milliseconds of CPU time and megabytes of memory. If all of an account's lists ran at once, other
-//! accounts would wait behind each of them. Excess reads wait instead of failing, since they cost little until they run.
+//! accounts would wait behind each of them. Excess reads wait instead of failing, since they cost little until they
+//! run.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

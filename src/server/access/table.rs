@@ -75,6 +75,7 @@ pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
             other => other.starts_with("/grpc.").then_some(Rule::Anybody),
         };
     };
+
     Some(match own {
         "AccessService/WhoAmI" | "ClusterService/GetTime" => Rule::Anybody,
         "ClusterService/GetClusterStatus"

@@ -114,14 +114,17 @@ async fn send_grpc_request(
     *request.method_mut() = Method::POST;
     *request.version_mut() = Version::HTTP_2;
     *request.uri_mut() = path.parse().map_err(|_| Status::unimplemented("no such call"))?;
+
     let headers = request.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
     headers.insert("grpc-timeout", HeaderValue::from_static(GRPC_TIMEOUT));
     headers.extend(token.map(|token| (header::AUTHORIZATION, token)));
+
     let mut services = backend.services.clone();
     let Ok(()) = poll_fn(|cx| tower::Service::<Request>::poll_ready(&mut services, cx)).await;
     let Ok(answer) = services.call(request).await;
+
     let (head, mut body) = answer.into_parts();
     let mut bytes = Vec::new();
     let mut trailers = None::<HeaderMap>;
@@ -131,6 +134,7 @@ async fn send_grpc_request(
             Err(frame) => trailers = frame.into_trailers().ok(),
         }
     }
+
     // An error without a response message carries its status in the headers rather than the trailers.
     let status = Status::from_header_map(&head.headers).or_else(|| Status::from_header_map(trailers.as_ref()?));
     match status {

@@ -2,7 +2,7 @@
 //!
 //! | event | content | when |
 //! |---|---|---|
-//! | `state` | the serving replica, the leader and each pool's counts | every second if changed, otherwise every few seconds |
+//! | `state` | the serving replica, the leader and each pool's counts | each second on change, else every few seconds |
 //! | `workers` | changed workers in the displayed pools, and the names of removed ones | a few times a second |
 //! | `events` | new events; routine lease events are separate and optional | together with `workers` |
 //! | `stale` | how long this replica has been without a leader | every second without a leader |
@@ -195,6 +195,7 @@ impl LiveStream {
         if after.is_none() && !resumed.is_empty() {
             ready.push_back(format_server_sent_event("gone", None, &json!({})));
         }
+
         // A new page loads its data after the stream is open, so it misses nothing in between.
         let next = Revision(after.unwrap_or(head).0 + 1);
         Self {
@@ -231,12 +232,14 @@ impl LiveStream {
             if begins && self.brief {
                 self.collect_changes();
             }
+
             if let Some(message) = self.ready.pop_front() {
                 return Some(message);
             }
             if self.brief {
                 return None;
             }
+
             tokio::select! {
                 _ = self.ticks.tick() => {}
                 () = self.replica.closing.cancelled() => return None,
@@ -257,11 +260,13 @@ impl LiveStream {
                 &json!({ "ageMs": u64::try_from(age).unwrap_or(u64::MAX) }),
             ));
         }
+
         let last_state = json!({ "pools": self.pool_summaries(), "stale": stale });
         let sent_recently = self.state_sent_at.is_some_and(|at| at.elapsed() < limits::STATE_RESEND_INTERVAL);
         if sent_recently && last_state == self.last_state {
             return;
         }
+
         let header = self.replica.header(self.replica.node.applied().borrow().revision, stale);
         let state = json!({
             "header": to_json("remuda.v1.ResponseHeader", &header),
@@ -272,6 +277,7 @@ impl LiveStream {
             "account": self.caller.account().map(|_| self.caller.name()),
             "build": *files::FILES_HASH,
         });
+
         // All processed changes are already queued, so the stream can be resumed from this message.
         self.ready.push_back(format_server_sent_event("state", Some(&self.resume_token()), &state));
         (self.last_state, self.state_sent_at) = (last_state, Some(Instant::now()));
@@ -316,6 +322,7 @@ impl LiveStream {
                 }
             }
         }
+
         let token = self.resume_token();
         let PendingChanges { workers, events, routine, more } = changes;
         let happened = !events.is_empty() || !routine.is_empty();
@@ -330,6 +337,7 @@ impl LiveStream {
             let id = (!happened).then_some(token.as_str());
             self.ready.push_back(format_server_sent_event("workers", id, &json!({ "workers": workers, "gone": gone })));
         }
+
         if happened {
             let events = json!({ "events": events, "routine": routine, "more": more });
             self.ready.push_back(format_server_sent_event("events", Some(&token), &events));

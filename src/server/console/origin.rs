@@ -30,13 +30,13 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 ];
 
 /// The error for a `Host` header that matches none of this replica's names.
-const UNKNOWN_HOST_MESSAGE: &str = "the Host header does not match any name of this replica. If browsers reach it under that name, add it to \
-                          console.hosts. If a proxy has changed the header, let it pass on what the browser sent: in nginx, \
-                          `proxy_set_header Host $http_host`";
+const UNKNOWN_HOST_MESSAGE: &str = "the Host header does not match any name of this replica. If browsers reach it \
+    under that name, add it to console.hosts. If a proxy has changed the header, let it pass on what the browser sent: \
+    in nginx, `proxy_set_header Host $http_host`";
 /// The error for an `Origin` that differs from `Host`, which indicates a foreign page or a proxy that rewrites the
 /// header.
-const ORIGIN_MISMATCH_MESSAGE: &str = "the origin of the page does not match the Host header. If there is a proxy, let it pass on the \
-                          Host that the browser sent: in nginx, `proxy_set_header Host $http_host`";
+const ORIGIN_MISMATCH_MESSAGE: &str = "the origin of the page does not match the Host header. If there is a proxy, let \
+    it pass on the Host that the browser sent: in nginx, `proxy_set_header Host $http_host`";
 
 /// The HTTP status and message of a rejected request.
 type RequestRejection = (StatusCode, &'static str);
@@ -103,6 +103,7 @@ fn check_host(names: &[String], headers: &HeaderMap) -> Result<(), RequestReject
 fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), RequestRejection> {
     const FOREIGN_ORIGIN_REJECTION: RequestRejection =
         (StatusCode::FORBIDDEN, "only the console's own pages may call this");
+
     let site = header_text(headers, "sec-fetch-site");
     if site.is_some_and(|site| site != "same-origin") {
         return Err(FOREIGN_ORIGIN_REJECTION);
@@ -110,15 +111,18 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<(), RequestRejec
     if method == Method::GET {
         return Ok(());
     }
+
     let is_json = header_text(headers, header::CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
     if !is_json {
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, "the request must be application/json"));
     }
+
     let origin = header_text(headers, header::ORIGIN).unwrap_or_default();
     let from = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
     let Some(from) = from.filter(|_| header_text(headers, "remuda-console") == Some("1")) else {
         return Err(FOREIGN_ORIGIN_REJECTION);
     };
+
     let requested_host = header_text(headers, header::HOST).unwrap_or_default();
     // Proxies may strip the port. If the browser reports a same-origin request, matching host names are enough.
     let own = from.eq_ignore_ascii_case(requested_host)
@@ -172,9 +176,11 @@ mod tests {
             }
             check_origin(&Method::POST, &page).map_err(|(status, _)| status.as_u16())
         };
+
         assert_eq!(checked(None), Ok(()));
         assert_eq!(checked(Some(("sec-fetch-site", ""))), Ok(()), "browsers send it only in secure contexts");
         assert_eq!(checked(Some(("host", "127.0.0.1"))), Ok(()), "proxies may take the port away");
+
         for (name, value, status) in [
             ("host", "localhost:7402", 403),
             ("origin", "", 403),
@@ -188,6 +194,7 @@ mod tests {
         ] {
             assert_eq!(checked(Some((name, value))), Err(status), "{name}: {value}");
         }
+
         // Without `sec-fetch-site`, only the port distinguishes another page on the same machine.
         let mut plain = headers(&PAGE);
         plain.remove("sec-fetch-site");
@@ -200,6 +207,7 @@ mod tests {
                 "{name}"
             );
         }
+
         let stream = |site| check_origin(&Method::GET, &headers(&[("sec-fetch-site", site)]));
         assert!(stream("same-origin").is_ok() && stream("cross-site").is_err());
     }

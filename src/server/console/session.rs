@@ -45,6 +45,7 @@ pub(super) async fn sign_in_or_out(
     let Some(backend) = console.open.get() else {
         return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
+
     let secure = origin::is_https_page(&headers);
     if !secure && !origin::is_loopback_host(&headers) {
         return call::rejection_response(
@@ -52,15 +53,18 @@ pub(super) async fn sign_in_or_out(
             "signing in without encryption would expose the access token: use https",
         );
     }
+
     let cluster = backend.replica.node.cluster_id();
     // A legacy cookie has no cluster id in its name, so clear it only if its token belongs to this cluster.
     let earlier = match token_from_cookie(&headers, "") {
         Some(token) => is_valid_viewer_token(backend, token).await,
         None => false,
     };
+
     if token.is_empty() {
         return set_cookie_response(&cluster, secure, "", Duration::ZERO, earlier);
     }
+
     let Some(token) = parse_user_token(&token) else {
         return call::rejection_response(
             StatusCode::BAD_REQUEST,
@@ -220,14 +224,17 @@ mod tests {
             let response = set_cookie_response(CLUSTER_ID, secure, "text", COOKIE_LIFETIME, true);
             let cookies: Vec<_> = response.headers().get_all(header::SET_COOKIE).iter().collect();
             let cookies: Vec<_> = cookies.iter().map(|cookie| cookie.to_str().unwrap()).collect();
+
             let ours = format!("{name}-a70a=text; Path=/; Max-Age=43200; HttpOnly; SameSite=Strict");
             assert!(cookies[0].starts_with(&ours), "{cookies:?}");
             assert_eq!(cookies[0].ends_with("; Secure"), secure);
+
             let ended = [format!("{other}-a70a"), SECURE_COOKIE_PREFIX.to_owned(), PLAIN_COOKIE_PREFIX.to_owned()];
             for (cookie, name) in cookies[1..].iter().zip(&ended) {
                 assert!(cookie.starts_with(&format!("{name}=; Path=/; Max-Age=0;")), "{cookies:?}");
             }
             assert_eq!(cookies.len(), 4);
+
             assert_eq!(
                 set_cookie_response(CLUSTER_ID, secure, "text", COOKIE_LIFETIME, false)
                     .headers()

@@ -104,11 +104,13 @@ fn every_error_fits_into_headers() {
             assert!(bytes < 8 << 10, "{} {letter:?}: {bytes}", reason.name);
         }
     }
+
     for (count, listed) in [(19, 19), (20, 20), (21, 20), (3_000, 20)] {
         let mut found = Violations::default();
         (0..count).for_each(|at| found.add(format!("progress[{at}].phase"), "must be QUEUED or STARTED"));
         let status = Failure::from(found).status(&header());
         assert!(header_bytes(&status) < 8 << 10, "{count}: {}", header_bytes(&status));
+
         let violations = status.get_error_details().bad_request().unwrap().field_violations.clone();
         assert_eq!(violations.len(), listed, "{count}");
         assert_eq!(violations[0].description, "must be QUEUED or STARTED");
@@ -118,6 +120,7 @@ fn every_error_fits_into_headers() {
         let described = status.message().matches("must be QUEUED or STARTED").count();
         assert!(described > 5 && status.message().ends_with(&format!("; and {} more", count - described)), "{status}");
     }
+
     let mut found = Violations::default();
     (0..20).for_each(|_| found.add(word("f"), word(" ")));
     let status = Failure::from(found).status(&header());

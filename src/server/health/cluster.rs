@@ -38,7 +38,8 @@ mod limits {
     pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
     /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
     pub(super) const CERTIFICATE_EXPIRY_FAILURE_THRESHOLD: Duration = Duration::from_secs(7 * 86_400);
-    /// The shortest lifetime of an invite whose expiry is reported. Shorter ones are meant for hosts that join right away.
+    /// The shortest lifetime of an invite whose expiry is reported. Shorter ones are meant for hosts that join right
+    /// away.
     pub(super) const MIN_FLEET_INVITE_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 }
 
@@ -220,15 +221,17 @@ fn check_leader(facts: &ClusterFacts) -> CheckOutcome {
     let needed = majority(voters);
     if responding < needed && !silent.is_empty() {
         let remedy = format!(
-            "Start {}: `sudo systemctl start remuda-server`. Only if their disks are permanently lost, run `remuda recover`",
+            "Start {}: `sudo systemctl start remuda-server`. Only if their disks are permanently lost, run \
+             `remuda recover`",
             format_members(&silent)
         );
         return failed(format!("{responding} of {voters} voters respond, but {needed} are needed"), remedy);
     }
     failed(
         "the serving replica has no contact with a leader that can commit entries".to_owned(),
-        "An election takes a few seconds. If this persists, check the replicas' logs (`journalctl -u remuda-server`), the firewalls \
-         and the MTU between them. If disk syncs or round trips take a second, raise `raft.election_min_ms` and `raft.election_max_ms`",
+        "An election takes a few seconds. If this persists, check the replicas' logs (`journalctl -u remuda-server`), \
+         the firewalls and the MTU between them. If disk syncs or round trips take a second, raise \
+         `raft.election_min_ms` and `raft.election_max_ms`",
     )
 }
 
@@ -240,6 +243,7 @@ fn check_failure_tolerance(facts: &ClusterFacts) -> CheckOutcome {
     let in_step = voters - missing.len();
     let needed = majority(voters);
     let learners = facts.members_where(|member| !member.votes);
+
     if facts.members.len() < 3 || in_step > needed {
         return passed();
     }
@@ -249,13 +253,14 @@ fn check_failure_tolerance(facts: &ClusterFacts) -> CheckOutcome {
             "Wait until the new replica has caught up",
         );
     }
+
     failed(
         format!(
             "{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"
         ),
         format!(
-            "Start {}: `sudo systemctl start remuda-server`. If it is running, check its disk and network. If a machine is gone, \
-             replace it with `remuda cluster init --change` and `remuda join`",
+            "Start {}: `sudo systemctl start remuda-server`. If it is running, check its disk and network. If a \
+             machine is gone, replace it with `remuda cluster init --change` and `remuda join`",
             format_members(&missing)
         ),
     )
@@ -317,7 +322,8 @@ fn check_connections(facts: &ClusterFacts) -> CheckOutcome {
             status.connections,
             status.connection_limit
         ),
-        "Raise the replica's limit on open files, with `LimitNOFILE` in its unit and `prlimit --nofile` for the running process",
+        "Raise the replica's limit on open files, with `LimitNOFILE` in its unit and `prlimit --nofile` for the \
+         running process",
     )
 }
 
@@ -332,7 +338,8 @@ fn check_snapshots(facts: &ClusterFacts) -> CheckOutcome {
             "{}: the newest snapshot is more than {bound} entries old, so the log on disk grows",
             format_members(&old)
         ),
-        "Low disk space is the usual cause. For other causes, check the log: `journalctl -u remuda-server --grep snapshot`",
+        "Low disk space is the usual cause. For other causes, check the log: `journalctl -u remuda-server \
+         --grep snapshot`",
     )
 }
 
@@ -349,6 +356,7 @@ fn check_backups(facts: &ClusterFacts) -> CheckOutcome {
     let with_backups = |predicate: fn(&BackupFacts) -> bool| {
         facts.members_reporting(|status| status.backups.as_ref().is_some_and(predicate))
     };
+
     if let [first, ..] = with_backups(|backups| !backups.problem.is_empty()).as_slice() {
         let problem = first.status.as_ref().and_then(|status| Some(status.backups.as_ref()?.problem.as_str()));
         return failed(
@@ -360,6 +368,7 @@ fn check_backups(facts: &ClusterFacts) -> CheckOutcome {
             "The replica retries every minute. To take a backup now: `remuda backup save FILE`",
         );
     }
+
     let late = with_backups(BackupFacts::is_overdue);
     let ages = late.iter().filter_map(|member| Some(member.status.as_ref()?.backups.as_ref()?.age));
     match ages.max() {
@@ -367,7 +376,8 @@ fn check_backups(facts: &ClusterFacts) -> CheckOutcome {
         None => passed(),
         Some(age) => failed(
             format!("{}: the newest scheduled backup is {} minutes old", format_members(&late), age.as_secs() / 60),
-            "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda backup save FILE`",
+            "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda \
+             backup save FILE`",
         ),
     }
 }
@@ -392,13 +402,16 @@ fn check_certificates(facts: &ClusterFacts) -> CheckOutcome {
         Some(format!("{}: {why}", format_members(&[member])))
     });
     let mut problems: Vec<String> = others.collect();
+
     let remedy = if problems.is_empty() {
-        "Repeat `remuda cluster init` and `remuda join`, or install a certificate from `remuda cert replica`; no restart is \
-         needed. `remuda cert show FILE..` shows which one expires. If the CA is expiring too, replace it first"
+        "Repeat `remuda cluster init` and `remuda join`, or install a certificate from `remuda cert replica`; no \
+         restart is needed. `remuda cert show FILE..` shows which one expires. If the CA is expiring too, \
+         replace it first"
     } else {
-        "Install a certificate signed by a CA in `tls.ca` and its key, readable by the replica's user, or correct the replica's \
-         clock. No restart is needed, and a restart with unusable files would fail"
+        "Install a certificate signed by a CA in `tls.ca` and its key, readable by the replica's user, or correct the \
+         replica's clock. No restart is needed, and a restart with unusable files would fail"
     };
+
     if !urgent.is_empty() {
         problems.insert(0, format!("{}: a certificate has expired, or expires within a week", format_members(&urgent)));
         return failed(problems.join("; "), remedy);
@@ -479,8 +492,8 @@ fn check_plain_text(facts: &ClusterFacts) -> CheckOutcome {
             "{}: plaintext is accepted alongside TLS; plaintext connections: {connections}{counted}",
             format_members(&open)
         ),
-        "Once there have been no plaintext connections for longer than the longest lease `ttl`, remove `insecure` from the \
-         settings and restart the replicas one at a time",
+        "Once there have been no plaintext connections for longer than the longest lease `ttl`, remove `insecure` from \
+         the settings and restart the replicas one at a time",
     )
 }
 
@@ -508,7 +521,7 @@ fn check_invites(facts: &ClusterFacts) -> CheckOutcome {
     }
     warning(
         ending.join("; "),
-        "Give new hosts another invite from `remuda account create NAME --role join --invite`, then run `remuda account remove` \
-         for the old one. Hosts that have joined are not affected",
+        "Give new hosts another invite from `remuda account create NAME --role join --invite`, then run `remuda \
+         account remove` for the old one. Hosts that have joined are not affected",
     )
 }

@@ -23,11 +23,13 @@ pub(crate) fn probe(
     let data_dir = settings.data_dir.clone();
     let backups = backups.map(Arc::downgrade);
     let started_unix_ms = unix_ms(SystemTime::now());
+
     Box::new(move || {
         let (disk_free_bytes, disk_total_bytes) = rustix::fs::statvfs(&data_dir).map_or((0, 0), |disk| {
             (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
         });
         let backups = backups.as_ref().and_then(Weak::upgrade).map(|backups| (backups.every(), backups.standing()));
+
         HostStatus {
             admin_endpoint: admin_endpoint.clone(),
             started_unix_ms,

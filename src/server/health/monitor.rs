@@ -89,8 +89,10 @@ impl HealthMonitor {
             tokio::time::sleep(limits::CATCH_UP_RETRY_DELAY).await;
         }
         self.caught_up.store(true, Ordering::Relaxed);
+
         // Poll the members now, because the first tick may be seconds away and agents ask for the time immediately.
         self.node.cluster().await;
+
         let mut ticks = ticks::aligned_interval(limits::POLL_INTERVAL);
         for round in 0_u64.. {
             ticks.tick().await;
@@ -106,6 +108,7 @@ impl HealthMonitor {
                 }
                 Vec::new()
             };
+
             self.metrics.set_health(checks.iter().map(|check| {
                 let severity = match check.result {
                     CheckResult::Passed => 0,
@@ -144,6 +147,7 @@ impl HealthMonitor {
         let voters = self.node.voters();
         let leads = self.node.leadership().borrow().leads;
         let (diverged, feature_level) = self.node.read(|state| (state.group().diverged, state.feature_level()));
+
         // This replica's clock may be the one that is wrong.
         let wall_ms = self.node.wall_ms();
         let facts = members.iter().map(|(id, member, status)| MemberFacts {
@@ -175,6 +179,7 @@ impl HealthMonitor {
                 }),
             }),
         });
+
         ClusterFacts {
             has_leader: self.has_contact(),
             members: facts.collect(),
@@ -194,6 +199,7 @@ impl HealthMonitor {
         let (log, acknowledged) = self.node.acknowledged();
         let newest =
             members.iter().filter_map(|(_, _, status)| Some(status.as_ref().ok()?.last_log)).max().unwrap_or(0);
+
         let mut last_seen = self.last_seen.lock();
         last_seen.retain(|id, _| members.iter().any(|(member, ..)| member == id));
         let mut progress = BTreeMap::new();
@@ -206,6 +212,7 @@ impl HealthMonitor {
                     && lag <= IN_STEP_ENTRIES
                     && Duration::from_millis(status.stalled_ms) <= self.contact_lost_after
             });
+
             let seen = last_seen.entry(*id).or_insert_with(|| MemberObservation {
                 in_step: now,
                 progressed_at: now,
@@ -281,11 +288,13 @@ mod tests {
         let status = |contact_age_ms, last_log| peer::StatusResponse { contact_age_ms, last_log, ..Default::default() };
         let recent = Duration::from_millis(20);
         let old = Duration::from_secs(9);
+
         // The member has responded to this leader, but its own contact age still refers to the previous leader.
         assert_eq!(leader_contact_age(Some(recent), &status(Some(9_000), 50_000)), Some(recent));
         assert_eq!(leader_contact_age(None, &status(Some(20), 50_000)), Some(recent));
         assert_eq!(leader_contact_age(None, &status(Some(9_000), 50_000)), Some(old));
         assert_eq!(leader_contact_age(None, &status(None, 50_000)), None);
+
         let log = |purged, last| LogEnds { purged, last };
         // Without an acknowledgement, the leader relies on the last log index that the member reports.
         assert_eq!(missing_entry_count(Some(0), log(40_000, 50_000), &status(None, 49_990)), 10);

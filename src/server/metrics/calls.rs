@@ -111,6 +111,7 @@ impl CallMetrics {
         let help = per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open");
         let seconds = self.handling.clone();
         registry.register_with_unit("grpc_server_handling", help, Unit::Seconds, seconds);
+
         let prefixed = registry.sub_registry_with_prefix("remuda");
         prefixed.register(
             "refusals",
@@ -121,20 +122,24 @@ impl CallMetrics {
             "Commands refused because their lease epoch, cleaning run or agent session was out of date",
         );
         prefixed.register("fencing_rejections", outdated, self.outdated.clone());
+
         prefixed.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
-        let anonymous = "Calls without an access token while accounts are not required. If this grows, some clients still lack a token";
+        let anonymous = "Calls without an access token while accounts are not required. If this grows, some clients \
+            still lack a token";
         prefixed.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
         prefixed.register(
             "renewals",
             per_replica_help("Lease renewals proposed to the Raft log"),
             self.renewals.clone(),
         );
+
         prefixed.register(
             "agents_silent",
             per_replica_help("Agent sessions whose heartbeats have stopped; 0 on followers"),
             self.silent.clone(),
         );
-        let alarms = "Times that the leader postponed ending sessions because too many agents stopped sending heartbeats at once";
+        let alarms = "Times that the leader postponed ending sessions because too many agents stopped sending \
+            heartbeats at once";
         prefixed.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
     }
 

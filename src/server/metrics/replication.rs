@@ -45,6 +45,7 @@ impl ReplicationMetrics {
         raft.register("has_leader", "1 while this replica knows a leader, otherwise 0", self.has_leader.clone());
         raft.register("is_leader", "1 while this replica is the leader, otherwise 0", self.is_leader.clone());
         raft.register("term", "Current Raft term", self.term.clone());
+
         let committed = "Highest revision that this replica knows to be committed";
         raft.register("commit_index", committed, self.committed.clone());
         raft.register(
@@ -63,6 +64,7 @@ impl ReplicationMetrics {
             "Entries that a peer has not acknowledged yet; reported by the leader only",
             self.lag.clone(),
         );
+
         let contact = self.contact_seconds.clone();
         // A replica that is waiting to join knows no leader. Reporting zero would hide from alerts that the other
         // replicas have no leader either.
@@ -73,9 +75,11 @@ impl ReplicationMetrics {
             Unit::Seconds,
             contact,
         );
+
         raft.register(
             "proposals_failed",
-            "Proposals that failed in replication, by reason; commands that were committed and then refused do not count",
+            "Proposals that failed in replication, by reason; commands that were committed and then refused \
+             do not count",
             self.failed.clone(),
         );
         raft.register(

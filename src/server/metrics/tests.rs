@@ -57,6 +57,7 @@ fn call_metrics_use_the_standard_grpc_labels() {
         metrics.count_call(path);
         metrics.count_answer(path, code, took);
     }
+
     let text = metrics.text();
     let labels = |service: &str, method: &str, code: &str, kind: &str| {
         format!(r#"{{grpc_service="{service}",grpc_method="{method}",grpc_code="{code}",grpc_type="{kind}"}} 1"#)
@@ -70,6 +71,7 @@ fn call_metrics_use_the_standard_grpc_labels() {
     ] {
         assert!(text.contains(&format!("grpc_server_handled_total{series}")), "{series}: {text}");
     }
+
     let begun = r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="AcquireWorker",grpc_type="unary"} 1"#;
     assert!(text.contains(begun) && !text.contains("Typed"), "{text}");
 }

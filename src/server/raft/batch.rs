@@ -174,10 +174,12 @@ impl Batcher {
                 return (1, Err(not_accepted_error(&format!("a command of {bytes} bytes is too large"))));
             }
         };
+
         let count = requests.count();
         let Ok(capacity) = Arc::clone(&self.capacity).try_acquire_many_owned(count as u32) else {
             return (count, Err(not_accepted_error("the leader's queue is full")));
         };
+
         let (answers, wait) = oneshot::channel();
         let sent = self.queue.send(QueueItem {
             requests,
@@ -218,6 +220,7 @@ fn split_into_groups(requests: &[Request]) -> Vec<ProposalPart> {
             group = EncodedRequests::with_room((requests.len() - index).min(MAX_GROUP_COMMANDS));
         }
         let size = group.push(request);
+
         let is_group_too_large = group.count() > 1 && group.size() > MAX_GROUP_BYTES;
         if is_group_too_large || size > COMMAND_BYTES_MAX {
             let last = group.pop(size);
@@ -230,10 +233,12 @@ fn split_into_groups(requests: &[Request]) -> Vec<ProposalPart> {
                 group = last;
             }
         }
+
         if group.count() == MAX_GROUP_COMMANDS {
             parts.push(ProposalPart::Group(std::mem::take(&mut group)));
         }
     }
+
     if group.count() > 0 {
         parts.push(ProposalPart::Group(group));
     }
@@ -337,6 +342,7 @@ impl FrameSlots {
             if self.term != Some(term) {
                 (self.term, self.pipeline) = (Some(term), Arc::default());
             }
+
             let mut commands: usize = gathered.iter().map(|item| item.requests.count()).sum();
             while commands < FRAME_COMMANDS_MAX
                 && let Ok(item) = queue.try_recv()
@@ -344,6 +350,7 @@ impl FrameSlots {
                 commands += item.requests.count();
                 gathered.push_back(item);
             }
+
             let reason = match TermPipeline::try_acquire_slot(&self.pipeline, commands.min(FRAME_COMMANDS_MAX)) {
                 Ok(slot) => return Some(slot),
                 Err(reason) => reason,
@@ -413,6 +420,7 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
     let now = Instant::now();
+
     let mut requests = Vec::with_capacity(items.len());
     let mut answers = Vec::with_capacity(items.len());
     for item in items {
@@ -426,6 +434,7 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
             answers.push(item.answer);
         }
     }
+
     let Some((term, stamp)) = term.and_then(|term| clock.stamp(term).map(|stamp| (term, stamp))) else {
         return fail_all(answers, &ProposeError::NoLeader { hint: None });
     };
@@ -435,6 +444,7 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
         }
         return;
     }
+
     let frame = Frame::join(term, stamp.time, wall_ms(), stamp.gap, &requests);
     let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
     // Tests aim the failpoints at a command, which a tick could precede at any moment.
@@ -442,11 +452,13 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
     if has_failpoints {
         failpoint::hit("propose.before_write");
     }
+
     let write = raft.write(Payload::from(frame)).with_leader(CommittedLeaderId::new(term)).responder(responder);
     let started = Instant::now();
     if let Err(fatal) = write.await {
         return fail_all(answers, &outcome_unknown(&format!("the replica has stopped: {fatal}")));
     }
+
     let clock = Arc::clone(clock);
     let commit_seconds = metrics.commit_seconds.clone();
     tokio::spawn(async move {
@@ -460,6 +472,7 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
                 (response.await, None)
             }
         };
+
         let response = response.ok().and_then(Result::ok);
         drop(slot);
         if matches!(response, Some(Ok(_))) {

@@ -7,14 +7,17 @@
 //! | data directory | responses | decision |
 //! |---|---|---|
 //! | any | another process has the same replica id and store id | the directory is a copy: `REPLICA_DUPLICATED` |
-//! | has a log or a vote | the leader says that this replica is not a member, or has acknowledged entries that it lacks | discard the data and start empty |
+//! | has a log or a vote | the leader objects to this replica | discard the data and start empty |
 //! | | anything else, including no response | continue as before |
 //! | empty | a membership includes its store id | join, with the replica id from that membership |
 //! | | the same, but the leader has seen it acknowledge entries | discard the store id and start again |
 //! | | other replicas have data | wait to be admitted |
-//! | | an empty peer knows of a cluster, because it was removed from it or is waiting to join it | wait for the address of a member |
+//! | | an empty peer knows of a cluster | wait for the address of a member |
 //! | | all founders respond and are empty | the first founder initializes the cluster |
 //! | | a founder does not respond | wait for that founder |
+//!
+//! The leader objects if this replica is not a member, or has acknowledged entries that it lacks. An empty peer knows
+//! of a cluster if it was removed from it or is waiting to join it.
 //!
 //! The bootstrap command itself is proposed later, by the first leader.
 //!
@@ -93,8 +96,8 @@ impl Decision {
     }
 }
 
-/// Decides how this replica starts, following the table in the module documentation. `memory` is `None` if the data
-/// directory is empty.
+/// Decides how this replica starts, following the table in the module documentation. `stored_state` is `None` if the
+/// data directory is empty.
 pub fn decide(me: &Introduction, stored_state: Option<&Memory>, founders: &Founders, answers: &Answers) -> Decision {
     let store = me.identity.store.to_string();
     let duplicate = peer_responses(me, answers)
@@ -103,16 +106,19 @@ pub fn decide(me: &Introduction, stored_state: Option<&Memory>, founders: &Found
     if let Some(endpoint) = duplicate {
         return Decision::Duplicated(endpoint);
     }
+
     if let Some(stored_state) = stored_state {
         return find_objection(me, stored_state, answers).map_or(Decision::Continue, Decision::StartAnew);
     }
+
     let listed_as_member = peer_responses(me, answers).find_map(|(_, answer)| {
         let member = answer.members.iter().find(|member| member.store_id == store)?;
         Some((member.id, answer.cluster_id.as_str()))
     });
     match listed_as_member {
         Some((id, cluster)) if has_acknowledged_entries(me, cluster, answers) => Decision::StartAnew(format!(
-            "replica {id} has acknowledged log entries, but its log is empty: its disk was rolled back to an earlier state"
+            "replica {id} has acknowledged log entries, but its log is empty: its disk was rolled back to an \
+             earlier state"
         )),
         Some((id, _)) => Decision::Join(id),
         None => {
@@ -145,8 +151,8 @@ pub fn find_objection(me: &Introduction, stored_state: &Memory, answers: &Answer
             let acknowledged = standing.acknowledged;
 let last = stored_state.last_log;
             format!(
-                "replica {replica} has acknowledged entry {acknowledged} of the log, but its log ends at {last}: its disk \
-                 was rolled back to an earlier state"
+                "replica {replica} has acknowledged entry {acknowledged} of the log, but its log ends at {last}: its \
+                 disk was rolled back to an earlier state"
             )
         })
     })
@@ -172,8 +178,8 @@ fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
         [cluster] => {
             let own = &me.peer;
             let reason = format!(
-                "waits to join cluster {cluster}: this replica automatically replaces a member that had the address {own} and lost \
-                 its disk; if there is none, run `remuda cluster add {own}`"
+                "waits to join cluster {cluster}: this replica automatically replaces a member that had the address \
+                 {own} and lost its disk; if there is none, run `remuda cluster add {own}`"
             );
             Decision::Wait { reason, cluster: (*cluster).to_owned() }
         }
@@ -194,8 +200,9 @@ fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String
         let cluster = &answer.cluster_id;
         if answer.removed {
             return Some(format!(
-                "{endpoint} was removed from a cluster that may still be running: {hint}. If that cluster is gone for good, move the \
-                 directory `replica.removed-ID` out of the `data_dir` of {endpoint}, and restart that replica"
+                "{endpoint} was removed from a cluster that may still be running: {hint}. If that cluster is gone for \
+                 good, move the directory `replica.removed-ID` out of the `data_dir` of {endpoint}, and restart \
+                 that replica"
             ));
         }
         (!cluster.is_empty()).then(|| format!("{endpoint} waits to join cluster {cluster}: {hint}"))
@@ -207,6 +214,7 @@ fn find_cluster_elsewhere(me: &Introduction, answers: &Answers) -> Option<String
 fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Answers) -> Decision {
     let is_me = |endpoint: &String| matches!(answers.get(endpoint), Some(Ok(answer)) if answer.process == me.process);
     let own = founders.own.or_else(|| founders.endpoints.iter().find(|(_, at)| is_me(at)).map(|(id, _)| *id));
+
     let mut members = BTreeMap::new();
     for (id, endpoint) in founders.endpoints.iter().filter(|(id, _)| Some(**id) != own) {
         let answer = match answers.get(endpoint) {
@@ -214,6 +222,7 @@ fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Ans
             Some(Err(reason)) => return Decision::wait(format!("peer {id} does not answer: {reason}")),
             None => return Decision::wait(format!("peer {id} was not asked yet")),
         };
+
         let reported_id = answer.replica_id;
         if reported_id != *id && (1..ASSIGNED_FROM).contains(&reported_id) {
             return Decision::wait(format!("{endpoint} is replica {reported_id}, not {id}"));
@@ -221,21 +230,24 @@ fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Ans
         let Ok(store_id) = answer.store_id.parse() else {
             return Decision::wait(format!("peer {id} has an invalid store id, `{}`", answer.store_id));
         };
+
         let peer = answer.peer_endpoint.clone();
         let client = answer.client_endpoint.clone();
         members.insert(*id, Member { peer, client, store_id });
     }
+
     let Some(own) = own else {
         return Decision::wait("there is no cluster yet, and `cluster` does not list this replica".to_owned());
     };
     if !founders.may_found {
-        let reason = "this replica waits for an existing cluster and will not create one: `bootstrap = false` is set, or it was removed \
-                      from a cluster and still has the directory `replica.removed-ID` in its `data_dir`";
+        let reason = "this replica waits for an existing cluster and will not create one: `bootstrap = false` is set, \
+            or it was removed from a cluster and still has the directory `replica.removed-ID` in its `data_dir`";
         return Decision::wait(reason.to_owned());
     }
     if founders.endpoints.keys().next() != Some(&own) {
         return Decision::wait("the first replica in `cluster` is about to create the cluster".to_owned());
     }
+
     members.insert(own, Member { peer: me.peer.clone(), client: me.client.clone(), store_id: me.identity.store });
     let stores: BTreeSet<_> = members.values().map(|member| member.store_id).collect();
     if stores.len() < members.len() {

@@ -1,11 +1,11 @@
 //! Tracks log time and the freshness of this replica's contact with the leader. Log time is the cluster's logical
 //! clock, which the leader writes into log entries and by which leases expire.
 //!
-//! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at half the leader
-//! lease. It adds nothing while the last quorum acknowledgement is older than that, while entries have waited for as
-//! long, while a majority cannot reach the leader, or while writes are rejected because the replicas have diverged. As a
-//! result, worker leases do not expire while they cannot be renewed, wall clocks do not matter, and log time never runs
-//! faster than real time. Followers use the log time of the last append message that they accepted.
+//! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at half the
+//! leader lease. It adds nothing while the last quorum acknowledgement is older than that, while entries have waited
+//! for as long, while a majority cannot reach the leader, or while writes are rejected because the replicas have
+//! diverged. As a result, worker leases do not expire while they cannot be renewed, wall clocks do not matter, and log
+//! time never runs faster than real time. Followers use the log time of the last append message that they accepted.
 //!
 //! A new leader continues from the log time in the applied state, not from an earlier leader's messages, because a
 //! leader in between may have stamped a lower time and granted leases based on it. The log time in a message is
@@ -104,8 +104,8 @@ impl Clock {
     /// Returns how long ago this replica last had evidence of a working quorum, or `None` if it never had any.
     ///
     /// On the leader, this is the time since it sent the last request that a quorum acknowledged. On a follower, it is
-    /// the time since the last accepted append message plus the quorum age in that message. On either, it is at least the time
-    /// for which commits have stalled, because heartbeats may pass where entries do not.
+    /// the time since the last accepted append message plus the quorum age in that message. On either, it is at least
+    /// the time for which commits have stalled, because heartbeats may pass where entries do not.
     pub fn contact_age(&self) -> Option<Duration> {
         let inner = self.inner.lock();
         let age = match (&inner.leading, inner.contact) {

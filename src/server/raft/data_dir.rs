@@ -46,7 +46,8 @@ pub enum DataDirError {
     /// would create.
     #[error(
         "{} is used by user {owner}, who could not access files that root creates there: run this as \
-         `sudo -u '#{owner}' remuda ..`. If root is to use it from now on: `chown -R root {}`", .path.display(), .path.display()
+         `sudo -u '#{owner}' remuda ..`. If root is to use it from now on: `chown -R root {}`",
+         .path.display(), .path.display()
     )]
     OtherUser {
         /// The path of the data directory.
@@ -56,8 +57,8 @@ pub enum DataDirError {
     },
     /// The directory contains a file that belongs to another user and that this process cannot access.
     #[error(
-        "{} belongs to user {owner}, and the current user cannot access it. This happens after the replica was run as root. \
-         To take the files back: `sudo chown -R '#{me}' {}`", .path.display(), .root.display()
+        "{} belongs to user {owner}, and the current user cannot access it. This happens after the replica was run \
+         as root. To take the files back: `sudo chown -R '#{me}' {}`", .path.display(), .root.display()
     )]
     Foreign {
         /// The path of the inaccessible file or directory.
@@ -71,8 +72,8 @@ pub enum DataDirError {
     },
     /// The directory belongs to a different replica than the settings specify.
     #[error(
-        "the data directory belongs to replica {found}, but `replica_id` is {configured}. Set that to {found}, or leave it out. If the \
-         data is there by mistake, move the directory `replica` out of `data_dir`"
+        "the data directory belongs to replica {found}, but `replica_id` is {configured}. Set that to {found}, or \
+         leave it out. If the data is there by mistake, move the directory `replica` out of `data_dir`"
     )]
     OtherReplica {
         /// The replica id stored in the directory.
@@ -82,7 +83,8 @@ pub enum DataDirError {
     },
     /// A restore into the directory was interrupted. Starting empty instead could create a second cluster.
     #[error(
-        "a restore of this replica was interrupted: repeat `remuda backup restore`, or remove {} to start without its data",
+        "a restore of this replica was interrupted: repeat `remuda backup restore`, or remove {} to start \
+         without its data",
         .0.display()
     )]
     HalfRestored(PathBuf),
@@ -395,17 +397,20 @@ mod tests {
         if !rustix::process::geteuid().is_root() {
             return eprintln!("skipped: only root can give a directory to another user");
         }
+
         let temporary = tempfile::tempdir().unwrap();
         drop(DataDir::open(temporary.path(), None).unwrap());
         for name in ["", "LOCK", "replica"] {
             std::os::unix::fs::chown(temporary.path().join(name), Some(65_534), None).unwrap();
         }
+
         let log = temporary.path().join("replica/log");
         let lost_and_found = temporary.path().join("lost+found");
         fs::create_dir(&lost_and_found).unwrap();
         for data_dir in [&log, &lost_and_found] {
             fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700)).unwrap();
         }
+
         let root = temporary.path().to_owned();
         // Switch only this thread to the other user.
         let found = std::thread::spawn(move || {
@@ -414,6 +419,7 @@ mod tests {
             // Taking the lock succeeds, although the log is inaccessible.
             (DataDir::open(&root, None).map(drop), find_inaccessible_file(&root))
         });
+
         match found.join().unwrap() {
             (Ok(()), Some(DataDirError::Foreign { path, owner: 0, me: 65_534, .. })) => {
                 assert!(path.starts_with(log.parent().unwrap()), "{path:?}");

@@ -55,6 +55,7 @@ pub(super) async fn run(node: Node) {
         entry_wait: Duration::ZERO,
         apply_delay: Duration::ZERO,
     };
+
     driver.update_from_raft_metrics();
     loop {
         let waits_for_first_entry = driver.is_elected() && driver.node.clock().leads_in().is_none();
@@ -66,6 +67,7 @@ pub(super) async fn run(node: Node) {
         }
         driver.update_from_raft_metrics();
     }
+
     driver.node.clock().end();
     driver.node.inner.leadership.send_replace(Leadership::default());
     // Unless the replica was asked to stop, openraft has exited on its own, because of an error or a panic in one of
@@ -163,11 +165,13 @@ impl Driver {
             self.membership = (*metrics.membership_config).clone();
             self.node.parties().learn(cluster, self.membership.membership().clone());
         }
+
         let elected = self.node.election();
         match elected {
             Some(elected) => {
                 let applied = *self.node.applied().borrow();
                 let is_clock_running = self.node.clock().leads_in() == Some(elected.term);
+                // The clock starts once an entry of this term is applied, because only then is the log time up to date.
                 if !is_clock_running && applied.term == elected.term {
                     self.node.shared().sink.leads(elected.term);
                     let log_time = self.node.read_blocking(|state| state.log_time());
@@ -178,6 +182,7 @@ impl Driver {
             }
             None => self.node.clock().end(),
         }
+
         let term = metrics.vote.leader_id.term;
         self.node.inner.leader_link.term_began(term);
         let me = self.node.replica_id().0;
@@ -188,6 +193,7 @@ impl Driver {
         if leader.is_some() && self.last_leader_term != Some(term) && self.last_leader_term.replace(term).is_some() {
             self.node.metrics().leader_changes.inc();
         }
+
         let leads = self.node.clock().leads_in() == Some(term);
         let now = Leadership { term, leader, leads };
         self.node.inner.leadership.send_if_modified(|before| {

@@ -1,18 +1,21 @@
-//! Replaces a faulty leader without waiting for Raft's election timeout, which would not even expire while heartbeats arrive.
+//! Replaces a faulty leader without waiting for Raft's election timeout, which would not even expire while heartbeats
+//! arrive.
 //!
-//! 1. Each follower watches its leader's messages, and probes it if its streams close or a call to it is overdue. `monitor`
-//!    decides whether the leader is faulty. If so, the follower reports the leader as *lost* in its status.
+//! 1. Each follower watches its leader's messages, and probes it if its streams close or a call to it is overdue.
+//!    `monitor` decides whether the leader is faulty. If so, the follower reports the leader as *lost* in its status.
 //! 2. The follower polls the other voters until a majority has lost the leader.
-//! 3. The voter with the longest log among them starts an election. It would lose if another follower received one more entry
-//!    meanwhile, so the followers briefly hold back the leader's entries. A leader that still works is first asked to hand over.
+//! 3. The voter with the longest log among them starts an election. It would lose if another follower received one more
+//!    entry meanwhile, so the followers briefly hold back the leader's entries. A leader that still works is first
+//!    asked to hand over.
 //!
-//! Step 2 takes the place of Raft's pre-vote, and the election is started like a leadership transfer, so voters grant it although the
-//! old leader's lease has not expired. A follower that is mistaken changes nothing in Raft. In particular it keeps its leader lease,
-//! which openraft would not restore for the rest of the term. If any step fails, the regular election timeout still applies.
+//! Step 2 takes the place of Raft's pre-vote, and the election is started like a leadership transfer, so voters grant
+//! it although the old leader's lease has not expired. A follower that is mistaken changes nothing in Raft. In
+//! particular it keeps its leader lease, which openraft would not restore for the rest of the term. If any step fails,
+//! the regular election timeout still applies.
 //!
-//! Safety does not depend on this module, because nothing relies on a pause between two leaders. Reads are confirmed by a quorum, a
-//! write on behalf of an account can only commit in the term in which the account was checked, and a new leader continues from the
-//! committed log time and gives every agent a full grace period.
+//! Safety does not depend on this module, because nothing relies on a pause between two leaders. Reads are confirmed by
+//! a quorum, a write on behalf of an account can only commit in the term in which the account was checked, and a new
+//! leader continues from the committed log time and gives every agent a full grace period.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,9 +44,11 @@ pub(super) use split_vote::yield_to_rival;
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(3);
 /// The longest pause between two probes or polls.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a majority waits for the remaining voters, so that two replicas do not each believe that they have the longest log.
+/// How long a majority waits for the remaining voters, so that two replicas do not each believe that they have the
+/// longest log.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a leader gets to hand over, as a multiple of the failover timeout. Leaders before release 0.3.0 ignore the request.
+/// How long a leader gets to hand over, as a multiple of the failover timeout. Leaders before release 0.3.0 ignore the
+/// request.
 const HANDOVER_TIMEOUTS: u32 = 2;
 
 /// Watches each leader in turn, and hands over this replica's own leadership on request, until the node stops.
@@ -65,6 +70,7 @@ pub(super) async fn run(node: Node) {
             };
         }
     };
+
     tokio::select! {
         biased;
         _ = node.stopped() => {}
@@ -83,8 +89,9 @@ async fn probe_leader(node: &Node, term: u64) {
         let started = Instant::now();
         while link.read(LeaderMonitor::needs_probe) {
             link.update(|monitor, now| monitor.probe_sent(term, now));
-            // Any kind of failure counts, because a proxy in front of a dead process accepts connections and then closes them. A
-            // replica that responds but does not lead has been restarted, and so has this one if it was the leader.
+            // Any kind of failure counts, because a proxy in front of a dead process accepts connections and then
+            // closes them. A replica that responds but does not lead has been restarted, and so has this one if it was
+            // the leader.
             let is_alive = leader != node.replica_id().0
                 && node.status_of(leader).await.is_ok_and(|status| status.role == "LEADER" || status.term > term);
             link.update(
@@ -95,7 +102,8 @@ async fn probe_leader(node: &Node, term: u64) {
     }
 }
 
-/// Whenever the leader of `term` is faulty, tries to replace it together with the other voters. Returns if the term is over.
+/// Whenever the leader of `term` is faulty, tries to replace it together with the other voters. Returns if the term is
+/// over.
 async fn replace_faulty_leader(node: &Node, term: u64) {
     let link = &node.inner.leader_link;
     loop {
@@ -115,7 +123,8 @@ async fn replace_faulty_leader(node: &Node, term: u64) {
                 link.hold_entries(term, limit.min(Instant::now() + MAX_RETRY_INTERVAL * 2));
             }
 
-            // A stalled leader sends entries until they are held back, so the others need time to report their final logs.
+            // A stalled leader sends entries until they are held back, so the others need time to report their final
+            // logs.
             let are_reports_final =
                 fault != Fault::Stalled || holding_since.is_some_and(|since| since.elapsed() >= MAX_RETRY_INTERVAL);
 
@@ -165,8 +174,8 @@ async fn pause_before_retry(first_attempt_at: Instant) {
     tokio::time::sleep((first_attempt_at.elapsed() / 4).clamp(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL)).await;
 }
 
-/// Returns this replica's vote and the end of its log, after Raft has handled all messages so far. Returns `None` if `term` is
-/// over or Raft has stopped.
+/// Returns this replica's vote and the end of its log, after Raft has handled all messages so far. Returns `None` if
+/// `term` is over or Raft has stopped.
 async fn read_vote_and_log(node: &Node, term: u64) -> Option<(Vote, Option<LogId>)> {
     loop {
         let (vote, last_log) =
@@ -179,14 +188,15 @@ async fn read_vote_and_log(node: &Node, term: u64) -> Option<(Vote, Option<LogId
     }
 }
 
-/// Polls the other voters. Returns the replica that should replace the leader that `vote` names, or `None` unless a majority has
-/// lost it.
+/// Polls the other voters. Returns the replica that should replace the leader that `vote` names, or `None` unless a
+/// majority has lost it.
 async fn find_successor(node: &Node, vote: Vote, fault: Fault, lost_at: Instant) -> Option<ReplicaId> {
     let me = node.replica_id().0;
     let term = vote.leader_id.term;
     let membership = node.raft().server_metrics().borrow_watched().membership_config.clone();
     let mut others: BTreeSet<ReplicaId> = membership.voter_ids().collect();
     let needed = others.len() / 2;
+
     // A single voter elects itself anyway.
     if !others.remove(&me) || others.is_empty() {
         return None;
@@ -195,6 +205,7 @@ async fn find_successor(node: &Node, vote: Vote, fault: Fault, lost_at: Instant)
     if fault != Fault::Crashed {
         others.remove(&vote.leader_id.voted_for);
     }
+
     let statuses = poll_voters(node, others, needed, term).await;
     let mut reports = BTreeMap::from([(me, node.inner.leader_link.report()?)]);
     for (id, status) in statuses {
@@ -208,8 +219,8 @@ async fn find_successor(node: &Node, vote: Vote, fault: Fault, lost_at: Instant)
     choose_successor(&reports, membership.get_joint_config())
 }
 
-/// Tells `voters` that this replica has lost the leader of `term`, and returns their statuses. Once `needed` of them have
-/// responded, the rest get only a short time.
+/// Tells `voters` that this replica has lost the leader of `term`, and returns their statuses. Once `needed` of them
+/// have responded, the rest get only a short time.
 async fn poll_voters(
     node: &Node,
     voters: BTreeSet<ReplicaId>,
@@ -232,8 +243,8 @@ async fn poll_voters(
     statuses
 }
 
-/// Chooses the voter with the longest log among those that have lost the leader, and of equal logs the lowest id. Returns `None`
-/// unless they are a majority of each set of voters. There are two sets during a membership change.
+/// Chooses the voter with the longest log among those that have lost the leader, and of equal logs the lowest id.
+/// Returns `None` unless they are a majority of each set of voters. There are two sets during a membership change.
 fn choose_successor(
     reports: &BTreeMap<ReplicaId, peer::LostLeader>,
     voter_sets: &[BTreeSet<ReplicaId>],
@@ -259,8 +270,8 @@ async fn start_election(node: &Node, vote: Vote, fault: Fault) {
         return;
     }
 
-    // openraft ignores this request if the vote has changed meanwhile. If the request named an entry, openraft would wait
-    // to see it flushed, which never happens to an entry from before a restart.
+    // openraft ignores this request if the vote has changed meanwhile. If the request named an entry, openraft would
+    // wait to see it flushed, which never happens to an entry from before a restart.
     let request = TransferLeaderRequest::new(vote, node.replica_id().0, None);
     if let Ok(Err(error)) = node.raft().handle_transfer_leader(request).await {
         tracing::debug!(%error, term, "the election did not start");

@@ -36,11 +36,13 @@ impl Node {
                 LeaderLocation::Here => return self.confirm_as_leader(deadline).await,
                 LeaderLocation::Elsewhere(leader) => leader,
             };
+
             let (mut client, caller) = self.peer_client(leader.id.0).map_err(|_| no_leader())?;
             let remaining = deadline.saturating_duration_since(Instant::now());
             let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
             let call = client.read_index(peer::ReadIndexRequest { caller: Some(caller), timeout_ms });
             let call = self.inner.leader_link.observe_call(leader.term, call);
+
             let mut leadership = self.leadership();
             let replaced = async { leadership.wait_for(|now| now.leader.as_ref() != Some(&leader)).await.is_ok() };
             tokio::select! {
@@ -151,8 +153,8 @@ impl Node {
         self.request_status(id, 0).await
     }
 
-    /// Asks another member for its status, and tells it that this replica has lost the leader of `lost_leader_term`, unless that
-    /// is 0.
+    /// Asks another member for its status, and tells it that this replica has lost the leader of `lost_leader_term`,
+    /// unless that is 0.
     pub(super) async fn request_status(&self, id: u64, lost_leader_term: u64) -> Result<peer::StatusResponse, String> {
         let (mut client, caller) = self.peer_client(id)?;
         let sent_at = Instant::now();
@@ -173,6 +175,7 @@ impl Node {
         // A follower that receives heartbeats but no entries, or that cannot call the leader, makes no progress either.
         let cut_off_for = self.inner.clock.commit_stall().max(self.inner.leader_link.unreachable_for());
         let cut_off_ms = u64::try_from(cut_off_for.as_millis()).unwrap_or(u64::MAX);
+
         peer::StatusResponse {
             role: format!("{:?}", metrics.state).to_uppercase(),
             term: metrics.current_term,

@@ -57,6 +57,7 @@ impl Introduction {
             client_endpoint: member.client.clone(),
             store_id: member.store_id.to_string(),
         };
+
         peer::IdentifyResponse {
             replica_id: self.identity.replica,
             store_id: self.identity.store.to_string(),
@@ -73,8 +74,8 @@ impl Introduction {
     }
 }
 
-/// The calls that a replica receives before its node runs. If its settings list no other replica, these are its only way to
-/// learn that it belongs to an existing cluster.
+/// The calls that a replica receives before its node runs. If its settings list no other replica, these are its only
+/// way to learn that it belongs to an existing cluster.
 #[derive(Debug)]
 pub(super) struct EarlyCallers {
     endpoints: PeerAddresses,
@@ -138,6 +139,7 @@ pub async fn ask_around(
         let answer = tokio::time::timeout_at(deadline.into(), ask(me, &endpoint, channels)).await;
         (endpoint, answer.unwrap_or_else(|_| Err("no answer in time".to_owned())))
     };
+
     let mut seen: BTreeSet<String> = endpoints.into_iter().collect();
     let mut in_flight: FuturesUnordered<_> = seen.iter().cloned().map(&identify).collect();
     let mut answers = Answers::new();

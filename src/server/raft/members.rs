@@ -5,7 +5,7 @@
 //! continues where the previous one stopped.
 //!
 //! ```text
-//!   membership, progress of the members, waiting replicas ──> plan ──> change ──> proposed if the membership is unchanged
+//!   membership, members' progress, waiting replicas ──> plan ──> change ──> proposed if the membership is unchanged
 //! ```
 //!
 //! A replica that has lost its disk must not vote under its old id, because it has forgotten its votes and entries. It
@@ -217,8 +217,8 @@ impl std::fmt::Display for QuorumAtRisk {
         let silent = silent.join(" or ");
         write!(
             f,
-            "without replica {replica} only {in_step} of {left} voters would be in sync, which is not a majority: remove \
-             replica {silent} first, which is out of sync, or start it"
+            "without replica {replica} only {in_step} of {left} voters would be in sync, which is not a majority: \
+             remove replica {silent} first, which is out of sync, or start it"
         )
     }
 }

@@ -59,6 +59,7 @@ impl RaftMetrics {
             commit,
         );
         registry.register("proposals_pending", "Commands waiting to be committed and applied", self.pending.clone());
+
         let build = self.snapshot_build_seconds.clone();
         registry.register_with_unit("snapshot_build", "Time to build a snapshot", Unit::Seconds, build);
         let install = self.snapshot_install_seconds.clone();
@@ -72,6 +73,7 @@ impl RaftMetrics {
         registry.register_with_unit("snapshot_size", "Size of the newest snapshot", Unit::Bytes, size);
         let failures = self.snapshot_failures.clone();
         registry.register("snapshot_failures", "Snapshots that this replica failed to send or to receive", failures);
+
         let stalls = self.append_stalls.clone();
         registry.register(
             "append_stalls",

@@ -219,8 +219,8 @@ impl Node {
         &self.inner.clock
     }
 
-    /// Returns how long ago this replica last had evidence that it can serve calls, or `None` if it never had any. That takes a
-    /// leader that has a quorum, commits entries and responds to this replica.
+    /// Returns how long ago this replica last had evidence that it can serve calls, or `None` if it never had any. That
+    /// takes a leader that has a quorum, commits entries and responds to this replica.
     pub(crate) fn contact_age(&self) -> Option<Duration> {
         self.inner.clock.contact_age().map(|age| age.max(self.inner.leader_link.unreachable_for()))
     }

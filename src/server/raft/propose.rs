@@ -207,8 +207,9 @@ impl Node {
         results
     }
 
-    /// Returns where the leader is. Waits a moment if none is known or the known one is suspected, so that an election costs
-    /// its callers no retry. A replica that has been out of contact for longer than an election takes does not wait.
+    /// Returns where the leader is. Waits a moment if none is known or the known one is suspected, so that an election
+    /// costs its callers no retry. A replica that has been out of contact for longer than an election takes does not
+    /// wait.
     pub(super) async fn leader_location(&self, deadline: Instant) -> Option<LeaderLocation> {
         let mut leadership = self.leadership();
         let mut link = self.inner.leader_link.subscribe();
@@ -234,8 +235,8 @@ impl Node {
         tokio::time::timeout_at(deadline.min(Instant::now() + wait).into(), located).await.ok()?
     }
 
-    /// Waits until this replica accepts commands, if it has just won an election. Its followers learn of the election, and forward
-    /// commands to it, before the first entry of its term is applied.
+    /// Waits until this replica accepts commands, if it has just won an election. Its followers learn of the election,
+    /// and forward commands to it, before the first entry of its term is applied.
     pub(super) async fn wait_for_first_entry_of_term(&self, deadline: Instant) {
         if self.inner.clock.leads_in().is_some() {
             return;
@@ -263,6 +264,7 @@ impl Node {
             let reason = format!("the commands of this call are too large to forward ({} bytes)", frame.len());
             return vec![Err(ProposeError::NotAccepted { reason }); count];
         }
+
         let remaining = deadline.saturating_duration_since(Instant::now());
         let timeout_ms =
             u64::try_from(remaining.saturating_sub(FORWARDING_TIMEOUT_MARGIN).as_millis()).unwrap_or(u64::MAX);
@@ -270,13 +272,16 @@ impl Node {
         let frame = frame.into();
         let account_secret_sha256 = secret.into();
         let proposal = peer::Proposal { tag: 0, frame, timeout_ms, account, account_secret_sha256 };
+
         let term = leader.term;
         let call = self.inner.leader_link.observe_call(term, self.send_to_leader(leader, proposal));
         let sent = tokio::select! {
             biased;
             sent = tokio::time::timeout_at(deadline.into(), call) => sent,
-            () = self.wait_until_replaced(term) => Ok(Err(outcome_unknown("the leader was replaced before it responded"))),
+            () = self.wait_until_replaced(term) =>
+                Ok(Err(outcome_unknown("the leader was replaced before it responded"))),
         };
+
         match sent.unwrap_or_else(|_| Err(outcome_unknown("the deadline passed before the leader answered"))) {
             Ok(results) => {
                 let mut results: Vec<_> = results.iter().map(|bytes| proposal_response::decode(bytes)).collect();
@@ -287,8 +292,8 @@ impl Node {
         }
     }
 
-    /// Waits until the leader of `term` has been replaced, but at least for as long as a healthy leader may need to respond to a
-    /// call after it has handed over.
+    /// Waits until the leader of `term` has been replaced, but at least for as long as a healthy leader may need to
+    /// respond to a call after it has handed over.
     async fn wait_until_replaced(&self, term: u64) {
         tokio::time::sleep(self.inner.leader_link.timeout() / 2).await;
         // The sender lives as long as the node.

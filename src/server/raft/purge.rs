@@ -13,8 +13,8 @@
 //! and never catch up. openraft can only retain a fixed number of entries, so it purges only when `trim` tells it to.
 //!
 //! # Invariants
-//! * Entries retained for a follower are released after `FOLLOWER_LOG_RETENTION`, or when disk space runs low (`watchdog.rs`),
-//!   because some followers never catch up.
+//! * Entries retained for a follower are released after `FOLLOWER_LOG_RETENTION`, or when disk space runs low
+//!   (`watchdog.rs`), because some followers never catch up.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

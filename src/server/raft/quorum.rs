@@ -1,8 +1,9 @@
-//! Tracks what a leader learns from its followers' responses: the latest time at which a quorum is known to have followed it, and
-//! whether they find it faulty. The cluster's logical clock and the leader's membership reports depend on this.
+//! Tracks what a leader learns from its followers' responses: the latest time at which a quorum is known to have
+//! followed it, and whether they find it faulty. The cluster's logical clock and the leader's membership reports depend
+//! on this.
 //!
-//! Each response counts only for its own request, as of the time just before that request was sent. A leader that was paused
-//! therefore does not take the old responses that it finds for recent ones.
+//! Each response counts only for its own request, as of the time just before that request was sent. A leader that was
+//! paused therefore does not take the old responses that it finds for recent ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};

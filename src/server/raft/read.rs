@@ -101,6 +101,7 @@ mod tests {
                 Ok((Revision(number), 1))
             })
         });
+
         let deadline = Instant::now() + Duration::from_secs(10);
         let reader = || {
             tokio::spawn({
@@ -108,9 +109,11 @@ mod tests {
                 async move { reads.confirm(deadline).await }
             })
         };
+
         let first = reader();
         tokio::time::sleep(Duration::from_millis(50)).await;
         let late: Vec<_> = (0..50).map(|_| reader()).collect();
+
         assert_eq!(first.await.unwrap(), Ok((Revision(1), 1)));
         for reader in late {
             assert_eq!(reader.await.unwrap(), Ok((Revision(2), 1)), "the first confirmation had already begun");

@@ -41,8 +41,8 @@ use crate::raft_runtime::spawn_blocking;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// The upper limit for the delay between rounds, which doubles each time.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a sole founder listens for calls from an existing cluster before it creates one. Leaders and candidates call a
-/// missing member at least once a second.
+/// How long a sole founder listens for calls from an existing cluster before it creates one. Leaders and candidates
+/// call a missing member at least once a second.
 const SOLE_FOUNDER_QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// A data directory whose log and state have been opened.
@@ -144,11 +144,13 @@ impl RoleResolver<'_> {
             if !has_leader(&answers) {
                 self.ask_members(&me, &opened, &mut answers).await;
             }
+
             let stored_summary = opened.stored_state_summary().await;
             let cluster =
                 stored_summary.as_ref().map_or_else(String::new, |stored_summary| stored_summary.cluster.clone());
             let removed = opened.folder.was_removed();
             self.set_introduction(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
+
             let may_found = self.founders.may_found && !removed;
             let founders = Founders { may_found, ..self.founders.clone() };
             let mut logged = String::new();
@@ -177,6 +179,7 @@ impl RoleResolver<'_> {
                             // Reset the backoff, because one change is often followed by another.
                             pause = MIN_RETRY_DELAY;
                         }
+
                         self.hooks.progress.send_replace(reason);
                         self.set_introduction(Introduction { cluster, ..self.introduction() });
                         tokio::time::sleep(pause).await;
@@ -188,8 +191,9 @@ impl RoleResolver<'_> {
         }
     }
 
-    /// Postpones the creation of a single-replica cluster while an existing cluster may still call. That cluster may have
-    /// grown since the settings were written. A replica on loopback does not wait, so that development clusters start at once.
+    /// Postpones the creation of a single-replica cluster while an existing cluster may still call. That cluster may
+    /// have grown since the settings were written. A replica on loopback does not wait, so that development clusters
+    /// start at once.
     fn delay_sole_founder(&self, decision: Decision) -> Decision {
         let is_sole_founder = matches!(&decision, Decision::Initialize(_, members) if members.len() == 1);
         let is_reachable = !self.settings.peer_listen.ip().is_loopback();

@@ -100,7 +100,8 @@ impl Timing {
         (self.election_min / 2).max(self.heartbeat * 5)
     }
 
-    /// Returns how long a leader waits for acknowledgements before it gives up on its quorum, or on a stream to a follower.
+    /// Returns how long a leader waits for acknowledgements before it gives up on its quorum, or on a stream to a
+    /// follower.
     pub(super) fn acknowledgement_timeout(self) -> Duration {
         self.election_max.max(self.failover_timeout() * 2)
     }

@@ -1,7 +1,7 @@
 //! Starts a Raft node: locks the data directory, opens the peer port, determines the replica's role and runs Raft.
 //!
 //! ```text
-//!   lock the directory ── serve Identify ── open log and state, find the role (`role`) ── build Raft ── serve all ── run
+//!   lock the directory ─ serve Identify ─ open log and state, find the role (`role`) ─ build Raft ─ serve all ─ run
 //! ```
 //!
 //! # Invariants
@@ -93,8 +93,8 @@ pub enum StartError {
     },
     /// Another process is running with a copy of this replica's data.
     #[error(
-        "REPLICA_DUPLICATED: replica {replica} is running at {endpoint} with the same data. One of the two data directories is a \
-         copy of the other, and both would vote"
+        "REPLICA_DUPLICATED: replica {replica} is running at {endpoint} with the same data. One of the two data \
+         directories is a copy of the other, and both would vote"
     )]
     Duplicated {
         /// This replica's id.
@@ -146,6 +146,8 @@ impl Node {
         let listener = TcpListener::bind(address).await.map_err(|error| StartError::Listen { address, error })?;
         let config = openraft_config(&settings).map_err(|error| StartError::Settings(error.to_string()))?;
         let folder = open_data_dir(&settings).await?;
+
+        // Serve `Identify` before the role is known, because starting replicas need each other's responses to decide.
         let me = Arc::new(ArcSwap::from_pointee(Introduction {
             identity: folder.identity,
             cluster: String::new(),
@@ -162,6 +164,7 @@ impl Node {
         let callers = service.early_callers();
         let server = PeerServerGuard { stop: Some(stop_serving.clone()) };
         tokio::spawn(serve(listener, settings.transport.peers.clone(), service, stopping));
+
         let channels = Arc::new(Channels::new(settings.transport.dialer.clone()));
         let founders = founders(&settings);
         let resolver = RoleResolver {
@@ -174,21 +177,25 @@ impl Node {
             callers: &callers,
         };
         let (opened, members) = resolver.find_role(folder).await?;
+
         let founds_alone = founders.found_alone(opened.folder.identity.replica);
         let me = Arc::new(Introduction { founds_alone, ..Introduction::clone(&me.load()) });
         let parties = Arc::new(Parties::new(me.identity, PeerAddresses::new(&me, founders.endpoints)));
         let ends = (stop_serving, Arc::clone(&slot));
         let node = build_node(&settings, &hooks, opened, Arc::new(config), (parties, channels), ends, me).await?;
         start_guards(&node).map_err(|error| StartError::Raft(format!("cannot start a thread: {error}")))?;
+
         node.raft().run();
         node.load_members_from_log().await?;
         *slot.write() = Some(node.clone());
         server.disarm();
+
         tokio::spawn(driver::run(node.clone()));
         tokio::spawn(trim::run(node.clone(), settings.clone()));
         tokio::spawn(failover::run(node.clone()));
         tokio::spawn(addresses::run_discovery(node.clone()));
         tokio::spawn(reconciler::run(node.clone()));
+
         if let Some(members) = members {
             failpoint::hit("bootstrap.before_initialize");
             tracing::info!(?members, "creating the cluster");
@@ -274,6 +281,7 @@ async fn build_node(
     let identity = opened.folder.identity;
     let cluster = opened.shared.read(cluster_of);
     parties.learn(cluster, opened.shared.membership());
+
     let clock = Arc::new(Clock::new(settings.timing.acknowledgement_timeout()));
     let metrics = opened.shared.metrics().clone();
     let stall = StallTimeout { after: clock.lease(), count: metrics.append_stalls.clone() };
@@ -290,16 +298,19 @@ async fn build_node(
         pending: metrics.pending.clone(),
         snapshot_failures: metrics.snapshot_failures.clone(),
     };
+
     let handle = opened.log.handle();
     let (stored_term, _) = opened.log.promises();
     let machine = StateMachine::new(Arc::clone(&opened.shared), handle.clone());
     let raft = Raft::build(identity.replica, config, network, opened.log, machine).await;
     let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
+
     let confirming = raft.clone();
     let quorum_confirmations = ReadIndex::start(move || {
         let raft = confirming.clone();
         Box::pin(async move { ask_quorum(&raft).await })
     });
+
     let inner = Inner {
         batcher: Batcher::start(raft.clone(), Arc::clone(&clock), metrics),
         raft,
@@ -331,6 +342,8 @@ async fn build_node(
         folder: opened.folder,
     };
     let node = Node { inner: Arc::new(inner) };
+
+    // The node owns this `ReadIndex`, so a strong reference would keep the node alive forever.
     let weak = Arc::downgrade(&node.inner);
     let reads = ReadIndex::start(move || {
         let inner = weak.upgrade();

@@ -190,7 +190,8 @@ impl Node {
         let result = tokio::select! {
             result = self.hand_over(to, elected.term, Instant::now() + timeout) => result,
             // An election may never finish, as when all replicas are stopped at once.
-            () = self.wait_until_majority_is_gone() => Err(TransferError::NoSuccessor("no majority answers".to_owned())),
+            () = self.wait_until_majority_is_gone() =>
+                Err(TransferError::NoSuccessor("no majority answers".to_owned())),
         };
         match result {
             Ok(to) => tracing::info!(to = to.0, "handed leadership to another replica"),

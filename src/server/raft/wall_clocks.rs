@@ -6,7 +6,8 @@
 //! when it asks for their status:
 //!
 //! ```text
-//!   request sent ──────── peer's clock: W ──────── response received      W was read at an unknown moment, giving an interval
+//!   request sent ──────── peer's clock: W ──────── response received
+//!                         W was read at an unknown moment, giving an interval
 //! ```
 //!
 //! Each interval is stored as the time that the clock would have shown when this process started, according to the

@@ -43,6 +43,7 @@ impl AccessService {
             let shown = |id: &AccountId, account: &Account| {
                 account_out(id, (account, state.team(id)), node.log_time(state), wall_ms())
             };
+
             let account = match caller.account().map(|proposer| &proposer.account) {
                 Some(id) => match state.account(id) {
                     Some(account) => Some(shown(id, account)),
@@ -61,6 +62,7 @@ impl AccessService {
             };
             (account, state.revision())
         });
+
         v1::WhoAmIResponse { header: Some(self.replica.header(revision, true)), account }
     }
 

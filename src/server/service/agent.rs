@@ -51,16 +51,19 @@ impl AgentService {
     ) -> Result<v1::OpenSessionResponse, Failure> {
         let mut open = open_session_in(&request)?;
         let others = self.remove_unauthorized_workers(&mut open);
+
         // Allow a session without new workers even if disk space is low. It does not grow the state, and returns cannot
         // proceed without it.
         let known = self.replica.node.read(|state| open.workers.iter().all(|row| state.worker(&row.worker).is_some()));
         if !known {
             self.replica.check_disk()?;
         }
+
         let command = Command::OpenSession(Box::new(open));
         self.replica.check_level(&command)?;
         let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
         let Outcome::SessionOpened(opened) = &done.outcome else { return Err(Failure::unexpected(&done.outcome)) };
+
         // For a retry, report the earlier revision at which the session was opened, since the agent waits for that
         // revision.
         let header = Some(self.replica.header(opened.revision, false));

@@ -1,7 +1,8 @@
 //! Streams a snapshot to a client as a backup. The file format is defined in `raft/state/archive.rs`.
 //!
 //! # Invariants
-//! * [`BackupTransferLimit`] limits the number of snapshots and threads that backups occupy, however slowly clients read.
+//! * [`BackupTransferLimit`] limits the number of snapshots and threads that backups occupy, however slowly clients
+//!   read.
 
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::sync::Arc;

@@ -78,6 +78,7 @@ impl EventService {
         let progress = progress.unwrap_or(limits::PROGRESS_INTERVAL_DEFAULT);
         let fits = (limits::MIN_PROGRESS_INTERVAL..=limits::MAX_PROGRESS_INTERVAL).contains(&progress);
         violations.require(fits, "progress_interval", "must be from 100 ms to 1 h");
+
         let token = !request.resume_token.is_empty();
         let points = [token, request.start_revision > 0, request.send_initial].into_iter().filter(|set| *set).count();
         let one = "only one of start_revision, resume_token and send_initial may be set";
@@ -87,6 +88,7 @@ impl EventService {
             violations.add("resume_token", "is not a valid resume token");
         }
         let (parent, selector) = violations.finish(parent.zip(selector))?;
+
         self.replica.check_contact()?;
         let floor = match resumed {
             Some(Ok(revision)) => revision,
@@ -95,6 +97,7 @@ impl EventService {
             }
             None => Revision(0),
         };
+
         // The replica must have applied the revision before the start, or it cannot guarantee that no event is missed.
         let begin = Revision(request.start_revision.saturating_sub(1));
         self.replica.node.wait_applied(Revision(request.min_revision).max(floor).max(begin), deadline).await?;
@@ -105,6 +108,7 @@ impl EventService {
             self.replica.node.read_index(deadline).await?
         };
         access::check(&self.replica.node, About::filtered(&parent))?;
+
         let until = if request.no_follow { Some(self.replica.node.read_index(deadline).await?) } else { None };
         let next = match request.start_revision {
             0 if token => Revision(floor.0 + 1),

@@ -90,7 +90,8 @@ impl HostService {
 
     async fn add(&self, request: v1::AddHostRequest, deadline: Instant) -> Result<v1::AddHostResponse, Failure> {
         request.command()?;
-        // Agents would not use their invites, so their hosts would seem not to have started and be deleted during a job.
+        // Agents would not use their invites, so their hosts would seem not to have started and be deleted during a
+        // job.
         if !self.replica.access.is_required() {
             return Err(Failure::new(reasons::ACCOUNTS_NEEDED, "managed hosts need a cluster that requires accounts"));
         }

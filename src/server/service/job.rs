@@ -159,6 +159,7 @@ async fn list(
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
     validate_read_options(&mut found, request.read.as_ref());
     let (parent, selector) = found.finish(parent.zip(selector))?;
+
     let page = replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
     let pools = replica.node.read(|state| access::caller().scope(state));
     let message = |key: &[u8], value: &[u8]| {
@@ -173,6 +174,7 @@ async fn list(
             && selector.matches(&job.labels);
         Ok((is_under_parent && matches_filters).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
     };
+
     let filter = EndedJobFilter {
         job: Some(request.job_id.as_str()).filter(|id| !id.is_empty()),
         pool: match &parent {
@@ -188,6 +190,7 @@ async fn list(
     } else {
         page.collect_indexed(size, |after| job_keys_after(replica, filter, after), message).await?
     };
+
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListEndedJobsResponse { header, jobs, next_page_token: replica.pages.next_token(&page, last) })
 }
@@ -219,6 +222,7 @@ async fn stop(
     let about = if let LiveJob::Running(worker, _) = &job { About::Worker(worker) } else { About::None };
     replica.prepare_read(about, None, deadline).await?;
     replica.check_level(&command)?;
+
     let gone = || job_not_found_error("the job is no longer waiting or running");
     let live = replica.node.read(|state| match &job {
         LiveJob::Waiting(id) => {
@@ -230,8 +234,11 @@ async fn stop(
         }
     });
     let (pool, job_id, labels) = live.ok_or_else(gone)?;
+
     access::caller().record_job(job_id.as_str());
     access::check_team(&replica.node, &pool, labels.get(TEAM_LABEL).map(|team| &**team))?;
+
+    // The job may have been granted a worker or have ended since it was read.
     let late = [reasons::WAITER_NOT_FOUND, reasons::STALE_TOKEN, reasons::WRONG_STATE, reasons::WORKER_NOT_FOUND];
     let done = replica.propose(Request::unmarked(command), deadline).await;
     let done = done.map_err(|failure| if late.contains(&failure.reason) { gone() } else { failure })?;
@@ -245,11 +252,13 @@ async fn visit(
 ) -> Result<v1::VisitJobResponse, Failure> {
     let mut secret: [u8; 32] = rand::random();
     secret[..VISIT_PREFIX.len()].copy_from_slice(VISIT_PREFIX);
+
     let mut found = Violations::default();
     let lease = lease_in(&mut found, &request.worker, request.epoch);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let hash = found.secret("secret", &secret);
     let (worker, epoch) = found.finish(lease)?;
+
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;
     let caller = access::caller();
     let account = match caller.account() {
@@ -259,6 +268,7 @@ async fn visit(
             return Err(Failure::new(reasons::ACCOUNTS_NOT_REQUIRED, message));
         }
     };
+
     let (job, _) = find_job(replica, &worker, epoch).await?;
     caller.record_job(&job.job_id);
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
@@ -269,6 +279,7 @@ async fn visit(
         let message = format!("the output and files of {} were deleted with its host {}", job.job_id, job.host);
         return Err(Failure::new(reasons::OUTPUT_NOT_KEPT, message));
     }
+
     let visitor = Box::new(Visitor { epoch, secret: hash, account, actor, enters: request.enter });
     let command = Command::VisitJob { worker, job: JobId::from(job.job_id.as_str()), visitor };
     replica.check_level(&command)?;

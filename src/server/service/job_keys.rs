@@ -36,10 +36,12 @@ pub async fn list(
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
     validate_read_options(&mut found, request.read.as_ref());
     let pool = found.finish(pool)?;
+
     let page = replica.page(About::Pool(&pool), token, query, request.read.as_ref(), deadline).await?;
     if page.after.is_empty() && replica.node.read(|state| state.pool(&pool).is_none()) {
         return Err(Refusal::PoolNotFound { pool }.into());
     }
+
     let message = |key: &[u8], value: &[u8]| {
         let named = row::job_key_name(key).ok_or_else(|| Failure::unreadable("a job key has no name"))?;
         let record = row::decode_job_key(value).map_err(Failure::unreadable)?;
@@ -48,6 +50,7 @@ pub async fn list(
     };
     let prefix = row::job_key_prefix(&pool);
     let (job_keys, last) = page.collect(Table::JobKey, Some(prefix), size, ROWS_PER_SCAN, message).await?;
+
     let next_page_token = replica.pages.next_token(&page, last);
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListJobKeysResponse { header, job_keys, next_page_token })

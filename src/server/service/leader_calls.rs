@@ -25,8 +25,8 @@ use crate::replica::Replica;
 /// The longest timeout that a call on the peer port can ask for.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Makes `replica` handle the administrative calls that arrive on its peer port. They run on the current runtime rather than
-/// on Raft's.
+/// Makes `replica` handle the administrative calls that arrive on its peer port. They run on the current runtime rather
+/// than on Raft's.
 pub(crate) fn serve_peers(replica: &Arc<Replica>) {
     // The node keeps this handler, so a strong reference would form a cycle.
     let weak = Arc::downgrade(replica);

@@ -250,6 +250,7 @@ impl PoolService {
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
         validate_read_options(&mut found, request.read.as_ref());
         let size = found.finish(Some(size))?;
+
         let page = self.replica.page(About::None, token, query, request.read.as_ref(), deadline).await?;
         let caller = access::caller();
         let message = |_: &[u8], value: &[u8]| {
@@ -263,6 +264,7 @@ impl PoolService {
             Ok(Some(pool_out(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX))))
         };
         let (pools, last) = page.collect(Table::Pool, None, size, ROWS_PER_SCAN, message).await?;
+
         // The page token must not reveal the key of a pool that the caller may not see.
         let shown = pools.last().and_then(|pool| name::pool(&pool.name).ok());
         let last = last.map(|last| shown.map_or(last, |shown| row::pool_key(&shown)));
@@ -322,6 +324,7 @@ fn pool_stats(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolS
     state.pool(pool)?;
     let counts = state.pool_counts(pool).unwrap_or_default();
     let statistics = state.statistics(pool).cloned().unwrap_or_default();
+
     let share = |part: u64, of: u64, none: u32| {
         u32::try_from((part * 1_000).checked_div(of).unwrap_or(u64::from(none))).unwrap_or(u32::MAX)
     };
@@ -329,6 +332,7 @@ fn pool_stats(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolS
     let failed_checks = statistics.receipts_unhealthy;
     let open = statistics.returns_begun.saturating_sub(ended);
     let by_reason = statistics.returns_failed_by_reason.iter().map(|(reason, count)| (word(reason), *count));
+
     Some(v1::PoolStats {
         teams: Vec::new(),
         shortages: Vec::new(),

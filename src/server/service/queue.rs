@@ -102,10 +102,12 @@ fn fill_page(
         let matches_job = |at: &usize| job.is_empty() || queue[*at].0.job.as_str() == job;
         // Take one extra item to find out whether there is another page.
         let positions: Vec<_> = (skip..queue.len()).filter(matches_job).take(size + 1).collect();
+
         // The copy may have been made for another account, which has passed on its page token.
         if positions.is_empty() || !scope.covers(&queue[0].0.pool) {
             continue;
         }
+
         let outlook = replica.node.read(|state| state.outlook(&queue[0].0.pool));
         for (at, status) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
             let (waiter, count) = &queue[*at];

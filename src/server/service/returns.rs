@@ -55,9 +55,11 @@ pub async fn get(
     found.require(wait <= limits::MAX_WAIT_TIME, "wait", "must be at most ten minutes");
     validate_read_options(&mut found, request.read.as_ref());
     let (worker, token) = found.finish(named)?;
+
     let until = (Instant::now() + wait).min(deadline.checked_sub(limits::DEADLINE_MARGIN).unwrap_or(deadline));
     let inbox = replica.hub.inbox(vec![Key::Worker(worker.clone())]);
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
+
     loop {
         let rows = replica.node.rows().await?;
         let (ret, shown) = read_return_record(replica, &rows, &worker, token).await?;
@@ -86,6 +88,7 @@ async fn wait_for_return_to_end(
             () = replica.closing.cancelled() => return Err(Failure::stopping()),
             () = replica.waiting_calls.pause_until(until.min(Instant::now() + ACCOUNT_CHECK_INTERVAL)) => {}
         }
+
         // The account may have been removed or expired during the wait.
         access::check(&replica.node, About::Worker(worker))?;
         let open = replica.node.read(|state| {
@@ -114,11 +117,13 @@ pub async fn list(
     let token = replica.pages.token_in(&mut found, &request.page_token, query);
     validate_read_options(&mut found, request.read.as_ref());
     let parent = found.finish(parent)?;
+
     let page = replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
     let before = page.after.as_slice().try_into().map_or(u64::MAX, u64::from_be_bytes);
     let mut builder = PageBuilder::new(size, page.after.clone());
     let mut whole = true;
     let parents = replica.node.read(|state| access::visible_parents(state, &parent));
+
     // Read one extra item to find out whether there is another page.
     for (token, key) in newest_return_keys(&page.rows, &parents, before, size + 1).await? {
         let value = page.rows.get(key).await.map_err(Failure::unreadable)?;
@@ -134,6 +139,7 @@ pub async fn list(
             break;
         }
     }
+
     let (returns, last) = if whole { builder.last() } else { builder.partial() };
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListReturnsResponse { header, returns, next_page_token: replica.pages.next_token(&page, last) })

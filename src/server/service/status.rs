@@ -1,4 +1,5 @@
-//! Builds the cluster's status. Only the leader knows the members' progress, so a follower adds the leader's view to its own.
+//! Builds the cluster's status. Only the leader knows the members' progress, so a follower adds the leader's view to
+//! its own.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -72,6 +73,7 @@ pub(super) async fn own_view(replica: &Replica) -> v1::GetClusterStatusResponse 
         // A follower's log matches at least up to its applied index. The leader matches its entire log.
         status.map_or(0, |status| if id == node.replica_id() { status.last_log } else { status.applied })
     };
+
     let replicas = members.into_iter().map(|(id, member, status)| {
         let status =
             status.inspect_err(|error| tracing::debug!(replica = id.0, %error, "a replica does not answer")).ok();
@@ -99,6 +101,7 @@ pub(super) async fn own_view(replica: &Replica) -> v1::GetClusterStatusResponse 
             processor_time: cpu_time_to_proto(host.processor_us),
         }
     });
+
     let revision = node.applied().borrow().revision;
     v1::GetClusterStatusResponse {
         replicas: replicas.collect(),

@@ -61,15 +61,18 @@ impl WorkerService {
         let selector = found.take("selector", selector::parse(&request.selector));
         let states = states_in(&mut found, "states", &request.states);
         let size = found.page_size("page_size", request.page_size);
+
         let paths = request.read_mask.map(|mask| mask.paths).unwrap_or_default();
         for path in paths.iter().filter(|path| !is_path(WORKER_MESSAGE_NAME, path)) {
             found.add("read_mask", format!("{path:?} is not a field of a worker"));
         }
+
         let query_text = format!("{states:?} {paths:?}");
         let query = query_hash(&["workers", &request.parent, &request.selector, &query_text]);
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
         validate_read_options(&mut found, request.read.as_ref());
         let (parent, selector) = found.finish(parent.zip(selector))?;
+
         let page = self.replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
         let node = &self.replica.node;
         // Report an unknown pool as an error rather than as an empty list.
@@ -79,6 +82,7 @@ impl WorkerService {
         {
             return Err(Refusal::PoolNotFound { pool: pool.clone() }.into());
         }
+
         let mask = ReadMask::new(WORKER_MESSAGE_NAME, paths.iter().map(String::as_str));
         let list = WorkerList { node, parent: &parent, selector: &selector, states: &states, mask: &mask };
         let (workers, last) = list.page(&page.rows, page.after.clone(), size).await?;
@@ -118,6 +122,8 @@ impl WorkerService {
         let Outcome::Operated { worker, generation, state } = done.outcome else {
             return Err(Failure::unexpected(&done.outcome));
         };
+
+        // The action is committed, so report success even if this replica cannot show the updated worker.
         let mut message = None;
         if self.replica.node.wait_applied(done.revision, deadline).await.is_ok() {
             message = worker_list::get(&self.replica.node, &worker).await?.map(|(_, message)| message);

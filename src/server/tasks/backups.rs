@@ -126,6 +126,7 @@ impl Backups {
         if let Ok(Some(newest)) = self.newest().await {
             self.record_success(newest.age(), Instant::now());
         }
+
         loop {
             tokio::time::sleep(time_until_next_backup(&self.standing(), self.every)).await;
             let begun = Instant::now();
@@ -348,6 +349,7 @@ mod tests {
         let target = tempfile::tempdir().unwrap();
         let directory = directory(target.path());
         assert_eq!(directory.list_files(CLUSTER, FINISHED_SUFFIX).unwrap(), []);
+
         let others = [
             "notes",
             // Files of another cluster's replica with the same address, and of another replica in this cluster.
@@ -361,6 +363,7 @@ mod tests {
         for name in others.into_iter().chain(["replica-a70a0d61-000000000006-r-1.partial"]) {
             fs::write(target.path().join(name), "").unwrap();
         }
+
         let changed = UNIX_EPOCH + Duration::from_secs(86_400);
         for revision in [7, 900, 80] {
             directory.write(&snapshot(state.path(), CLUSTER, revision), changed).unwrap();
@@ -369,9 +372,11 @@ mod tests {
         let mut expected = [&others[..], &own[..]].concat();
         expected.sort_unstable();
         assert_eq!(names(target.path()), expected);
+
         let full = BackupDirectory { reserve: u64::MAX, ..directory.clone() };
         assert!(full.write(&snapshot(state.path(), CLUSTER, 901), changed).is_err(), "the disk reserve must stay free");
         assert_eq!(names(target.path()), expected);
+
         let newest = directory.list_files(CLUSTER, FINISHED_SUFFIX).unwrap().pop().unwrap();
         assert_eq!(newest.revision, 900);
         assert_eq!(fs::metadata(&newest.path).unwrap().modified().unwrap(), changed);
@@ -387,6 +392,7 @@ mod tests {
             let path = target.path().join(name);
             write_synced(&snapshot(state.path(), cluster, revision), &path).unwrap();
         };
+
         // This file was written while the clock was ahead.
         old(CLUSTER, 7, "replica-r-1-2030-12-21T000000Z.tar");
         old(CLUSTER, 9, "replica-r-1-2026-12-21T010000Z.tar");
@@ -398,6 +404,7 @@ mod tests {
             (CLUSTER, "replica-r-1-2-2026-12-20T000000Z.tar"),
         ];
         others.iter().for_each(|(cluster, name)| old(cluster, 1, name));
+
         directory.write(&snapshot(state.path(), CLUSTER, 10), UNIX_EPOCH).unwrap();
         let kept = ["replica-a70a0d61-000000000010-r-1.tar", "replica-r-1-2026-12-21T010000Z.tar"];
         let mut expected: Vec<_> = others.iter().map(|(_, name)| *name).chain(kept).collect();

@@ -74,26 +74,37 @@ async fn propose_due_commands(node: &Node, renewals: &Renewals, term: u64) -> Ba
     if due.is_empty() {
         return BatchResult::Empty;
     }
+
     let count = due.len();
     let requests: Vec<Request> = due.into_iter().map(Request::unmarked).collect();
     let renewed = renewals.propose().await;
     let batch = node.propose_in_term(term, requests, Instant::now() + limits::PROPOSE_TIMEOUT);
     let ((), results) = futures_util::join!(renewed, batch);
+
     let mut failed = 0;
     for result in &results {
         match result {
             Ok(committed) => {
                 if let Err(refusal) = &committed.result {
                     failed += 1;
-                    tracing::debug!(term, %refusal, "the state machine refused a command that the leader had scheduled");
+                    tracing::debug!(
+                        term,
+                        %refusal,
+                        "the state machine refused a command that the leader had scheduled"
+                    );
                 }
             }
             Err(error) => {
                 failed += 1;
-                tracing::debug!(term, %error, "cannot tell whether a command that the leader had scheduled was applied");
+                tracing::debug!(
+                    term,
+                    %error,
+                    "cannot tell whether a command that the leader had scheduled was applied"
+                );
             }
         }
     }
+
     tracing::debug!(term, count, failed, "proposed commands that were due");
     if failed == 0 { BatchResult::Committed } else { BatchResult::Failed }
 }

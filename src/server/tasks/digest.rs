@@ -32,6 +32,7 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
     let stopped = node.stopped();
     tokio::pin!(stopped);
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
+
     loop {
         tokio::select! {
             _ = &mut stopped => return,

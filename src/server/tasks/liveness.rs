@@ -141,6 +141,7 @@ impl Liveness {
                 HeartbeatResult::SessionEnded => return Err(session_ended_error(session)),
                 HeartbeatResult::OtherTerm => return Err(no_leader_error()),
             }
+
             let (revision, log_time_ms) = (node.applied().borrow().revision.0, clock.now().0);
             return Ok(HeartbeatReply {
                 revision,
@@ -150,6 +151,7 @@ impl Liveness {
                 interval: self.interval(),
             });
         }
+
         let (reply, response) = oneshot::channel();
         self.pending.lock().push(PendingHeartbeat { agent, session, since: Instant::now(), reply });
         self.arrived.notify_one();
@@ -166,6 +168,7 @@ impl Liveness {
         let mut ticks = ticks::aligned_interval(limits::TICK_INTERVAL);
         let mut reported = Instant::now();
         let mut leadership = node.leadership();
+
         loop {
             if node.clock().leads_in().is_none() {
                 // A follower has nothing to relay until a heartbeat arrives.
@@ -180,6 +183,7 @@ impl Liveness {
                 _ = ticks.tick() => {}
                 () = closing.cancelled() => return,
             }
+
             let report = reported.elapsed() >= limits::ACQUIRE_REPORT_INTERVAL;
             if report {
                 reported = Instant::now();
@@ -230,6 +234,7 @@ impl Liveness {
                 "too many agents fell silent at once, as if the network had failed: keeping their sessions for now"
             );
         }
+
         let mut batches =
             node.read(|state| batch_end_session_commands(&expired.sessions, |session| state.workers_in(session)));
         if !expired.waiters.is_empty() {
@@ -238,6 +243,7 @@ impl Liveness {
         if batches.is_empty() {
             return;
         }
+
         let node = node.clone();
         tokio::spawn(async move {
             for batch in batches {
@@ -252,11 +258,13 @@ impl Liveness {
     fn follower_tick(self: &Arc<Self>, node: &Node, report: bool) {
         // Only the leader knows which agents are silent.
         self.metrics.set_silent_agents(0);
+
         let mut pending = std::mem::take(&mut *self.pending.lock());
         pending.retain(|heartbeat| heartbeat.since.elapsed() < limits::MAX_HEARTBEAT_AGE);
         if pending.is_empty() && !report {
             return;
         }
+
         let heartbeats = pending.iter().map(|heartbeat| peer::RelayedBeat {
             agent_id: heartbeat.agent.to_string(),
             session: heartbeat.session.0,
@@ -264,6 +272,7 @@ impl Liveness {
         });
         let heartbeats: Vec<_> = heartbeats.collect();
         let waiting = if report { self.acquires.requests() } else { Vec::new() };
+
         let liveness = self.clone();
         let node = node.clone();
         tokio::spawn(async move {
@@ -283,6 +292,7 @@ impl Liveness {
         if let Ok(relayed) = &relayed {
             *self.interval.lock() = Millis(relayed.heartbeat_interval_ms);
         }
+
         for heartbeat in pending {
             let response = match &relayed {
                 Err(failure) => Err(failure.clone()),

@@ -129,6 +129,7 @@ impl Renewals {
         if !unconfirmed.contains(&true) {
             return self.commit(renewals, deadline).await;
         }
+
         let confirmed = renewals.iter().zip(&unconfirmed).filter(|(_, unconfirmed)| !**unconfirmed);
         let confirmed: Vec<_> = confirmed.map(|(renewal, _)| renewal.clone()).collect();
         let committed = async {
@@ -139,6 +140,7 @@ impl Renewals {
         };
         let (committed, ()) =
             futures_util::join!(committed, tokio::time::sleep(limits::UNCONFIRMED_LEASE_RESPONSE_DELAY));
+
         let (revision, results) = committed?;
         let mut results = results.into_iter();
         let answer = |(renewal, unconfirmed)| if unconfirmed { Some(unconfirmed_out(renewal)) } else { results.next() };
@@ -158,6 +160,7 @@ impl Renewals {
             // The `run` loop may already have exited, so flush the queue here.
             self.flush().await;
         }
+
         let answer = match tokio::time::timeout_at(deadline.into(), answer).await {
             Err(_) => return Err(Failure::deadline(true)),
             Ok(Err(_)) => Err(ProposeError::Unknown { reason: "the replica is stopping".to_owned() }),
@@ -168,6 +171,7 @@ impl Renewals {
             Outcome::Renewed { results } => results,
             other => return Err(Failure::unexpected(&other)),
         };
+
         let (fair, notices): (_, Vec<_>) = self.node.read(|state| {
             (fair_interval(state), renewals.iter().map(|renewal| drain_notice(state, renewal)).collect())
         });

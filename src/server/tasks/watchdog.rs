@@ -49,8 +49,8 @@ const DISK_FORECAST_CHECKS: u64 = 4;
 /// because the growing log would soon cause calls to be refused.
 const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
 
-/// Starts the watchdog thread, which runs until `node` stops or the caller's runtime shuts down. Call it from the runtime
-/// that runs `node`.
+/// Starts the watchdog thread, which runs until `node` stops or the caller's runtime shuts down. Call it from the
+/// runtime that runs `node`.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned.
@@ -70,10 +70,13 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
     let mut waited = None;
     // This task finishes only when the runtime shuts down. The work that is left behind then is not stalled.
     let runtime_lifetime = runtime.spawn(std::future::pending::<()>());
+
     while let Some(node) = node.upgrade().filter(|node| !node.is_stopping() && !runtime_lifetime.is_finished()) {
+        // Cap each step, so that a pause of the whole process does not count as a stall.
         now += checked.elapsed().min(CHECK_INTERVAL * 2);
         checked = Instant::now();
         check_disk_space(&node, data_dir, reserve, &mut last_free);
+
         let (stalled_for, part) = work.stalled_for(&node, now);
         node.record_stall_duration(stalled_for);
         if stalled_for < STALL_TIMEOUT {
@@ -87,6 +90,7 @@ fn run(node: &WeakNode, runtime: &Handle, data_dir: &std::path::Path, reserve: u
         } else if waited.is_none_or(|waited| now.duration_since(waited) >= STALL_TIMEOUT) {
             abort(&node, runtime, part);
         }
+
         drop(node);
         thread::sleep(CHECK_INTERVAL);
     }

@@ -159,17 +159,20 @@ impl AssignmentStream {
                 }
                 Ok(next.len())
             })?;
+
             self.unsent.workers.drain(..fit);
             if fit < next.len() || self.unsent.workers.is_empty() {
                 break;
             }
         }
+
         let more = !self.unsent.workers.is_empty();
         if !more {
             self.sent = self.sent.max(self.unsent.through);
         }
         let whole = std::mem::take(&mut self.first) && !more;
         let header = Some(self.replica.header(self.sent, false));
+
         let heartbeat_interval = Duration::from_millis(self.replica.liveness.interval().0);
         let interval =
             self.adaptive_progress.then(|| heartbeat_interval.clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL));

@@ -98,6 +98,7 @@ impl EventStream {
             options.next = Revision(rows.revision().0 + 1);
             initial = Some((rows, Vec::new()));
         }
+
         let last_read = Revision(options.next.0.saturating_sub(1));
         let rows = None;
         let ready = VecDeque::new();

@@ -132,6 +132,7 @@ impl LogStream {
                 let served_by = self.replica.node.replica_id().0;
                 return Ok(Some(v1::LogEntry { served_by, ..entry }));
             }
+
             // Do this before checking `until`, because a revision with many events spans several messages.
             if self.older_events.is_some() {
                 self.read_older_events().await?;
@@ -140,6 +141,7 @@ impl LogStream {
             if self.until.is_some_and(|until| self.next > until) {
                 return Ok(None);
             }
+
             let _ = head.borrow_and_update();
             match self.publisher.ledger().since(self.next) {
                 Err(floor) => self.open_older_events(floor).await?,
@@ -183,6 +185,7 @@ impl LogStream {
             self.older_events = None;
             return Ok(());
         };
+
         let message = message?;
         // The event stream may have read beyond `last`. Later revisions come from the ledger.
         let revision = message.header.as_ref().map_or(0, |header| header.revision).min(last.0);
@@ -190,6 +193,7 @@ impl LogStream {
             // Skip the bookmark that follows the last events.
             return Ok(());
         }
+
         let digest = self.publisher.digest(Revision(revision));
         self.ready.push_back(v1::LogEntry {
             revision,
@@ -225,6 +229,7 @@ fn entry_to_proto(published: &AppliedEntry) -> v1::LogEntry {
         };
         executed_commands.map(command).collect()
     });
+
     let numbered = (0_u32..).zip(published.events.iter());
     v1::LogEntry {
         revision: published.revision.0,

@@ -30,6 +30,7 @@ fn healthy_cluster() -> ClusterFacts {
         votes: true,
         status: Some(status.clone()),
     };
+
     ClusterFacts {
         has_leader: true,
         members: (1..=3).map(member).collect(),
@@ -141,6 +142,7 @@ fn each_check_detects_its_problem() {
         ("a voter that says nothing", |f| f.members[2].status = None, &[]),
         ("a cluster that only its members know", |f| f.members.clear(), &[]),
     ];
+
     for (what, change, expected) in table {
         let mut facts = healthy_cluster();
         change(&mut facts);

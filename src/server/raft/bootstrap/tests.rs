@@ -75,6 +75,7 @@ fn replica_with_data_continues_unless_its_leader_objects() {
         ("its disk is older than its word", &memory, Some(leader(CLUSTER, 5, true, 901)), "entry 901"),
         ("the leader is older than its vote", &memory, Some(leader(CLUSTER, 4, true, 901)), ""),
     ];
+
     for (name, memory, answer, objection) in rows {
         let answers = answers(answer.map(|answer| (2, answer)));
         match decide(&introduction(1), Some(memory), &founders(Some(1), true), &answers) {
@@ -130,12 +131,14 @@ fn only_the_first_of_three_empty_founders_initializes() {
     let all = || answers([(1, empty(1)), (2, empty(2)), (3, empty(3))]);
     let decided =
         |number, own, may_found, answers| decide(&introduction(number), None, &founders(own, may_found), &answers);
+
     for own in [Some(1), None] {
         // Without a configured id, the replica recognizes itself by its own response.
         let Decision::Initialize(1, found) = decided(1, own, true, all()) else { panic!("replica 1 is to initialize") };
         let stores: Vec<_> = found.iter().map(|(id, member)| (*id, member.store_id)).collect();
         assert_eq!(stores, [(1, StoreId(11)), (2, StoreId(22)), (3, StoreId(33))]);
     }
+
     for (name, decision, reason) in [
         ("another is first", decided(2, Some(2), true, all()), "the first replica"),
         ("one is silent", decided(1, Some(1), true, answers([(2, empty(2))])), "peer 3 does not answer: refused"),

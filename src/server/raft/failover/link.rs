@@ -1,4 +1,5 @@
-//! Shares a follower's [`LeaderMonitor`] between the code that observes the leader and the tasks that act on its faults.
+//! Shares a follower's [`LeaderMonitor`] between the code that observes the leader and the tasks that act on its
+//! faults.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -113,7 +114,8 @@ impl LeaderLink {
         self.read(LeaderMonitor::unreachable_for)
     }
 
-    /// Returns the report that tells the other followers that this one considers its leader faulty, or `None` if it does not.
+    /// Returns the report that tells the other followers that this one considers its leader faulty, or `None` if it
+    /// does not.
     pub(in crate::raft) fn report(&self) -> Option<peer::LostLeader> {
         self.state.borrow().current_report(Instant::now()).map(|report| report.lost_leader)
     }

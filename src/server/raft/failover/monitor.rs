@@ -1,4 +1,5 @@
-//! Decides whether a follower's leader is faulty. The current time is passed in, so this module reads no clock and does no I/O.
+//! Decides whether a follower's leader is faulty. The current time is passed in, so this module reads no clock and does
+//! no I/O.
 //!
 //! A leader is worth replacing only if another replica would do better. Every timeout is therefore extended for the
 //! `delays` that are not the leader's fault: this follower's late timers, its slow disk, slow responses of the other
@@ -9,14 +10,15 @@ use std::time::{Duration, Instant};
 
 use super::delays::RecentDelays;
 
-/// How many probes in a row must fail before the leader counts as crashed. The first may fail only because it used a connection
-/// that was reset together with the append streams.
+/// How many probes in a row must fail before the leader counts as crashed. The first may fail only because it used a
+/// connection that was reset together with the append streams.
 const FAILED_PROBE_THRESHOLD: u32 = 3;
 /// How many pauses within [`PAUSE_WINDOW_TIMEOUTS`] make a leader faulty.
 const PAUSE_THRESHOLD: usize = 3;
 /// The period in which pauses are counted, as a multiple of the failover timeout.
 const PAUSE_WINDOW_TIMEOUTS: u32 = 4;
-/// How long pauses are ignored after they have cost a leader its role. If its successor pauses too, the leader was not the cause.
+/// How long pauses are ignored after they have cost a leader its role. If its successor pauses too, the leader was not
+/// the cause.
 const PAUSE_HOLDOFF: Duration = Duration::from_secs(60);
 /// A fault recurs if it costs the next leader its role within this multiple of the failover timeout.
 const RECURRENCE_TIMEOUTS: u32 = 20;
@@ -112,8 +114,8 @@ impl LeaderObservations {
 impl LeaderMonitor {
     /// Creates the monitor of a replica that starts in `stored_term`.
     ///
-    /// The leader of that term is treated as if its streams had just closed. Replicas that restart together thus find out that
-    /// they have no leader without waiting for an election timeout.
+    /// The leader of that term is treated as if its streams had just closed. Replicas that restart together thus find
+    /// out that they have no leader without waiting for an election timeout.
     pub(super) fn new(timeout: Duration, stored_term: u64, now: Instant) -> LeaderMonitor {
         let leader = (stored_term > 0).then(|| LeaderObservations::new(now));
         LeaderMonitor { timeout, term: stored_term, leader, delays: RecentDelays::new(timeout / 2), last_fault: None }
@@ -223,8 +225,8 @@ impl LeaderMonitor {
         self.delays.current(now) > self.timeout
     }
 
-    /// Returns `true` if the leader should be probed. Probing continues while no stream is open, because a leader that is
-    /// shutting down closes its streams before its port.
+    /// Returns `true` if the leader should be probed. Probing continues while no stream is open, because a leader that
+    /// is shutting down closes its streams before its port.
     pub(super) fn needs_probe(&self, now: Instant) -> bool {
         self.leader.as_ref().is_some_and(|leader| {
             leader.open_streams == 0

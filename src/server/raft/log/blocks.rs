@@ -120,6 +120,7 @@ mod tests {
             let path = directory.path().join("file");
             fs::write(&path, vec![9; 8 * BLOCK_BYTES]).unwrap();
             let mut file = BlockFile::open_with(&path, OFlags::DIRECT).unwrap();
+
             let mut expected = vec![9; 8 * BLOCK_BYTES];
             let mut offset = 0;
             for length in [1, BLOCK_BYTES - 2, 1, 5, 2 * BLOCK_BYTES, BLOCK_BYTES - 5, 0, 100] {
@@ -130,6 +131,7 @@ mod tests {
                 expected[offset..offset.next_multiple_of(BLOCK_BYTES)].fill(0);
                 assert!(fs::read(&path).unwrap() == expected, "{length} bytes that end at {offset}");
             }
+
             file.sync().unwrap();
             file.seek(BLOCK_BYTES as u64);
             file.write(&[b"anew"]).unwrap();

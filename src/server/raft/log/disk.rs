@@ -71,6 +71,7 @@ impl LogStorage {
         if !has_room {
             self.flush_to_rocksdb()?;
         }
+
         let Some(journal) = self.journal.as_mut().filter(|journal| journal.can_hold(batch.data())) else {
             if self.journal.is_some() {
                 self.db.flush_wal(true).map_err(io::Error::other)?;
@@ -78,6 +79,7 @@ impl LogStorage {
             self.db.write(batch).map_err(io::Error::other)?;
             return Ok(WriteLocation::Rows);
         };
+
         if !has_room {
             join_sync_thread(self.syncing.take())?;
             journal.switch_half()?;
@@ -88,6 +90,7 @@ impl LogStorage {
                 Err(_) => sync(&self.db)?,
             }
         }
+
         journal.write(number, batch.data())?;
         Ok(WriteLocation::Journal(batch))
     }

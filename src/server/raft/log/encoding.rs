@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! entry        term u64 · index u64 · kind u8 (0 blank, 1 frame, 2 membership) · length u32 · body
-//! membership   configs u16 · { ids u16 · id u64 … } … · nodes u16 · { id u64 · peer text · client text · store u128 } …
+//! membership   configs u16 · { ids u16 · id u64 … } …
+//!              · nodes u16 · { id u64 · peer text · client text · store u128 } …
 //! log id       0u8, or 1u8 · term u64 · index u64
 //! vote         term u64 · node u64 · committed u8
 //! text         length u16 · UTF-8

@@ -224,6 +224,7 @@ mod tests {
         for number in 1..=5 {
             journal.write(number, &batch(number)).unwrap();
         }
+
         let path = directory.path().join("journal");
         let whole = fs::read(&path).unwrap();
         let ends: Vec<usize> = (1..=5)
@@ -232,6 +233,7 @@ mod tests {
                 Some(*end)
             })
             .collect();
+
         for offset in 0..ends[4] {
             let mut bytes = whole.clone();
             bytes[offset] ^= 1 << (offset % 8);
@@ -239,8 +241,10 @@ mod tests {
             let before = ends.iter().filter(|end| **end <= offset).count() as u64;
             assert_eq!(numbers(directory.path()), (1..=before).collect::<Vec<_>>(), "offset {offset}");
         }
+
         fs::write(&path, &whole).unwrap();
         assert!(Journal::open(directory.path(), StoreId(8)).unwrap().1.is_empty(), "another log's");
+
         // A reopened journal starts again at offset 0, and ignores the stale records that follow.
         let (mut journal, _) = Journal::open(directory.path(), STORE).unwrap();
         journal.write(1, &batch(1)).unwrap();

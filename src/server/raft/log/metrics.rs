@@ -68,6 +68,7 @@ impl LogMetrics {
             Unit::Bytes,
             self.bytes.clone(),
         );
+
         log.register("entries_per_sync", "Entries made durable by one sync", self.entries_per_sync.clone());
         log.register("commands_per_sync", "Commands made durable by one sync", self.commands_per_sync.clone());
         log.register_with_unit("sync", "Duration of a sync to disk", Unit::Seconds, self.sync_seconds.clone());
@@ -77,6 +78,7 @@ impl LogMetrics {
             Unit::Seconds,
             self.write_seconds.clone(),
         );
+
         log.register("queued", "Requests waiting for the log writer", self.queued.clone());
         log.register(
             "cold_reads",

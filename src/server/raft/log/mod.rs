@@ -139,11 +139,13 @@ impl LogStore {
     pub fn open(directory: &Path, options: &LogOptions) -> Result<LogStore, OpenError> {
         let mut opened = open::open(directory, options)?;
         opened.seal.mark_open().map_err(|error| OpenError { folder: directory.to_owned(), problem: error.into() })?;
+
         let db = Arc::new(opened.db);
         let tail = Arc::new(RwLock::new(opened.tail));
         let queue = Arc::<Queue>::default();
         let sealer = Arc::new(SealWriter::new(opened.seal));
         let metrics = LogMetrics::default();
+
         let writer = Writer {
             db: Arc::clone(&db),
             disk: LogStorage::new(Arc::clone(&db), opened.journal, options.gathers_for),
@@ -157,6 +159,7 @@ impl LogStore {
         };
         let threads =
             writer.start().map_err(|error| OpenError { folder: directory.to_owned(), problem: error.into() })?;
+
         let inner = Inner {
             db,
             tail,

@@ -109,7 +109,8 @@ pub enum Problem {
     /// The seal file, which records how many write batches have been synced, comes from a different data directory than
     /// the database.
     #[error(
-        "the log's files come from different data directories: the seal file has store id {seal}, but the database has {database}"
+        "the log's files come from different data directories: the seal file has store id {seal}, but the database has \
+         {database}"
     )]
     ForeignSeal {
         /// The data directory id that the seal file contains.
@@ -203,10 +204,12 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
     if !rows.try_exists()? {
         return Err(Problem::Missing);
     }
+
     // On a full disk, leave the reserved space free after opening, because the state database needs some of it too.
     let is_full = spare::release_if_disk_full(directory).unwrap_or(false);
     disable_copy_on_write(&[directory, &rows]);
     seal::recreate_if_copy_on_write(directory);
+
     let seal = Seal::open(&directory.join("seal"))?;
     if let Some(hanging) = find_hanging_record(&rows)? {
         return Err(Problem::Framing(hanging));
@@ -216,10 +219,12 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
     if identity.store != seal.store() {
         return Err(Problem::ForeignSeal { seal: seal.store(), database: identity.store });
     }
+
     let journal = recover_journal(&db, directory, identity.store, options)?;
     if !is_full {
         spare::reserve_disk_space(directory);
     }
+
     let head = read_required_row(&db, row::HEAD_KEY, "head", HeadRow::decode)?;
     if head.number < seal.number() {
         return Err(Problem::BatchesLost { sealed: seal.number(), found: head.number });
@@ -230,6 +235,7 @@ fn try_open(directory: &Path, options: &LogOptions) -> Result<OpenLog, Problem> 
     // The stored commit index may be ahead of the log. Clamp it so that it never refers to a missing entry.
     let committed = committed.map(|id| tail.last().filter(|last| last.index < id.index).unwrap_or(id));
     let committed = committed.filter(|_| tail.last().is_some());
+
     tracing::info!(
         batch = head.number,
         groups = groups.len(),
@@ -274,11 +280,13 @@ fn recover_journal(
         }
         opened => opened?,
     };
+
     if !batches.is_empty() {
         replay_batches(db, &batches)?;
         db.flush_wal(true)?;
     }
     journal.clear()?;
+
     if in_place::copies_on_write(&File::open(directory.join("journal"))?)?
         && Journal::create(directory, options.journal).is_ok()
     {
@@ -365,12 +373,14 @@ fn verify_hash_chain(db: &DB, head: &HeadRow, options: &LogOptions) -> Result<(V
     let mut tail = Tail::new(head.purged, options.tail_bytes);
     let ChainStart { first, mut chain } = head.anchor;
     let mut next = None;
+
     let begin = row::group_key(first);
     for item in db.iterator(IteratorMode::From(&begin, Direction::Forward)) {
         let (key, value) = item?;
         let Some(first) = row::group_first_index(&key) else { break };
         let broken = |index, reason: String| Problem::ChainBroken { index, reason };
         let (stored, bytes) = decode_group_row(Bytes::from(value)).map_err(|error| broken(first, error.to_string()))?;
+
         chain = chain.extend(&bytes);
         if chain != stored {
             return Err(broken(
@@ -381,10 +391,12 @@ fn verify_hash_chain(db: &DB, head: &HeadRow, options: &LogOptions) -> Result<(V
         if next.is_some_and(|next| next != first) {
             return Err(broken(first, "the stored entries have a gap or an overlap".to_owned()));
         }
+
         let last = load_entry_group(first, bytes, &mut tail).map_err(|error| broken(first, error.to_string()))?;
         groups.push_back(EntryGroup { first, last, chain });
         next = Some(last + 1);
     }
+
     let end = head.last.map_or(0, |id| id.index);
     if chain != head.chain || tail.last() != head.last {
         let reason =

@@ -193,11 +193,13 @@ impl Queue {
             }
             self.filled.wait(&mut state);
         }
+
         while state.requests.is_empty() {
             if state.closed {
                 let committed = state.committed.take()?;
                 return Some(PendingWrites { requests: Vec::new(), committed: Some(committed) });
             }
+
             let timed_out = match until {
                 Some(until) => self.filled.wait_until(&mut state, until).timed_out(),
                 None => {
@@ -214,6 +216,7 @@ impl Queue {
                 return Some(PendingWrites::default());
             }
         }
+
         let mut requests = Vec::new();
         let mut bytes = 0;
         while requests.len() < max_requests && bytes < max_bytes {
@@ -222,6 +225,7 @@ impl Queue {
             requests.push(request);
         }
         state.taken_bytes += bytes + requests.len() * limits::REQUEST_OVERHEAD_BYTES;
+
         // Write the commit index only once the queue is drained, so that it never gets ahead of the entries that it
         // covers.
         let committed = state.requests.is_empty().then(|| state.committed.take()).flatten();

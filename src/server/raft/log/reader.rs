@@ -50,10 +50,13 @@ impl LogReader {
             if found.cold.is_empty() {
                 return Ok(found.entries);
             }
+
             let db = Arc::clone(&self.inner.db);
             let cold = found.cold.clone();
             let read = spawn_blocking(move || read_stored_entries(&db, cold, max_bytes));
             let read = read.await.map_err(io::Error::other)?;
+
+            // The lock was not held during the read, so read again if the log was truncated or purged meanwhile.
             let unchanged = {
                 let tail = self.inner.tail.read();
                 tail.generation() == found.generation && tail.purged() == purged
@@ -67,6 +70,7 @@ impl LogReader {
                 return Ok(entries);
             }
         }
+
         Err(io::Error::other(format!("entries {range:?}: the log changes faster than it can be read")))
     }
 }
@@ -77,6 +81,7 @@ fn read_stored_entries(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<V
     let mut bytes = 0;
     let mut rows = db.raw_iterator();
     rows.seek_for_prev(row::group_key(range.start));
+
     while let Some((key, value)) = rows.item().filter(|(key, _)| key.starts_with(row::GROUP_KEYS_START)) {
         let damaged = |error| io::Error::new(io::ErrorKind::InvalidData, format!("group {key:?}: {error}"));
         let (_, mut group) = decode_group_row(Bytes::copy_from_slice(value)).map_err(damaged)?;
@@ -88,17 +93,20 @@ fn read_stored_entries(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<V
             if entry.log_id.index != range.start + entries.len() as u64 {
                 return Err(missing_entry_error(&range, &entries));
             }
+
             bytes += entry_size(&entry);
             if bytes > max_bytes && !entries.is_empty() {
                 return Ok(entries);
             }
             entries.push(entry);
         }
+
         if entries.len() as u64 == range.end - range.start {
             return Ok(entries);
         }
         rows.next();
     }
+
     rows.status().map_err(io::Error::other)?;
     Err(missing_entry_error(&range, &entries))
 }

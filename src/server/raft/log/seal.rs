@@ -14,9 +14,9 @@
 //! synced at most once per [`SYNC_INTERVAL`]. After a power failure it may lag by that much, which only delays the
 //! detection of a loss.
 //!
-//! While the log is open, the stored numbers have the [`LOG_OPEN_FLAG`] bit set. Release 23df20b, which does not know about
-//! the journal, interprets that as lost batches. It therefore refuses to open a log whose last batches may exist only
-//! in the journal.
+//! While the log is open, the stored numbers have the [`LOG_OPEN_FLAG`] bit set. Release 23df20b, which does not know
+//! about the journal, interprets that as lost batches. It therefore refuses to open a log whose last batches may exist
+//! only in the journal.
 //!
 //! # Invariants
 //! * A batch's number is written only after that batch has been synced.

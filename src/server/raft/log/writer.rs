@@ -168,6 +168,7 @@ impl Writer {
             // A truncation reads the group that it splits from RocksDB, so flush first.
             self.flush_to_rocksdb();
         }
+
         let mut load = BatchSummary::default();
         let mut draft = BatchBuilder::new(&mut self.chain, &self.db);
         for request in requests {
@@ -179,14 +180,17 @@ impl Writer {
         }
         let batch = draft.finish();
         let number = self.chain.head.number;
+
         hit_failpoints_before_write(&load);
         let written = self.write(number, batch);
         hit_failpoints_after_write(&load);
+
         let needs_sync = load.needs_sync() || matches!(written, WriteLocation::Rows);
         if needs_sync {
             self.sync(&written, &load);
             hit_failpoints_after_sync(&load);
         }
+
         let synced = needs_sync;
         let appended = load.appended;
         let has_unsynced = !load.needs_sync();
@@ -194,6 +198,7 @@ impl Writer {
         if synced && let Err(error) = self.sealer.publish(number) {
             abort("cannot write the Raft log's seal file", &error);
         }
+
         self.unevicted = appended.or(self.unevicted);
         match written {
             WriteLocation::Journal(batch) => self.disk.buffer_batch(&batch, has_unsynced),

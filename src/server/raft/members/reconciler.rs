@@ -181,6 +181,7 @@ impl Node {
         if last.term != term {
             *last = LastCheck { term, ..LastCheck::default() };
         }
+
         // Read the membership from Raft's state, because the metrics may not reflect a recent change yet.
         let effective = self.read_raft_state(|state| StoredMembership::clone(state.membership_state.effective()));
         let membership = effective.await.ok()?;
@@ -190,6 +191,7 @@ impl Node {
         let heartbeats = metrics.heartbeat.unwrap_or_default();
         let matched = metrics.replication.unwrap_or_default();
         let reachable_window = MAX_REACHABLE_SILENCE.max(self.clock().lease());
+
         last.first_seen_at.retain(|id, _| membership.get_node(id).is_some());
         let progress = membership.nodes().map(|(id, member)| {
             let first_seen_at = last.first_seen_at.entry(*id).or_insert_with(Instant::now).elapsed();
@@ -255,6 +257,7 @@ impl Node {
                 }
             }
         };
+
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *membership.log_id() };
         let changing = self.raft().change_membership_if(change, false, [unchanged]);
         match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await {

@@ -27,13 +27,16 @@ pub enum MembershipError {
     NotLeader,
     /// The cluster's feature level (the version of its command set) is too low for membership changes, because an
     /// upgrade has not been finished.
-    #[error("changing members requires a finished upgrade to feature level {level}, but the cluster is at level {0}", level = MEMBERSHIP_FEATURE_LEVEL)]
+    #[error(
+        "changing members requires a finished upgrade to feature level {level}, but the cluster is at level {0}",
+        level = MEMBERSHIP_FEATURE_LEVEL
+    )]
     UpgradeUnfinished(u32),
     /// A voter's settings list no other replica, so it would create a second cluster if it lost its disk.
     #[error(
-        "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would create a second \
-         cluster. Run `remuda join` with its new bundle there, or add {line:?} to that setting and restart it. Then repeat \
-         this command"
+        "the setting `cluster` of replica {replica} names no other replica: with an empty disk it would create a \
+         second cluster. Run `remuda join` with its new bundle there, or add {line:?} to that setting and restart it. \
+         Then repeat this command"
     )]
     FoundsAlone {
         /// The id of the voter.
@@ -51,8 +54,8 @@ pub enum MembershipError {
     },
     /// The new replica already has data.
     #[error(
-        "{endpoint} already has the data of replica {replica} of cluster {cluster}. If it is not needed, stop the replica, run `mv \
-         replica replica.old` in its `data_dir`, and start it again"
+        "{endpoint} already has the data of replica {replica} of cluster {cluster}. If it is not needed, stop the \
+         replica, run `mv replica replica.old` in its `data_dir`, and start it again"
     )]
     NotEmpty {
         /// The peer endpoint of the new replica.
@@ -103,11 +106,14 @@ impl Node {
         let mut view = self.inspect_stable_members(&mut last).await?;
         self.check_no_voter_bootstraps_alone(&view, endpoints).await?;
         self.probe_members(&mut view).await;
+
+        // Check every endpoint before changing anything, so that a mistake in one of them adds no replica.
         let until = Instant::now() + STARTUP_TIMEOUT;
         let mut found = Vec::new();
         for endpoint in endpoints {
             found.push(self.check_join_candidate(&view, endpoint, until).await?);
         }
+
         let changes =
             |view: &MembersView, newcomer: &Member| admission(&view.voters(), &view.progress, newcomer.clone());
         let grows = |found: &&JoinCandidate| match found {
@@ -118,6 +124,7 @@ impl Node {
         if members > limits::MAX_VOTERS {
             return Err(MembershipError::TooMany(members));
         }
+
         let mut ids = Vec::new();
         for found in found {
             let id = match found {
@@ -210,6 +217,7 @@ impl Node {
         if let Some(id) = view.replica_id_of(&response.store_id) {
             return Ok(JoinCandidate::Member(id));
         }
+
         let level = self.read_blocking(|state| state.feature_level());
         let known = response.feature_level_max.max(1);
         let endpoint = endpoint.to_owned();
@@ -226,6 +234,7 @@ impl Node {
         if !response.empty {
             return Err(MembershipError::NotEmpty { endpoint, replica: response.replica_id, cluster });
         }
+
         if known < level {
             return Err(MembershipError::TooOld { endpoint, known, level });
         }
@@ -235,6 +244,7 @@ impl Node {
                 format!("its setting `cluster` must name replicas of this cluster, and it has found {found} there");
             return Err(unreachable(reason));
         }
+
         let newcomer = member_from_response(response)
             .ok_or_else(|| unreachable("it reported an invalid data directory id".to_owned()))?;
         Ok(JoinCandidate::Newcomer(self.choose_peer_address(newcomer, endpoint).await))

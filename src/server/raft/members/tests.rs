@@ -101,6 +101,7 @@ impl Model {
                 self.progress.remove(&id);
             }
         }
+
         let former: BTreeSet<ReplicaId> = self.configs.iter().flatten().copied().collect();
         for removed in &former - &voters {
             self.nodes.remove(&removed);
@@ -191,6 +192,7 @@ fn removal_keeps_a_majority_or_names_the_voters_to_remove_first() {
         }
     }
     assert!(refused > 0);
+
     let healthy = Condition::Healthy;
     let three = Model::new(3, &[healthy, healthy, Condition::Silent]);
     let risk = removal(three.voters(), &three.progress, 2).unwrap_err();

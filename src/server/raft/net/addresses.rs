@@ -195,6 +195,7 @@ pub(in crate::raft) async fn run_discovery(node: Node) {
                 node.stop(StopReason::Removed(reason));
             }
             objected = objection.is_some();
+
             let has_leader = node.clock().leads_in().is_some() || has_leader(&answers);
             let is_healthy = silent.is_empty() && has_leader && !objected;
             pause = if is_healthy { DISCOVERY_INTERVAL_HEALTHY } else { DISCOVERY_INTERVAL_DEGRADED.min(pause * 2) };
@@ -204,6 +205,7 @@ pub(in crate::raft) async fn run_discovery(node: Node) {
             }
         }
     };
+
     tokio::select! {
         () = searching => {}
         _ = node.stopped() => {}
@@ -244,6 +246,7 @@ async fn identify_members(node: &Node, missed_rounds: &mut BTreeMap<ReplicaId, u
     let addresses = node.parties().addresses();
     let members = node.parties().admitted();
     let others = || members.iter().filter(|(id, _)| *id != me.identity.replica);
+
     let mut answers = ask_around(me, addresses.endpoints(&members), node.channels()).await;
     if others().any(|(id, member)| find_address(*id, member, &answers).is_none()) {
         let endpoints = addresses.fallback_endpoints(&members).into_iter();
@@ -251,6 +254,7 @@ async fn identify_members(node: &Node, missed_rounds: &mut BTreeMap<ReplicaId, u
         answers.extend(ask_around(me, endpoints, node.channels()).await);
     }
     addresses.record_foreign_addresses(&node.cluster_id(), &answers);
+
     missed_rounds.retain(|id, _| others().any(|(other, _)| other == id));
     for (id, member) in others() {
         if let Some(address) = find_address(*id, member, &answers) {
@@ -258,6 +262,7 @@ async fn identify_members(node: &Node, missed_rounds: &mut BTreeMap<ReplicaId, u
             missed_rounds.remove(id);
             continue;
         }
+
         let rounds = missed_rounds.entry(*id).or_default();
         *rounds += 1;
         if *rounds == MISSED_ROUNDS_BEFORE_WARNING {
@@ -265,7 +270,8 @@ async fn identify_members(node: &Node, missed_rounds: &mut BTreeMap<ReplicaId, u
             tracing::warn!(
                 replica = id,
                 tried,
-                "a replica does not answer: start it; if it has moved, change its address in `cluster` and restart this one"
+                "a replica does not answer: start it; if it has moved, change its address in `cluster` and \
+                 restart this one"
             );
         }
     }

@@ -76,9 +76,9 @@ pub(super) fn serve(
 
 /// Removes the commit index from `request` if it belongs to a later term than the request's vote.
 ///
-/// A leader of release 0.2.0 or earlier that has lost and regained its leadership may send such a request, because it reads
-/// the two values at different times. The follower might still hold an entry at that index that the later term overwrote, and would apply
-/// it. Requests from the later term deliver the commit index again.
+/// A leader of release 0.2.0 or earlier that has lost and regained its leadership may send such a request, because it
+/// reads the two values at different times. The follower might still hold an entry at that index that the later term
+/// overwrote, and would apply it. Requests from the later term deliver the commit index again.
 fn strip_later_term_commit(mut request: AppendRequest) -> AppendRequest {
     request.leader_commit.take_if(|commit| term_of(commit) > request.vote.leader_id.term);
     request

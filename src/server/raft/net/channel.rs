@@ -24,8 +24,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a response to a keepalive ping before closing the connection.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The keepalive timeout of a connection that carries a snapshot. It is longer because pings queue behind the chunks, and an
-/// interrupted transfer starts over.
+/// The keepalive timeout of a connection that carries a snapshot. It is longer because pings queue behind the chunks,
+/// and an interrupted transfer starts over.
 const SNAPSHOT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The kind of traffic that a peer connection carries.

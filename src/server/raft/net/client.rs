@@ -33,8 +33,8 @@ use crate::raft::types::{Member, ReplicaId, TypeConfig, Vote};
 
 type Error = RPCError<TypeConfig>;
 
-/// The timeout of votes and leadership transfers, as a multiple of the minimum election timeout. A voter must sync its vote
-/// before it responds, and a late vote still counts until the candidate starts its next election.
+/// The timeout of votes and leadership transfers, as a multiple of the minimum election timeout. A voter must sync its
+/// vote before it responds, and a late vote still counts until the candidate starts its next election.
 const CALL_TIMEOUT_FACTOR: u32 = 4;
 
 /// The factory that creates openraft's clients, one per follower and kind of traffic.
@@ -160,6 +160,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 self.heartbeats = heartbeats;
                 return Ok(futures_util::stream::iter(response.map(|result| Ok(result.map_err(Into::into)))).boxed());
             }
+
             let Network { clock, stall, pending, .. } = self.network.clone();
             // The leader is busy only if more than one command is pending, because the one just committed is still
             // counted.

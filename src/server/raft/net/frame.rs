@@ -133,8 +133,8 @@ pub fn put_ask(request: &VoteRequest<TypeConfig>) -> Bytes {
 
 /// Decodes a request for a vote.
 ///
-/// The format marks a leadership transfer with a flag, and does not name the leader that authorized it. That leader's term is the
-/// one before the candidate's, and its id is decoded as 0.
+/// The format marks a leadership transfer with a flag, and does not name the leader that authorized it. That leader's
+/// term is the one before the candidate's, and its id is decoded as 0.
 ///
 /// # Errors
 /// Returns [`DecodeError`] if the bytes are malformed or have another version.
@@ -310,6 +310,7 @@ mod tests {
             (append().vote, append().prev_log_id, append().leader_commit)
         );
         assert_eq!(back.entries, append().entries);
+
         let id = log_id(4, 9);
         let vote = Vote::new(5, 1);
         for result in
@@ -321,6 +322,7 @@ mod tests {
             assert_eq!(take_conflict_hint(put_conflict_hint(&hint)), Ok(Some(hint)));
         }
         assert_eq!(take_conflict_hint(Bytes::new()), Ok(None));
+
         for leadership_transfer_from in [None, Some(Vote::new_committed(4, 0))] {
             let ask = VoteRequest { vote, last_log_id: Some(id), leadership_transfer_from };
             assert_eq!(take_ask(put_ask(&ask)), Ok(ask));
@@ -329,6 +331,7 @@ mod tests {
             let voted = VoteResponse::new(vote, Some(id), granted);
             assert_eq!(take_voted(put_voted(&voted)), Ok(voted));
         }
+
         let hand_over = TransferLeaderRequest::new(vote, 3, Some(id));
         assert_eq!(take_hand_over(put_hand_over(&hand_over)), Ok(hand_over));
         let changed = TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new_committed(6, 3) };
@@ -336,6 +339,7 @@ mod tests {
         for handed in [Ok(()), Err(changed), Err(behind)] {
             assert_eq!(take_handed(put_handed(&handed)), Ok(handed));
         }
+
         assert_eq!(take_installed(put_lone_vote(&vote)), Ok(SnapshotResponse::new(vote)));
     }
 

@@ -52,6 +52,7 @@ impl HeartbeatStream {
     {
         let Some(request) = input.next().await else { return Ok(None) };
         let sent = Sent { term: request.vote.leader_id.term, at: Instant::now() };
+
         let mut open = match self.0.take() {
             // If the follower has closed the stream, the send fails and a new stream is opened.
             Some(open) => open.requests.send(follower.message(clock, &request, None)).await.map(|()| open).ok(),
@@ -65,6 +66,7 @@ impl HeartbeatStream {
             let responses = client.append(ReceiverStream::new(sent)).await.map_err(|status| refused(&status))?;
             open = Some(OpenStream { requests, responses: responses.into_inner() });
         }
+
         let mut open = open.expect("the stream was opened above");
         let Some(response) = open.responses.message().await.map_err(|status| refused(&status))? else {
             return Ok(None);

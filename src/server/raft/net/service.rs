@@ -128,7 +128,8 @@ impl PeerService for Service {
         let mut vote_request = frame::take_ask(request.body).map_err(decode_error)?;
         let _call = track_call(&node)?;
         if let Some(authorizing) = &mut vote_request.leadership_transfer_from {
-            // The request names only the term of the leader that authorized the transfer, and a term has at most one leader.
+            // The request names only the term of the leader that authorized the transfer, and a term has at most one
+            // leader.
             let own = node.read_raft_state(|state| *state.vote_ref()).await;
             let own = own.map_err(|error| Status::unavailable(error.to_string()))?;
             authorizing.leader_id.voted_for = own.leader_id.voted_for;

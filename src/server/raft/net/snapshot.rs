@@ -71,10 +71,12 @@ pub async fn send(
         rebuild.notify_one();
         return Err(stream::refused(&Status::unavailable("the snapshot is damaged; a new one will be built")));
     }
+
     let failed = match transfer_snapshot(client, caller, vote, snapshot.clone()).await {
         Ok(body) => return frame::take_installed(body).map_err(|error| RPCError::Network(NetworkError::new(&error))),
         Err(failed) => failed,
     };
+
     let may_be_damaged = match &failed {
         SendError::Call(status) => status.code() == Code::DataLoss,
         SendError::Read(_) => true,
@@ -82,6 +84,7 @@ pub async fn send(
     if may_be_damaged && !snapshot.is_damaged() {
         verify_local_snapshot(snapshot, rebuild).await;
     }
+
     Err(match failed {
         SendError::Call(status) => stream::refused(&status),
         SendError::Read(error) => RPCError::Unreachable(Unreachable::new(&error)),
@@ -107,6 +110,7 @@ async fn transfer_snapshot(
 ) -> Result<Bytes, SendError> {
     let (parts, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
     let feeder = tokio::spawn(send_parts(parts, caller, vote, snapshot));
+
     // The response arrives only after the last part, so send the parts while waiting for it. Once they are all sent,
     // the installation timeout applies.
     let call = client.install_snapshot(ReceiverStream::new(queue));
@@ -116,7 +120,9 @@ async fn transfer_snapshot(
         fed = feeder => match fed.unwrap_or_else(|error| Err(SendError::Read(io::Error::other(error)))) {
             Ok(()) => tokio::time::timeout(INSTALL_TIMEOUT, call)
                 .await
-                .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out waiting for the snapshot to be installed"))),
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded(
+                    "timed out waiting for the snapshot to be installed"
+                ))),
             // The receiver has ended the stream, so wait for its response to learn why.
             Err(SendError::Call(ended)) => tokio::time::timeout(CHUNK_TIMEOUT, call).await.unwrap_or(Err(ended)),
             Err(failed) => return Err(failed),
@@ -138,9 +144,11 @@ async fn send_parts(
         manifest: snapshot.manifest().encode().into(),
     };
     send_part(&parts, Part::Head(head)).await?;
+
     for entry in &snapshot.manifest().files {
         let file = peer::SnapshotFile { name: entry.name.clone(), length: entry.length };
         send_part(&parts, Part::File(file)).await?;
+
         let mut file = Arc::new(File::open(snapshot.path().join(&entry.name)).map_err(SendError::Read)?);
         loop {
             let read = spawn_blocking(move || read_chunk(file)).await;
@@ -154,6 +162,7 @@ async fn send_parts(
             failpoint::hit("net.snapshot.mid_send");
         }
     }
+
     send_part(&parts, Part::End(peer::SnapshotEnd {})).await?;
     drop(parts);
     Ok(())

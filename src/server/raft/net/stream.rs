@@ -43,8 +43,8 @@ type Error = RPCError<TypeConfig>;
 /// How long a commit index may be held back to go out with the next entries. This delays reads and watchers on
 /// followers, but is short compared with a commit.
 const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(2);
-/// The maximum size of the entries in a request, unless it has only one. A link of 100 kB/s carries this much within the
-/// interval between keepalive pings, so that acknowledgements take their place.
+/// The maximum size of the entries in a request, unless it has only one. A link of 100 kB/s carries this much within
+/// the interval between keepalive pings, so that acknowledgements take their place.
 const MAX_REQUEST_BYTES: usize = 32 << 10;
 /// How often a request that a failpoint delays checks whether it may be sent.
 const HELD_REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -67,7 +67,8 @@ impl StallTimeout {
 }
 
 /// Builds the wire message for an append request, adding the cluster's logical time, the age of the leader's last
-/// quorum acknowledgement and the time for which it has been unable to commit. Only the first message of a stream needs a `caller`.
+/// quorum acknowledgement and the time for which it has been unable to commit. Only the first message of a stream needs
+/// a `caller`.
 pub fn append_message(
     clock: &Clock,
     request: &AppendEntriesRequest<TypeConfig>,
@@ -254,6 +255,7 @@ where
         if !first && request.entries.is_empty() {
             yield_now().await;
         }
+
         let until = tokio::time::Instant::now() + COMMIT_INDEX_DELAY;
         while !first && request.entries.is_empty() && is_busy() {
             match tokio::time::timeout_at(until, input.next()).await {
@@ -261,6 +263,7 @@ where
                 Ok(None) | Err(_) => break,
             }
         }
+
         // This failpoint delays entries that are ready to be sent, without blocking a thread.
         while !request.entries.is_empty() && failpoint::fails("net.append.hold") {
             tokio::time::sleep(HELD_REQUEST_POLL_INTERVAL).await;

@@ -191,6 +191,7 @@ impl PreviousCluster {
             wall_ms: made_ms,
         };
         remuda_registry::renew(&mut self.state, &new)?;
+
         let last = log_id(self.state.group().term, self.state.revision().0);
         let peer = replica.peer.clone();
         let client = replica.client.clone();
@@ -200,10 +201,12 @@ impl PreviousCluster {
         self.record.last_applied = Some(last);
         self.record.membership = StoredMembership::new(Some(last), membership);
         write_rows(&self.database, &mut self.state, &mut self.record)?;
+
         let mut log = LogStore::open(&self.directory.log(), &LogOptions::default())?;
         // The vote marks the replica as non-empty. The replica elects itself in the following term.
         log.save_vote(&Vote::new(self.state.group().term, replica.id)).await?;
         drop(log);
+
         self.directory.complete(self.database)?;
         Ok((self.directory, self.lock, Successor { cluster, newest_ms, made_ms }))
     }

@@ -60,15 +60,18 @@ impl Survivor {
         if aside.exists() {
             return Err(NewClusterError::Recovered(aside));
         }
+
         let mut log = LogStore::open(&replica_dir.join("log"), &LogOptions::default())?;
         replica.check_free_space(0)?;
         let directory = replica.begin_directory(DataSource::Survivor)?;
         // Work on a copy, so that the old directory is preserved.
         install::link(&newest_state_directory(&Folder::new(replica_dir.join("state")))?, &directory.database())?;
         sync_files(&directory.database())?;
+
         let database = Database::open(&directory.database(), false)?;
         let (mut state, mut record) = database.load()?;
         apply_log(&mut log, &database, &mut state, &mut record).await?;
+
         let last = log.get_log_state().await?.last_log_id.max(record.last_applied);
         let vote = log.get_log_reader().await.read_vote().await?;
         let term = last.as_ref().map_or(0, term_of).max(vote.map_or(0, |vote| vote.leader_id.term));
@@ -83,6 +86,7 @@ impl Survivor {
         if summary.cluster.is_empty() {
             return Err(NewClusterError::Empty(replica.data_dir.clone()));
         }
+
         Ok(Survivor { predecessor: PreviousCluster { directory, database, state, record, last, term, lock }, summary })
     }
 

@@ -61,21 +61,25 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
         return Err(NewClusterError::Occupied(replica.replica_dir().display().to_string()));
     }
     replica.check_free_space(backup.length())?;
+
     // From here until the restore finishes, starting the replica reports an interrupted restore instead of starting
     // empty.
     let directory = replica.begin_directory(DataSource::Backup)?;
     running_check::ensure_none_running(replica, &replica.listed).await?;
+
     let path = directory.database();
     fs::create_dir(&path)?;
     let (database, state, record) = unpack(backup, &path).map_err(|error| match error.kind() {
         io::ErrorKind::InvalidData => NewClusterError::Backup(error),
         _ => NewClusterError::Io(error),
     })?;
+
     // Skip this check if the settings list only this replica. That is a practice restore, which may run alongside the
     // original cluster.
     if replica.listed.len() > 1 {
         running_check::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
+
     let last = record.last_applied;
     let term = record.last_applied.as_ref().map_or(0, term_of);
     let predecessor = PreviousCluster { directory, database, state, record, last, term, lock };

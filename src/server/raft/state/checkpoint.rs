@@ -115,6 +115,7 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
     manifest.write(building)?;
     sync_files(building)?;
     failpoint::hit("state.snapshot.before_rename");
+
     let final_path = match &meta.last_log_id {
         Some(id) => shared.folder.snapshot(id),
         None => shared.folder.snapshot(&crate::raft::types::log_id(0, 0)),
@@ -125,12 +126,14 @@ fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {
         fs::remove_dir_all(building)?;
         return Ok(current);
     }
+
     if final_path.exists() {
         fs::remove_dir_all(&final_path)?;
     }
     fs::rename(building, &final_path)?;
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.snapshot.after_rename");
+
     let snapshot = SnapshotDir::new(final_path, manifest, meta, false);
     replace_newest(shared, snapshot.clone());
     shared.metrics.snapshot_build_seconds.observe(started.elapsed().as_secs_f64());

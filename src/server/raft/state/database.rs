@@ -144,6 +144,7 @@ impl Database {
     pub fn load(&self) -> io::Result<(State, AppliedRecord)> {
         let record = self.applied()?;
         let invalid = |error: LoadError| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
+
         let mut loading = StateLoader::default();
         let mut rows = self.db().raw_iterator_opt(full_scan_options());
         rows.seek_to_first();
@@ -156,6 +157,7 @@ impl Database {
         // The iteration also ends on a read error, so check for one.
         rows.status().map_err(storage)?;
         let state = loading.done().map_err(invalid)?;
+
         let digest = state.digest();
         if record.last_applied.is_some() && digest != record.digest {
             let text = format!(

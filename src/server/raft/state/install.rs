@@ -92,6 +92,7 @@ fn install_blocking(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir)
         )));
     }
     let kept = persist_snapshot(shared, snapshot)?;
+
     let number = shared.open.read().number + 1;
     let path = shared.folder.database(number);
     if path.exists() {
@@ -101,16 +102,19 @@ fn install_blocking(shared: &Shared, meta: &SnapshotMeta, snapshot: SnapshotDir)
     // Sync before opening the database, because an open database may delete files at any time. RocksDB syncs its later
     // writes itself.
     sync_files(&path)?;
+
     let database = Arc::new(Database::open(&path, false)?);
     database.set_identity(&shared.identity)?;
     let (state, record) = database.load()?;
     if record.meta() != *meta {
         return Err(invalid_data_error("the database does not match the snapshot's metadata".to_owned()));
     }
+
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.install.before_switch");
     shared.folder.switch(number)?;
     failpoint::hit("state.install.after_switch");
+
     let revision = record.revision();
     swap_state(shared, CurrentDatabase::new(number, database)?, state, record);
     replace_newest(shared, kept);
@@ -124,6 +128,7 @@ fn persist_snapshot(shared: &Shared, snapshot: SnapshotDir) -> io::Result<Snapsh
     check_same_cluster(shared, &snapshot)?;
     let manifest = snapshot.manifest().clone();
     manifest.verify(snapshot.path())?;
+
     let id = snapshot
         .meta()
         .last_log_id
@@ -132,6 +137,7 @@ fn persist_snapshot(shared: &Shared, snapshot: SnapshotDir) -> io::Result<Snapsh
     if final_path == snapshot.path() {
         return Ok(snapshot);
     }
+
     manifest.write(snapshot.path())?;
     sync_files(snapshot.path())?;
     failpoint::hit("state.install.before_keep");
@@ -140,6 +146,7 @@ fn persist_snapshot(shared: &Shared, snapshot: SnapshotDir) -> io::Result<Snapsh
         // transfer.
         return super::manifest::open(&final_path);
     }
+
     fs::rename(snapshot.path(), &final_path)?;
     sync_folder(shared.folder.root())?;
     failpoint::hit("state.install.after_keep");

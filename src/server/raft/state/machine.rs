@@ -75,6 +75,7 @@ impl StateMachine {
         let mut executed = None;
         let mut is_mark = false;
         let mut is_small = true;
+
         let frame = match &entry.payload {
             EntryPayload::Normal(payload) => {
                 Some(Frame::decode(payload.bytes()).map_err(|error| undecodable_entry_error(&id, payload, &error))?)
@@ -86,10 +87,12 @@ impl StateMachine {
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
+
         let mut registry = self.shared.lock_for_write();
         let mut record = self.shared.record.lock();
         let last = record.last_applied.as_ref();
         assert!(last.is_none_or(|last| id.index > last.index), "entries are applied in order, each once");
+
         match (entry.payload, frame) {
             (EntryPayload::Membership(membership), _) => {
                 // Skip a joint membership, because the final membership always follows it.
@@ -103,10 +106,12 @@ impl StateMachine {
                 if failpoint::fails("state.apply.corrupt") {
                     frame.requests.push(diverging_request(self.shared.identity.replica));
                 }
+
                 is_small = frame.requests.iter().all(|request| request.command.is_small());
                 let mut apply = || remuda_registry::apply(&mut registry, revision, term, &frame);
                 let mut applied = if is_small { apply() } else { run_blocking(apply) };
                 applied.results.truncate(asked);
+
                 is_mark = applied.mark;
                 if awaited {
                     answer.results.clone_from(&applied.results);
@@ -123,6 +128,7 @@ impl StateMachine {
             (EntryPayload::Blank | EntryPayload::Normal(_), _) => {}
         }
         record.last_applied = Some(id);
+
         let digest_every_entry = self.shared.entry_digests.load(Ordering::Relaxed);
         let digest = (is_mark || digest_every_entry).then(|| {
             let mut settle = || {
@@ -136,6 +142,7 @@ impl StateMachine {
         if let Some(digest) = digest.filter(|_| is_mark) {
             self.marks.push(Mark { revision, digest });
         }
+
         let log_time = registry.log_time();
         drop((record, registry));
         let events = events.into();
@@ -214,12 +221,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         // RocksDB may flush the state at any time, so any truncation that preceded these entries must be on disk first.
         self.log.truncations_synced().await?;
+
         let mut last_yield = Instant::now();
         while let Some((entry, responder)) = entries.try_next().await? {
             let answer = self.apply_entry(entry, responder.is_some())?;
             if let Some(responder) = responder {
                 responder.send(answer);
             }
+
             let should_yield = last_yield.elapsed() >= YIELD_INTERVAL;
             if should_yield || self.unpublished.len() >= MAX_UNPUBLISHED_ENTRIES {
                 self.publish();
@@ -230,6 +239,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 last_yield = Instant::now();
             }
         }
+
         self.publish();
         self.write_rows().await
     }

@@ -148,6 +148,7 @@ impl Shared {
         let number =
             folder.current()?.ok_or_else(|| invalid("the state directory has no current database".to_owned()))?;
         folder.sweep(number)?;
+
         let database = Arc::new(Database::open(&folder.database(number), false)?);
         match database.identity()? {
             Some(found) if found == identity => {}
@@ -157,6 +158,7 @@ impl Shared {
                 )));
             }
         }
+
         let (state, record) = database.load()?;
         let applied = Applied {
             revision: Revision(record.revision()),
@@ -166,6 +168,7 @@ impl Shared {
         let metrics = RaftMetrics::default();
         newest.iter().for_each(|newest| metrics.newest_snapshot(newest));
         sink.jumped(applied.revision);
+
         let shared = Shared {
             folder,
             identity,
@@ -254,12 +257,14 @@ impl Shared {
         if written.failed {
             return Err(io::Error::other("an earlier write to the state database failed"));
         }
+
         let (changes, record, database) = {
             let mut registry = self.registry.write();
             let mut record = self.record.lock();
             if record.last_applied == written.last {
                 return Ok(());
             }
+
             let count = registry.changes_count();
             let started = Instant::now();
             let changes = registry.swap_changes(std::mem::take(&mut written.spare));
@@ -269,6 +274,7 @@ impl Shared {
             (changes, record.clone(), Arc::clone(&self.open.read().database))
         };
         on_taken();
+
         self.writes_begun.fetch_add(1, Ordering::Relaxed);
         failpoint::hit("state.apply.before_write");
         let done = database.write(&changes, &record);

@@ -25,8 +25,8 @@ use crate::raft::{AppliedEntry, Hooks, Node, NodeSettings, Raft, RelaySink, Sink
 /// The timeout for anything that a test waits for. It is long enough for a busy machine.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The default timeouts of a test cluster, with which a leader keeps its role when the machine stalls for a moment. Crashed
-/// leaders are replaced without a timeout.
+/// The default timeouts of a test cluster, with which a leader keeps its role when the machine stalls for a moment.
+/// Crashed leaders are replaced without a timeout.
 const STABLE_LEADER: Timing = Timing {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_secs(5),
@@ -170,6 +170,7 @@ impl Cluster {
                 address.to_string()
             }
         };
+
         let peers = (1..=self.size).map(|id| (ReplicaId(id), listed(id))).collect();
         let mut settings = NodeSettings::new(self.data_dir(id), Some(ReplicaId(id)), peers, address(id));
         settings.client_advertise = format!("client-{id}:{}", 1 + address(id).port() - self.first_port - own);

@@ -1,4 +1,5 @@
-//! Tests over real sockets that a crashed leader is replaced. `raft::simulation` covers the other faults and their timing.
+//! Tests over real sockets that a crashed leader is replaced. `raft::simulation` covers the other faults and their
+//! timing.
 //!
 //! Every election here was started by `raft::failover`, because the election timeout is far longer than any test waits.
 
@@ -35,7 +36,8 @@ async fn start_behind_proxies() -> Cluster {
     cluster
 }
 
-/// Commits an entry and waits until every running replica has it, which shows that the leader is connected to all of them.
+/// Commits an entry and waits until every running replica has it, which shows that the leader is connected to all of
+/// them.
 async fn replicate(cluster: &Cluster) {
     let committed = commit(&cluster.nodes[&cluster.leader().await], Command::Tick).await;
     cluster.wait_for_agreement(committed.revision).await;

@@ -22,6 +22,7 @@ async fn heartbeats_share_a_stream_until_one_is_cancelled() {
     let target = cluster.follower().await;
     let metrics = leader.raft().server_metrics().borrow_watched().clone();
     let member = metrics.membership_config.get_node(&target).unwrap().clone();
+
     let channels = Channels::default();
     let opened = Cell::new(0);
     let client = || {
@@ -29,12 +30,14 @@ async fn heartbeats_share_a_stream_until_one_is_cancelled() {
         let client = channels.client(&member.peer, Purpose::Heartbeat).unwrap();
         Ok((client, leader.parties().caller(target, Some(&member))))
     };
+
     let clock = leader.clock();
     let answers = Arc::new(Answers::default());
     let follower = Follower { id: target, answers: Arc::clone(&answers) };
     let heartbeat =
         || AppendEntriesRequest { vote: metrics.vote, prev_log_id: None, leader_commit: None, entries: vec![] };
     let one = || stream::iter([heartbeat()]);
+
     let mut heartbeats = HeartbeatStream::default();
     for _ in 0..3 {
         let before = Instant::now();
@@ -43,6 +46,7 @@ async fn heartbeats_share_a_stream_until_one_is_cancelled() {
         assert!(followed >= Some(before), "two of three are a quorum");
     }
     assert_eq!(opened.get(), 1);
+
     // Repeat until a heartbeat is actually cancelled, because a response may arrive during the first poll.
     while futures_util::poll!(Box::pin(heartbeats.send(client, &follower, clock, one()))).is_ready() {}
     heartbeats.send(client, &follower, clock, one()).await.unwrap().unwrap().unwrap();
@@ -59,12 +63,14 @@ async fn an_entry_that_was_overwritten_is_never_applied() {
     let caller = leader.parties().caller(target, Some(&member));
     let clock = Arc::clone(leader.clock_handle());
     drop(leader);
+
     // Stop the other replicas, so that only this test talks to the follower.
     for id in [1, 2, 3] {
         if id != target {
             cluster.kill(id).await;
         }
     }
+
     let raft = cluster.nodes[&target].raft();
     let (term, last) = {
         let metrics = raft.data_metrics().borrow_watched().clone();
@@ -78,6 +84,7 @@ async fn an_entry_that_was_overwritten_is_never_applied() {
         leader_commit: commit.map(|term| log_id(term, next)),
         entries,
     };
+
     let channels = Channels::default();
     let client = || Ok((channels.client(&member.peer, Purpose::Heartbeat).unwrap(), caller.clone()));
     let follower = Follower { id: target, answers: Arc::default() };
@@ -90,6 +97,7 @@ async fn an_entry_that_was_overwritten_is_never_applied() {
     ] {
         stream.send(client, &follower, &clock, stream::iter([request])).await.unwrap().unwrap().unwrap();
     }
+
     eventually("the entry of the later term is applied", || {
         raft.data_metrics().borrow_watched().last_applied == Some(log_id(term + 1, next))
     })

@@ -73,6 +73,7 @@ fn apply_yields_to_other_tasks() {
     const ENTRIES: u64 = 50_000;
     let (_guard, _log, mut machine, _shared) = fresh();
     let raft = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+
     let turns = Arc::new(AtomicUsize::new(0));
     let others = Arc::clone(&turns);
     raft.spawn(async move {
@@ -81,6 +82,7 @@ fn apply_yields_to_other_tasks() {
             tokio::task::yield_now().await;
         }
     });
+
     let applied = raft.spawn(async move {
         let begun = turns.load(Ordering::Relaxed);
         let last = Arc::new(AtomicUsize::new(0));
@@ -92,6 +94,7 @@ fn apply_yields_to_other_tasks() {
         machine.apply(futures_util::stream::iter(entries)).await.unwrap();
         last.load(Ordering::Relaxed) > begun
     });
+
     assert!(raft.block_on(applied).unwrap(), "heartbeats would have waited for the last of them");
 }
 

@@ -66,14 +66,17 @@ async fn restores_a_backup_as_a_new_cluster() {
     let term = cluster.nodes[&1].applied().borrow().term;
     cluster.kill(1).await;
     fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+
     let directory = tempfile::tempdir().unwrap();
     let summary = examine(Archive::open(bytes.as_slice()).unwrap(), directory.path()).unwrap();
     assert_eq!((&summary.cluster, summary.pools, summary.workers), (&old, 1, 0));
     assert!(summary.revision >= saved.0 && summary.revision < later.0);
+
     let first = first(cluster.settings(1));
     let successor = restore(&first, Archive::open(bytes.as_slice()).unwrap()).await.unwrap();
     assert!(successor.newest_ms <= successor.made_ms);
     assert_eq!(names(&first.data_dir), ["LOCK", "replica"]);
+
     for _ in 0..2 {
         cluster.start(&[1]).await;
         cluster.leader().await;
@@ -96,12 +99,14 @@ async fn recovers_a_survivor_with_all_its_entries() {
     let committed = create_pool(&node, "kept").await;
     cluster.wait_for_agreement(committed).await;
     drop(node);
+
     for id in 1..=3 {
         cluster.kill(id).await;
     }
     for lost in [1, 3] {
         fs::remove_dir_all(cluster.data_dir(lost)).unwrap();
     }
+
     let first = first(cluster.settings(2));
     let survivor = Survivor::open(&first).await.unwrap();
     let summary = survivor.summary().clone();
@@ -109,13 +114,16 @@ async fn recovers_a_survivor_with_all_its_entries() {
     assert_eq!(summary.voters.len(), 3);
     drop(survivor);
     assert_eq!(names(&first.data_dir), ["LOCK", "replica"], "a look changes nothing");
+
     let successor = Survivor::open(&first).await.unwrap().recover(&first).await.unwrap();
     assert_eq!(names(&first.data_dir), ["LOCK", "replica", "replica.before-recover"]);
+
     cluster.start(&[2]).await;
     cluster.leader().await;
     let node = &cluster.nodes[&2];
     assert_eq!((node.cluster_id(), pools(node)), (successor.cluster, vec!["kept".to_owned()]));
     create_pool(node, "new").await;
+
     cluster.kill(2).await;
     let again = Survivor::open(&first).await.map(drop);
     assert!(matches!(again, Err(NewClusterError::Recovered(_))), "{again:?}");
@@ -155,11 +163,13 @@ async fn interrupted_restore_blocks_startup_until_repeated() {
     let mut cluster = Cluster::alone().await;
     let bytes = backup(&cluster.nodes[&1]).await;
     cluster.kill(1).await;
+
     let first = first(cluster.settings(1));
     let replica_dir = first.data_dir.join("replica");
     let unfinished_dir = first.data_dir.join("replica.restoring");
     // Simulate a directory left by an earlier recovery.
     fs::rename(&replica_dir, first.data_dir.join("replica.before-recover")).unwrap();
+
     for complete in [true, false] {
         restore(&first, Archive::open(bytes.as_slice()).unwrap()).await.unwrap();
         fs::rename(&replica_dir, &unfinished_dir).unwrap();
@@ -171,6 +181,7 @@ async fn interrupted_restore_blocks_startup_until_repeated() {
         assert!(matches!(refused, Err(DataDirError::HalfRestored(_))), "{refused:?}");
         assert!(!replica_dir.exists() && unfinished_dir.exists());
     }
+
     let successor = restore(&first, Archive::open(bytes.as_slice()).unwrap()).await.unwrap();
     assert_eq!(names(&first.data_dir), ["LOCK", "replica", "replica.before-recover"]);
     cluster.start(&[1]).await;

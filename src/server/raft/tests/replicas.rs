@@ -50,6 +50,7 @@ async fn every_entry_is_published_once_and_in_order_everywhere() {
     let node = cluster.nodes[&cluster.follower().await].clone();
     let requests = |count| vec![Request::unmarked(Command::Tick); count];
     let proposals: Vec<_> = (0..40).map(|_| tokio::spawn(node.propose(requests(25), soon()))).collect();
+
     let mut ordinals = Vec::new();
     for proposal in proposals {
         let answers = proposal.await.unwrap();
@@ -58,9 +59,11 @@ async fn every_entry_is_published_once_and_in_order_everywhere() {
         assert!(positions.is_sorted_by(|a, b| a < b), "one caller's commands keep their order");
         ordinals.extend(positions);
     }
+
     ordinals.sort_unstable();
     ordinals.dedup();
     assert_eq!(ordinals.len(), 1000, "each command has a place of its own");
+
     let last = ordinals.last().unwrap().0;
     cluster.wait_for_agreement(last).await;
     for (id, recorder) in &cluster.recorders {
@@ -235,6 +238,7 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
     for other in [1, 2, 3].into_iter().filter(|other| *other != id) {
         cluster.kill(other).await;
     }
+
     let deadline = Instant::now() + Duration::from_secs(60);
     let taken = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline);
     let mut taken = std::pin::pin!(taken);
@@ -242,6 +246,7 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
         tokio::time::timeout(Duration::from_millis(50), &mut taken).await.is_err(),
         "no other replica could commit it"
     );
+
     // Fill all slots for frames in flight, so that further proposals have to wait for one.
     let leader = &leader;
     let one_by_one = (0..100).map(async |number| {
@@ -251,6 +256,7 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
     let waited = futures_util::future::join_all(one_by_one).await;
     let failed = |answer: &_| matches!(answer, Err(ProposeError::Unknown { .. } | ProposeError::NoLeader { .. }));
     assert!(waited.iter().all(failed), "{waited:?}");
+
     let taken = taken.await.remove(0);
     assert!(matches!(taken, Err(ProposeError::Unknown { .. })), "it may be in a log: {taken:?}");
     let refused = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0);

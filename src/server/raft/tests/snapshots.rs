@@ -30,11 +30,13 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     write(&cluster, 10).await;
     let behind = cluster.follower().await;
     cluster.kill(behind).await;
+
     write(&cluster, 350).await;
     let leader = cluster.leader().await;
     let node = cluster.nodes[&leader].clone();
     eventually("the log no longer has what the follower lacks", || purged(&node) > 100).await;
     let committed = commit(&node, Command::Tick).await;
+
     cluster.start(&[behind]).await;
     cluster.wait_for_agreement(committed.revision).await;
     let jumps = cluster.recorders[&behind].jumps.lock().clone();
@@ -43,6 +45,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     let rows = cluster.nodes[&behind].rows().await.unwrap();
     assert!(rows.revision() >= committed.revision, "the rows came with it");
     drop(rows);
+
     let state = cluster.data_dir(behind).join("replica/state");
     eventually("the old database and the received directory are gone", || {
         let names: Vec<_> =
@@ -51,6 +54,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
         count("db-") == 1 && count("incoming-") == 0 && count("snap-") == 1
     })
     .await;
+
     cluster.kill(behind).await;
     cluster.start(&[behind]).await;
     cluster.wait_for_agreement(committed.revision).await;
@@ -63,6 +67,7 @@ async fn follower_needs_only_one_snapshot_while_newer_ones_are_built() {
     let leader = cluster.nodes[&1].clone();
     write(&cluster, 70).await;
     eventually("the log no longer has its beginning", || purged(&leader) > 0).await;
+
     let (id, member) = cluster.newcomer();
     let starting = cluster.starting(id);
     let recorder = Arc::clone(&cluster.recorders[&id]);
@@ -72,12 +77,14 @@ async fn follower_needs_only_one_snapshot_while_newer_ones_are_built() {
     leader.raft().add_learner(id, member, false).await.unwrap();
     let installed = || recorder.jumps.lock().iter().map(|jump| jump.0).filter(|jump| *jump > 0).collect::<Vec<_>>();
     eventually("it installs a snapshot", || !installed().is_empty()).await;
+
     let sent = installed()[0];
     while leader.status().own.snapshot < sent + 100 {
         write(&cluster, 10).await;
     }
     eventually("the log is purged once more", || purged(&leader) >= sent).await;
     assert_eq!(purged(&leader), sent, "the newcomer needs all that follows");
+
     drop(release);
     let committed = commit(&leader, Command::Tick).await;
     let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.unwrap().unwrap().unwrap();

@@ -53,6 +53,7 @@ impl CallStreamHandler for ReportStreamHandler {
                 Err(failure) => invalid.push((tag, failure)),
             }
         }
+
         let live: Vec<bool> = self.replica.node.read(|state| {
             reports.iter().map(|(_, report, _)| check_session(state, &report.agent, report.session).is_ok()).collect()
         });
@@ -66,6 +67,7 @@ impl CallStreamHandler for ReportStreamHandler {
                 started.push(report_single(Arc::clone(&self.replica), tag, request, deadline).boxed());
             }
         }
+
         if !(known.is_empty() && invalid.is_empty()) {
             started.push(report_batch(Arc::clone(&self.replica), known, invalid, deadline).boxed());
         }

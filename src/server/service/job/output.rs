@@ -39,10 +39,12 @@ pub(super) async fn read_job_from_agent(
     if access::caller().account().is_none_or(|caller| caller.account != visit.visitor.account) {
         return Err(visit_ended_error());
     }
+
     let (job, _) = find_job(replica, &worker, visit.visitor.epoch).await?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
     let unreachable = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
     let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).await.ok_or_else(unreachable)?);
+
     let mut answer = v1::GetJobOutputResponse { header: Some(replica.header(shown, false)), ..Default::default() };
     let called = tokio::time::timeout(RESPONSE_TIMEOUT, async {
         if request.list {

@@ -92,6 +92,7 @@ impl AcquireCall {
             let wanted = WantedWorkers { name: acquire.name.clone(), selector: acquire.selector.clone(), count };
             (acquire.pool.clone(), wanted, acquire.job_labels.clone(), acquire.holder.clone(), may_wait)
         });
+
         let command = acquire.map(Box::new).map(|acquire| match request.count {
             0 | 1 => Command::AcquireWorker(acquire),
             count => Command::AcquireWorkers { acquire, count },
@@ -99,11 +100,13 @@ impl AcquireCall {
         let proposal = marked("AcquireWorker", request.request.as_ref(), command)?;
         let (pool, wanted, mut labels, holder, may_wait) =
             facts.expect("a valid proposal implies a valid acquire request");
+
         let caller = access::caller();
         let holder = caller.signed(&holder);
         if caller.account().is_some() {
             replica.node.read(|state| caller.set_team(state, &mut labels));
         }
+
         replica.check_level(&proposal.command)?;
         check_disk_space(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
@@ -128,13 +131,16 @@ impl AcquireCall {
     ) -> Result<WriteResult, Failure> {
         let Ok(WriteResult { outcome: Outcome::Queued { waiter, .. }, revision }) = result else { return result };
         self.waited = true;
+
         let internal = |why| Failure::new(reasons::INTERNAL, why);
         let retry = self.retry.as_ref().ok_or_else(|| internal("an acquire was queued although it may not wait"))?;
         let id = retry.mark.as_ref().map(|mark| &mark.id);
         let id = id.ok_or_else(|| internal("a queued acquire has no request id"))?;
+
         let open = replica.acquires.open(id_out(id));
         let inbox = replica.hub.inbox(vec![Key::Waiter(waiter)]);
         replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
+
         loop {
             // The account may have been removed or expired during the wait. In that case nobody keeps the waiter or its
             // lease alive, so they expire too.
@@ -148,6 +154,7 @@ impl AcquireCall {
                     return repeated.map_err(Failure::outcome_unknown);
                 }
             }
+
             if Instant::now() >= deadline {
                 return Err(Failure::deadline(true));
             }
@@ -158,6 +165,7 @@ impl AcquireCall {
                 ));
             }
             replica.check_contact().map_err(Failure::outcome_unknown)?;
+
             tokio::select! {
                 _ = inbox.next() => {}
                 () = replica.closing.cancelled() => {
@@ -185,8 +193,10 @@ impl AcquireCall {
             Outcome::GrantedAll(grants) => Ok((revision, grants)),
             other => Err(Failure::unexpected(&other)),
         });
+
         let label = granted.as_ref().map_or_else(|failure| failure.reason.name, |_| "GRANTED");
         replica.metrics.count_acquire(&self.pool, label, self.started_at.elapsed());
+
         let (revision, grants) = granted.map_err(|failure| self.explain_shortage(replica, failure))?;
         let mut leases = replica.node.read(|state| {
             let lease = |grant: &Grant| {
@@ -199,6 +209,7 @@ impl AcquireCall {
             };
             grants.iter().map(lease).collect::<Vec<_>>()
         });
+
         // A single lease is omitted from `leases`, which avoids copying it.
         let lease = if leases.len() == 1 { leases.pop() } else { leases.first().cloned() };
         Ok((revision, v1::AcquireWorkerResponse { header: None, lease, waited: self.waited, leases }))

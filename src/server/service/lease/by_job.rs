@@ -108,7 +108,8 @@ async fn find_epoch(replica: &Replica, worker: &WorkerId, job_id: &str) -> Resul
     latest.ok_or_else(|| not_busy_with_job_error(replica, worker, job_id))
 }
 
-/// Returns the log time at which a job ended and its return began. The job's own row has only a wall clock, which can jump.
+/// Returns the log time at which a job ended and its return began. The job's own row has only a wall clock, which can
+/// jump.
 async fn ended_at(rows: &Rows, worker: &WorkerId, return_id: Token) -> Result<Option<LogTime>, Failure> {
     let value = rows.get(row::return_key(worker, return_id)).await.map_err(Failure::unreadable)?;
     let row = value.map(|value| row::decode_return(&value)).transpose().map_err(Failure::unreadable)?;

@@ -88,6 +88,7 @@ impl CallStreamHandler for LeaseStreamHandler {
         let mut invalid = Vec::new();
         let mut proposals = Vec::with_capacity(count);
         let mut calls = Vec::with_capacity(count);
+
         for v1::LeaseCall { tag, call } in request.calls {
             if let Some(Call::RenewLeases(request)) = call {
                 started.push(renew(Arc::clone(&self.replica), tag, request, deadline).boxed());
@@ -101,6 +102,7 @@ impl CallStreamHandler for LeaseStreamHandler {
                 Err(failure) => invalid.push((tag, failure)),
             }
         }
+
         if !(calls.is_empty() && invalid.is_empty()) {
             let batch = CallBatch { replica: Arc::clone(&self.replica), calls, invalid, deadline };
             started.push(batch.run(proposals).boxed());
@@ -128,6 +130,7 @@ impl CallBatch {
         let Self { replica, calls, invalid, deadline } = self;
         let results = replica.propose_all(proposals, deadline).await;
         let times = LeaseTimes::read(&replica);
+
         let mut ended = CallAnswers { answers: Vec::with_capacity(calls.len() + invalid.len()), waiting: Vec::new() };
         for ((tag, call), result) in calls.into_iter().zip(results) {
             let answer = match call {
@@ -158,6 +161,7 @@ impl CallBatch {
             };
             ended.answers.push(tagged_response(&replica, tag, answer));
         }
+
         ended.answers.extend(invalid.into_iter().map(|(tag, failure)| tagged_response(&replica, tag, Err(failure))));
         ended
     }

@@ -64,8 +64,8 @@ pub(in crate::service) async fn connect_to_any(
     Err(failure)
 }
 
-/// Returns `false` for addresses that would lead to the replica's own machine or link instead of the agent's host. Those
-/// include the metadata services of clouds.
+/// Returns `false` for addresses that would lead to the replica's own machine or link instead of the agent's host.
+/// Those include the metadata services of clouds.
 pub(in crate::service) fn is_routable(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_link_local = match address {

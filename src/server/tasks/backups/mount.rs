@@ -1,8 +1,8 @@
 //! Detects that the file system of the backup directory is no longer mounted.
 //!
-//! Without its mount, the directory usually still exists on the disk below, where backups would be lost with the machine. So the
-//! mount point is recorded in the data directory, where it survives a restart. Device numbers are not recorded, because they change
-//! when a file system is mounted again.
+//! Without its mount, the directory usually still exists on the disk below, where backups would be lost with the
+//! machine. So the mount point is recorded in the data directory, where it survives a restart. Device numbers are not
+//! recorded, because they change when a file system is mounted again.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -28,8 +28,8 @@ pub(super) fn check_still_mounted(backup_dir: &Path, data_dir: &Path) -> io::Res
     match recorded_mount_point(&record, backup_dir)? {
         Some(recorded) if recorded == current => Ok(()),
         Some(recorded) if is_mount_missing(&recorded, &current, on_data_disk) => Err(io::Error::other(format!(
-            "the backup directory is no longer on the file system that was mounted at {}. Mount it again, or delete {} to write \
-             backups without it",
+            "the backup directory is no longer on the file system that was mounted at {}. Mount it again, or delete {} \
+             to write backups without it",
             recorded.display(),
             record.display(),
         ))),
@@ -43,8 +43,8 @@ pub(super) fn check_still_mounted(backup_dir: &Path, data_dir: &Path) -> io::Res
     }
 }
 
-/// Returns `true` if the directory has fallen back from the `recorded` mount to the data disk or to a mount above it. A move to any
-/// other mount is taken to be deliberate.
+/// Returns `true` if the directory has fallen back from the `recorded` mount to the data disk or to a mount above it. A
+/// move to any other mount is taken to be deliberate.
 fn is_mount_missing(recorded: &Path, current: &Path, on_data_disk: bool) -> bool {
     on_data_disk || recorded.starts_with(current)
 }

@@ -183,6 +183,7 @@ impl FailureDetector {
         let mut expired = Expired::default();
         let newly_silent = self.mark_overdue_sessions_silent(now);
         let period = self.interval();
+
         match &mut self.mass_silence {
             None => {
                 let recent = self.count_recently_silent(now, period);
@@ -202,9 +203,11 @@ impl FailureDetector {
                 }
             }
         }
+
         if self.mass_silence.is_none() {
             expired.sessions = self.expired_sessions(now);
         }
+
         for (waiter, record) in &mut self.waiters {
             let report_due = record.reported_at.is_none_or(|at| now.since(at) >= limits::AGAIN);
             if record.drop_at <= now && report_due && expired.waiters.len() < limits::EXPIRED_MAX {

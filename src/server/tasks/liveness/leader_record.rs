@@ -107,7 +107,8 @@ impl TermDetectorState {
             self.number = term;
             self.detector.reset();
             self.sync(node, true);
-            // A leader that was replaced early because its peers were rejected still accepts heartbeats until its lease ends.
+            // A leader that was replaced early because its peers were rejected still accepts heartbeats until its lease
+            // ends.
             let lease = Millis(super::millis(node.clock().lease()));
             self.detector.assume_heard_at(node.clock().now() + lease);
         }

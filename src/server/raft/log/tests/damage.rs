@@ -237,6 +237,7 @@ fn missing_file_is_detected() {
     let mut store = LogStore::open(directory.path(), &small).unwrap();
     runtime().block_on(run(&mut store, &ops, |_| {}));
     drop(store);
+
     let sample = SampleLog { folder: directory, model: Model::after(&ops), ends: Vec::new() };
     let names: Vec<String> = fs::read_dir(sample.folder.path().join("rows"))
         .unwrap()
@@ -246,6 +247,7 @@ fn missing_file_is_detected() {
         })
         .collect();
     assert!(names.iter().any(|name| name.ends_with(".sst")), "{names:?}");
+
     let outcomes = Mutex::new(Outcomes::default());
     for name in &names {
         sample.try_open(&format!("{name} removed"), &outcomes, |directory| {
@@ -257,6 +259,7 @@ fn missing_file_is_detected() {
             overwrite(&path, middle, |bytes| bytes[0] ^= 0x40, 1);
         });
     }
+
     let outcomes = outcomes.into_inner();
     println!("{} files: {outcomes:?}", names.len());
     assert!(outcomes.refused() >= names.len(), "a removed file is always missed");

@@ -78,6 +78,7 @@ fn journal_fills_a_gap_between_wal_files() {
     let small = LogOptions { write_buffer: 64 << 10, gathers_for: Duration::ZERO, ..options() };
     let mut store = LogStore::open(directory.path(), &small).unwrap();
     let ops: Vec<Op> = (0..40).map(|index| Op::Append(vec![entry(1, index, 4_000)])).collect();
+
     let copy = tempfile::tempdir().unwrap();
     let mut first = None;
     let mut ends = Vec::new();
@@ -93,6 +94,7 @@ fn journal_fills_a_gap_between_wal_files() {
         copy_files(directory.path(), copy.path());
         ends.push(fs::metadata(&present).unwrap().len());
     }
+
     let first = first.unwrap();
     let second = wal(directory.path());
     assert!(second != first && ends.len() > 5, "{ends:?}");
@@ -101,6 +103,7 @@ fn journal_fills_a_gap_between_wal_files() {
     }
     let cut = fs::OpenOptions::new().write(true).open(copy.path().join(first.strip_prefix(directory.path()).unwrap()));
     cut.unwrap().set_len(ends[ends.len() / 2]).unwrap();
+
     let found = runtime().block_on(Model::of(&mut open(copy.path()).unwrap()));
     assert_eq!(found, Model::after(&ops[..=ends.len()]));
 }

@@ -39,14 +39,17 @@ fn evicted_entries_are_read_from_disk() {
         let mut store = LogStore::open(directory.path(), &small).unwrap();
         let ops: Vec<Op> = (0..400).map(|n| Op::Append(vec![entry(1, 2 * n, 300), entry(1, 2 * n + 1, 300)])).collect();
         run(&mut store, &ops, |_| {}).await;
+
         let expected = Model::after(&ops);
         assert_eq!(Model::of(&mut store).await, expected);
         assert!(store.handle().metrics().cold_reads.get() > 700, "most of them came from disk");
+
         let mut reader = store.get_log_reader().await;
         for (from, to) in [(0, 1), (3, 9), (397, 405), (790, 800), (799, 800)] {
             let found = reader.limited_get_log_entries(from, to).await.unwrap();
             assert!(found.iter().eq(expected.entries.range(from..to).map(|(_, entry)| entry)), "{from}..{to}");
         }
+
         // Truncate and purge entries that are only on disk, then append again. No dropped entry may reappear.
         let mut ops = ops;
         let more = [Op::Truncate(log_id(1, 301)), Op::Append(vec![entry(2, 302, 10)]), Op::Purge(log_id(1, 100))];
@@ -55,6 +58,7 @@ fn evicted_entries_are_read_from_disk() {
             ops.push(op);
             assert_eq!(Model::of(&mut store).await, Model::after(&ops));
         }
+
         drop((store, reader));
         let mut store = LogStore::open(directory.path(), &small).unwrap();
         assert_eq!(Model::of(&mut store).await, Model::after(&ops));
@@ -71,6 +75,7 @@ fn compaction_is_deferred_only_during_startup() {
         let files = store.inner.db.property_value("rocksdb.num-files-at-level0").unwrap();
         files.and_then(|count| count.parse::<u32>().ok()).expect("RocksDB counts its files")
     };
+
     runtime().block_on(async {
         let mut store = LogStore::open(directory.path(), &starts).unwrap();
         let mut appends = (0..1_000).map(|index| Op::Append(vec![entry(1, index, 20_000)]));
@@ -79,6 +84,7 @@ fn compaction_is_deferred_only_during_startup() {
             run(&mut store, &[append], |_| {}).await;
         }
         drop(store);
+
         let mut store = LogStore::open(directory.path(), &settled).unwrap();
         run(&mut store, &[appends.next().unwrap()], |_| {}).await;
         let deadline = Instant::now() + Duration::from_secs(30);

@@ -94,6 +94,7 @@ pub(super) fn script(seed: u64, count: usize) -> Vec<Op> {
     let mut model = Model::default();
     let mut term = 1;
     let mut ops = Vec::new();
+
     while ops.len() < count {
         let op = match rng.below(12) {
             0 => {
@@ -126,6 +127,7 @@ pub(super) fn script(seed: u64, count: usize) -> Vec<Op> {
                 Op::Append((first..first + 1 + rng.below(4)).map(|index| entry(term, index, rng.below(90))).collect())
             }
         };
+
         model.apply(&op);
         ops.push(op);
     }
@@ -183,6 +185,7 @@ pub(super) async fn run_with_progress(
             None if is_synced(op) => acknowledged(index + 1),
             None => {}
         }
+
         if waiting.len() > index % 5 {
             for (number, receiver) in waiting.drain(..) {
                 receiver.await.unwrap().unwrap();
@@ -190,6 +193,7 @@ pub(super) async fn run_with_progress(
             }
         }
     }
+
     for (number, receiver) in waiting {
         receiver.await.unwrap().unwrap();
         acknowledged(number);

@@ -80,6 +80,7 @@ fn bit_flip_in_the_manifest_is_detected_or_harmless() {
     let directory = tempfile::tempdir().unwrap();
     let expected = create_sample_database(directory.path());
     assert_eq!(load(directory.path(), "whole").unwrap(), expected);
+
     let bytes = fs::read(manifest(directory.path())).unwrap();
     let mut types = Vec::new();
     let mut at = 0;
@@ -88,6 +89,7 @@ fn bit_flip_in_the_manifest_is_detected_or_harmless() {
         at += HEADER_BYTES + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]]));
     }
     assert!(types.len() > 5, "the manifest has a record per flush");
+
     let every_bit = types.iter().flat_map(|at| (0..8).map(move |bit| (*at, bit)));
     let flips: Vec<_> = (0..bytes.len()).map(|at| (at, at % 8)).chain(every_bit).collect();
     let mut refused = 0;
@@ -103,6 +105,7 @@ fn bit_flip_in_the_manifest_is_detected_or_harmless() {
             }
         }
     }
+
     println!("{} flips: {refused} refused, {framed} of them before RocksDB would have hung", flips.len());
     assert!(refused > flips.len() * 9 / 10, "hardly a bit there is without meaning");
     assert!(framed >= types.len(), "a flip makes an ordinary record one of a recycled file");
