@@ -45,7 +45,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let peers = protox::compile(peers, [root])?;
     std::fs::write(out.join("peers.bin"), peers.encode_to_vec())?;
-    // The peer protocol imports a part of `remuda.v1`. It is compiled first, so that the whole package replaces that part.
+    // The peer protocol imports a part of `remuda.v1`. It is compiled first, so that the whole package replaces that
+    // part.
     config().compile_fds(peers)?;
     config().compile_fds(descriptors)?;
     Ok(())

@@ -1,5 +1,5 @@
-//! The names and explanations of the cluster health checks. Replicas run the checks, and `remuda explain` describes them
-//! without a server.
+//! The names and explanations of the cluster health checks. Replicas run the checks, and `remuda explain` describes
+//! them without a server.
 
 use crate::reasons;
 
@@ -18,13 +18,17 @@ pub struct HealthCheck {
 pub const ALL: [HealthCheck; 17] = [
     HealthCheck {
         name: reasons::NO_LEADER.name,
-        meaning: "Nothing can be leased, renewed or returned. Jobs keep running, and leases do not expire in the meantime.",
-        remedy: "Start the replicas that do not respond. If a majority of the disks are permanently lost, run `remuda recover`.",
+        meaning: "Nothing can be leased, renewed or returned. Jobs keep running, and leases do not expire in the \
+                  meantime.",
+        remedy: "Start the replicas that do not respond. If a majority of the disks are permanently lost, run \
+                 `remuda recover`.",
     },
     HealthCheck {
         name: "NO_SPARE",
-        meaning: "The cluster works, but would stop if another replica failed. This is normal while a replica restarts or joins.",
-        remedy: "Start the missing replica. If its machine is gone, replace it with `remuda cluster init --change` and `remuda join`.",
+        meaning: "The cluster works, but would stop if another replica failed. This is normal while a replica restarts \
+                  or joins.",
+        remedy: "Start the missing replica. If its machine is gone, replace it with `remuda cluster init --change` and \
+                 `remuda join`.",
     },
     HealthCheck {
         name: "OUT_OF_STEP",
@@ -34,7 +38,8 @@ pub const ALL: [HealthCheck; 17] = [
     HealthCheck {
         name: "LEARNER_STUCK",
         meaning: "A joining replica has received no data for ten minutes.",
-        remedy: "Check the replica's log: `journalctl -u remuda-server`. To cancel the join, run `remuda cluster remove`.",
+        remedy: "Check the replica's log: `journalctl -u remuda-server`. To cancel the join, run \
+                 `remuda cluster remove`.",
     },
     HealthCheck {
         name: reasons::DISK_LOW.name,
@@ -49,32 +54,38 @@ pub const ALL: [HealthCheck; 17] = [
     HealthCheck {
         name: reasons::DIVERGED.name,
         meaning: "The replicas have computed different states. Nothing is written until a majority agrees.",
-        remedy: "Start all replicas. The one that differs stops by itself. Keep its data directory and log, and report the bug.",
+        remedy: "Start all replicas. The one that differs stops by itself. Keep its data directory and log, and report \
+                 the bug.",
     },
     HealthCheck {
         name: "BACKUP_LATE",
-        meaning: "A replica cannot write its scheduled backups, or its newest backup is older than twice the backup interval.",
-        remedy: "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: `remuda backup save FILE`.",
+        meaning: "A replica cannot write its scheduled backups, or its newest backup is older than twice the backup \
+                  interval.",
+        remedy: "Check the replica's log: `journalctl -u remuda-server --grep backup`. To take a backup now: \
+                 `remuda backup save FILE`.",
     },
     HealthCheck {
         name: "OTHER_CLUSTER",
-        meaning: "An address in the setting `cluster` belongs to replicas of another cluster, such as the one from before a restore.",
+        meaning: "An address in the setting `cluster` belongs to replicas of another cluster, such as the one from \
+                  before a restore.",
         remedy: "Stop those replicas or remove the address from the settings, or clients may reach the wrong cluster.",
     },
     HealthCheck {
         name: "CERTIFICATE_EXPIRES",
         meaning: "A replica's certificate has expired or will expire soon, or its replacement cannot be used.",
-        remedy: "Repeat `remuda cluster init` and `remuda join`, or install a certificate from `remuda cert replica`. No restart is needed.",
+        remedy: "Repeat `remuda cluster init` and `remuda join`, or install a certificate from `remuda cert replica`. \
+                 No restart is needed.",
     },
     HealthCheck {
         name: "CLOCK_ODD",
-        meaning: "A replica's clock differs from most others by more than a second. This affects displayed times and certificate \
-         validation, but not leases or worker health checks.",
+        meaning: "A replica's clock differs from most others by more than a second. This affects displayed times and \
+                  certificate validation, but not leases or worker health checks.",
         remedy: "Synchronize the clock with a time server; check with `timedatectl` on that machine.",
     },
     HealthCheck {
         name: "VOTER_COUNT",
-        meaning: "The cluster has a single voter or an even number of voters, so it tolerates no more failures than with one fewer.",
+        meaning: "The cluster has a single voter or an even number of voters, so it tolerates no more failures than \
+                  with one fewer.",
         remedy: "Change the replicas with `remuda cluster init --change` and `remuda join`.",
     },
     HealthCheck {
@@ -90,16 +101,21 @@ pub const ALL: [HealthCheck; 17] = [
     HealthCheck {
         name: "REPLICA_WAITING",
         meaning: "A replica runs with an empty disk, and is not a member of the cluster.",
-        remedy: "Repeat `remuda join` on its machine, or run `remuda cluster add` with the address that `remuda cluster status` shows.",
+        remedy: "Repeat `remuda join` on its machine, or run `remuda cluster add` with the address that \
+                 `remuda cluster status` shows.",
     },
     HealthCheck {
         name: "INVITE_EXPIRES",
-        meaning: "A long-lived invite for hosts will expire soon or has just expired. New hosts cannot join with it afterward.",
-        remedy: "Give new hosts another invite from `remuda account create --role join --invite`, then remove the old account.",
+        meaning: "A long-lived invite for hosts will expire soon or has just expired. New hosts cannot join with it \
+                  afterward.",
+        remedy: "Give new hosts another invite from `remuda account create --role join --invite`, then remove the old \
+                 account.",
     },
     HealthCheck {
         name: "CONNECTIONS_HIGH",
-        meaning: "A replica uses at least 80% of the connections that its client port accepts. At the limit it refuses new ones.",
-        remedy: "Raise the replica's limit on open files, with `LimitNOFILE` in its unit and `prlimit --nofile` for the running process.",
+        meaning: "A replica uses at least 80% of the connections that its client port accepts. At the limit it refuses \
+                  new ones.",
+        remedy: "Raise the replica's limit on open files, with `LimitNOFILE` in its unit and `prlimit --nofile` for \
+                 the running process.",
     },
 ];

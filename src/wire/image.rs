@@ -42,6 +42,7 @@ impl FromStr for ImageName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let require = |condition: bool, problem| condition.then_some(()).ok_or(InvalidImageName(problem));
         require(!text.contains("://"), "it starts with a URL scheme")?;
+
         let (rest, digest) = text.split_once('@').map_or((text, None), |(rest, digest)| (rest, Some(digest)));
         let (name, tag) = match rest.rsplit_once(':') {
             Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
@@ -51,6 +52,7 @@ impl FromStr for ImageName {
             Some((first, path)) if looks_like_registry(first) => (normalize_registry(first), path),
             _ => (DOCKER_HUB.to_owned(), name),
         };
+
         require(name.len() <= MAX_REPOSITORY_BYTES, "it is longer than 255 characters")?;
         require(is_registry(&registry), "its registry is not of the form HOST or HOST:PORT")?;
         require(
@@ -59,6 +61,7 @@ impl FromStr for ImageName {
         )?;
         require(tag.is_none_or(is_tag), "its tag is not 1 to 128 letters, digits, `.`, `_` and `-`")?;
         require(digest.is_none_or(is_sha256_digest), "its digest is not `sha256:` and 64 hexadecimal digits")?;
+
         let is_official = registry == DOCKER_HUB && !path.contains('/');
         Ok(Self {
             registry,

@@ -8,8 +8,8 @@ use crate::selector;
 /// The text with which every placeholder starts.
 const OPENING: &str = "{annotation.";
 
-/// The prefix with which agents receive a path or URL that has placeholders. It makes the text invalid for an agent that
-/// would send the placeholders literally, to a server that might respond with a success.
+/// The prefix with which agents receive a path or URL that has placeholders. It makes the text invalid for an agent
+/// that would send the placeholders literally, to a server that might respond with a success.
 pub const TEMPLATE_PREFIX: &str = "template:";
 
 /// Replaces each placeholder with the result of `value_of` for its name. The values are not searched for placeholders.

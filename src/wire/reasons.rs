@@ -77,7 +77,9 @@ pub fn explain(reason: &Reason) -> String {
 /// Defines the table of reasons. Each entry has a name, the matching registry refusal in parentheses (if any), the gRPC
 /// code, the effect, the retry delay in milliseconds, the meaning and the remedy.
 macro_rules! reasons {
-    ($($name:ident $(($refusal:ident))? $code:ident $effect:ident $retry:literal $meaning:literal $remedy:literal)+) => {
+    ($(
+        $name:ident $(($refusal:ident))? $code:ident $effect:ident $retry:literal $meaning:literal $remedy:literal
+    )+) => {
         $(
             #[doc = $meaning]
             pub const $name: &Reason = &Reason {
@@ -105,12 +107,15 @@ macro_rules! reasons {
 reasons! {
     NO_LEADER Unavailable Absent 200
         "The cluster has no leader, or the request was sent to a replica that is not the leader."
-        "Retry with the same request id, at the leader that the error names, if any. If it persists, check that a majority of the replicas is running. If their disks or network take a second to respond, raise `raft.election_min_ms` and `raft.election_max_ms`."
+        "Retry with the same request id, at the leader that the error names, if any. If it persists, check that a \
+         majority of the replicas is running. If their disks or network take a second to respond, raise \
+         `raft.election_min_ms` and `raft.election_max_ms`."
     NOT_ACCEPTED Unavailable Absent 200
         "The leader did not accept the command, for example because its queue was full or it was stepping down."
         "Retry with the same request id."
     OUTCOME_UNKNOWN Unavailable Unknown 200
-        "The command was submitted to the log, but no result was received. It may have taken effect, or may still do so."
+        "The command was submitted to the log, but no result was received. It may have taken effect, or may still do \
+         so."
         "Retry with the same request id: the retry gets the result of the first attempt."
     DEADLINE_PASSED DeadlineExceeded PerCall 0
         "The call's deadline passed before a response arrived."
@@ -122,17 +127,20 @@ reasons! {
         "This replica has not yet applied the revision that the request requires."
         "Retry, or ask another replica."
     NO_QUORUM Unavailable Absent 200
-        "The leader has not heard from a majority of the replicas recently, so it cannot guarantee that its response is up to date."
+        "The leader has not heard from a majority of the replicas recently, so it cannot guarantee that its response \
+         is up to date."
         "Retry, or ask another replica. If it persists, check that a majority of the replicas is running."
     UNATTENDED Unavailable Unknown 200
         "This replica could not confirm to the leader that the client of a waiting acquire is still connected."
-        "Send the same acquire with the same request id to another replica within 10 seconds: it keeps its place in the queue."
+        "Send the same acquire with the same request id to another replica within 10 seconds: it keeps its place in \
+         the queue."
     INVALID_FIELD(Invalid) InvalidArgument Absent 0
         "One or more fields have invalid values; the error lists all of them."
         "Correct the fields and send a new request."
     MALFORMED_MESSAGE InvalidArgument Absent 0
         "The request could not be decoded as the message that this call takes."
-        "Encode requests with code generated from the published .proto files; older and newer versions of them work too."
+        "Encode requests with code generated from the published .proto files; older and newer versions of them work \
+         too."
     MESSAGE_TOO_LARGE ResourceExhausted Absent 0
         "The request exceeds the maximum message size."
         "Split it into smaller requests."
@@ -143,7 +151,8 @@ reasons! {
         "No voting replica of the cluster has this id."
         "`remuda cluster status` lists the replicas."
     DISK_LOW ResourceExhausted Absent 5000
-        "Free disk space on the replica is below its reserve, so it accepts no new acquires and registrations, and saves no backups."
+        "Free disk space on the replica is below its reserve, so it accepts no new acquires and registrations, and \
+         saves no backups."
         "Free disk space on the replicas. Returns, renewals and reports keep working meanwhile."
     TOO_MANY_POOLS FailedPrecondition Absent 0
         "The cluster has 10,000 pools, or an account that is restricted to some pools has 5,000."
@@ -168,34 +177,44 @@ reasons! {
         "No action is needed."
     OUTCOME_NOT_FOUND NotFound Absent 0
         "No result is recorded for this request id."
-        "The cluster never executed or refused the request, or its `not_after_ms` has passed: check the state to see whether it took effect."
+        "The cluster never executed or refused the request, or its `not_after_ms` has passed: check the state to see \
+         whether it took effect."
     REVISION_UNKNOWN NotFound Absent 0
-        "No checksum of the cluster's state is stored for this revision (Raft log position): the revision is in the future, or more than 10,000 revisions old."
+        "No checksum of the cluster's state is stored for this revision (Raft log position): the revision is in the \
+         future, or more than 10,000 revisions old."
         "Ask for a recent revision."
     TRANSFER_FAILED FailedPrecondition Unknown 0
         "Leadership could not be transferred in time."
         "Check `remuda cluster status`, and choose a replica that has caught up."
     QUORUM_AT_RISK FailedPrecondition Absent 0
         "Without this replica, too few replicas would be up to date to elect a leader or commit writes."
-        "First start or remove the lagging replica that the error names. To replace a replica, add the new one before you remove the old one."
+        "First start or remove the lagging replica that the error names. To replace a replica, add the new one before \
+         you remove the old one."
     FOUNDS_ALONE FailedPrecondition Absent 0
-        "A replica's `cluster` setting lists no other replica. If it lost its disk, it would form a second, separate cluster."
-        "Pass that replica its new bundle with `remuda join`. If you configure it by hand, add the line that the error shows to its `cluster` setting and restart it. Then repeat the command."
+        "A replica's `cluster` setting lists no other replica. If it lost its disk, it would form a second, separate \
+         cluster."
+        "Pass that replica its new bundle with `remuda join`. If you configure it by hand, add the line that the error \
+         shows to its `cluster` setting and restart it. Then repeat the command."
     REPLICA_NOT_EMPTY FailedPrecondition Absent 0
-        "The replica to be added already has data, so it cannot become a member; the error says which cluster the data belongs to."
-        "Check that it is the right replica. If its data is not needed, stop it, move the `replica` directory out of its `data_dir`, start it again, and repeat the command."
+        "The replica to be added already has data, so it cannot become a member; the error says which cluster the data \
+         belongs to."
+        "Check that it is the right replica. If its data is not needed, stop it, move the `replica` directory out of \
+         its `data_dir`, start it again, and repeat the command."
     REPLICA_UNREACHABLE FailedPrecondition Absent 0
         "The leader cannot reach the new replica, or the new replica cannot reach this cluster."
-        "Start the replica, check that the address points to its peer port and is reachable, and that `cluster` in its settings names replicas of this cluster."
+        "Start the replica, check that the address points to its peer port and is reachable, and that `cluster` in its \
+         settings names replicas of this cluster."
     MEMBER_TOO_OLD FailedPrecondition Absent 0
         "A replica does not support the required feature level: it runs an earlier release, or is not responding."
-        "Upgrade and start the replicas that the error names. If a replica's machine is permanently gone, skip it: `remuda cluster finish-upgrade --without ID`."
+        "Upgrade and start the replicas that the error names. If a replica's machine is permanently gone, skip it: \
+         `remuda cluster finish-upgrade --without ID`."
     UPGRADE_UNFINISHED(LevelTooLow) FailedPrecondition Absent 0
         "The cluster has not finished its upgrade to the release that introduced this call."
         "Once every replica runs that release, run `remuda cluster finish-upgrade`. Then repeat the call."
     READ_ONLY PermissionDenied Absent 0
         "This replica's console is read-only."
-        "Run the command that the console shows, or set `console.write = true` in the replica's settings and restart it."
+        "Run the command that the console shows, or set `console.write = true` in the replica's settings and restart \
+         it."
     WRONG_SECRET PermissionDenied Absent 0
         "The secret presented to the agent does not belong to the lease."
         "Present the secret that was generated for the acquire."
@@ -209,25 +228,32 @@ reasons! {
         "The job does not exist, or it has ended and the call requires a waiting or running job."
         "`remuda jobs` lists the jobs. Up to 100,000 ended jobs are kept, for one day each."
     EPOCH_NEEDED FailedPrecondition Absent 0
-        "The worker ran more than one job with this id within the last hour, so the call could be a retry for an earlier one."
+        "The worker ran more than one job with this id within the last hour, so the call could be a retry for an \
+         earlier one."
         "Pass the epoch of the lease that you mean, or give each job its own id."
     OUTPUT_NOT_KEPT NotFound Absent 0
-        "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has expired or was deleted with a managed host."
-        "Check the `keep_output_seconds` and `job_output_bytes` settings of the host's agent, and the pool's `hosts.keep_results`."
+        "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has \
+         expired or was deleted with a managed host."
+        "Check the `keep_output_seconds` and `job_output_bytes` settings of the host's agent, and the pool's \
+         `hosts.keep_results`."
     HOST_UNREACHABLE FailedPrecondition Absent 0
         "The job's host is not responding, or this replica cannot reach it."
-        "Wait until the host is back, or let the replicas reach the `listen` port of its agent. `remuda logs` also tries the host directly."
+        "Wait until the host is back, or let the replicas reach the `listen` port of its agent. `remuda logs` also \
+         tries the host directly."
     NOT_RELAYED FailedPrecondition Absent 0
-        "Replicas do not relay connections to this agent, because it uses plain text, has a loopback or link-local address, or advertises an address that leads to another service."
+        "Replicas do not relay connections to this agent, because it uses plain text, has a loopback or link-local \
+         address, or advertises an address that leads to another service."
         "In the agent's settings, set `ca`, and set `listen` or `advertise` to an address that the replicas can reach."
     TOO_MANY_RELAYS Unavailable Absent 200
         "The replica already relays 32 connections for this job, or too many for the account or in total."
         "Retry, or ask another replica. If it persists, let clients reach the agents directly."
     ACCOUNTS_NOT_REQUIRED FailedPrecondition Absent 0
         "This cluster does not authenticate callers, so a job can be accessed only with its own lease."
-        "Run the command as the user and on the machine that started the job, or configure the cluster to require accounts."
+        "Run the command as the user and on the machine that started the job, or configure the cluster to require \
+         accounts."
     VISIT_ENDED PermissionDenied Absent 0
-        "Temporary access to this job has ended: an hour has passed, the account is no longer valid, or the cluster did not confirm the access."
+        "Temporary access to this job has ended: an hour has passed, the account is no longer valid, or the cluster \
+         did not confirm the access."
         "Run the command again."
     TOO_MANY_EXECUTIONS ResourceExhausted Absent 0
         "The maximum number of commands has already been started under this lease."
@@ -245,26 +271,36 @@ reasons! {
         "The image is corrupt, is not built for the worker's platform, or has contents that cannot be used as a root."
         "Build and push the image again, or use --selector to choose a worker with its architecture."
     IMAGE_TOO_LARGE ResourceExhausted Absent 0
-        "The unpacked image is larger than the agent's `image_bytes` setting, or than the free space on the worker's disk."
+        "The unpacked image is larger than the agent's `image_bytes` setting, or than the free space on the worker's \
+         disk."
         "Use a smaller image, or ask an operator to raise `image_bytes` or to free disk space."
     IMAGE_PULL_FAILED Aborted Absent 0
-        "The worker's host could not download the image, because the registry was unreachable, failing or too slow, or rejected the request."
-        "After HTTP 429 or 5xx, try again later. Otherwise check that the host can reach the registry and trusts its certificate. Plain HTTP works only with the name `localhost`."
+        "The worker's host could not download the image, because the registry was unreachable, failing or too slow, or \
+         rejected the request."
+        "After HTTP 429 or 5xx, try again later. Otherwise check that the host can reach the registry and trusts its \
+         certificate. Plain HTTP works only with the name `localhost`."
     ROOT_UNAVAILABLE FailedPrecondition Absent 0
-        "The lease cannot get the requested root: its pool has no fresh roots, its root is already chosen, or creating it failed."
+        "The lease cannot get the requested root: its pool has no fresh roots, its root is already chosen, or creating \
+         it failed."
         "Use a pool that sets `root.from` or `root.image`, and request the root once, before the lease's first command."
     ROOT_NOT_READY FailedPrecondition Absent 0
         "An image or network setting was requested for this lease, and that root is still being prepared or has failed."
         "Wait until the request for the root has succeeded, or return the worker."
     COMMANDS_DISABLED FailedPrecondition Absent 0
-        "The worker can only be leased. Its agent has the setting `commands = false`, so it runs no commands and copies no files."
-        "Use `remuda acquire -- COMMAND` to run the command on your own machine while it holds the worker, or choose another pool."
+        "The worker can only be leased. Its agent has the setting `commands = false`, so it runs no commands and \
+         copies no files."
+        "Use `remuda acquire -- COMMAND` to run the command on your own machine while it holds the worker, or choose \
+         another pool."
     AGENT_TOO_OLD Unimplemented Absent 0
-        "The worker's agent runs an earlier release, which does not support project uploads, stored output, images, or multiple commands per lease."
-        "Upgrade the agent. Until then `remuda run` works without a directory and without --fetch, and only its caller gets the output."
+        "The worker's agent runs an earlier release, which does not support project uploads, stored output, images, or \
+         multiple commands per lease."
+        "Upgrade the agent. Until then `remuda run` works without a directory and without --fetch, and only its caller \
+         gets the output."
     TOKEN_NEEDED Unauthenticated Absent 0
-        "The cluster requires accounts, and the call had no access token; or the call referred to a lease without presenting its secret."
-        "Pass the token of an account: `--token-file FILE`, or REMUDA_TOKEN_FILE. An admin makes one with `remuda account create`."
+        "The cluster requires accounts, and the call had no access token; or the call referred to a lease without \
+         presenting its secret."
+        "Pass the token of an account: `--token-file FILE`, or REMUDA_TOKEN_FILE. An admin makes one with \
+         `remuda account create`."
     TOKEN_UNKNOWN Unauthenticated Absent 0
         "There is no account with this access token: the account was removed, or the token was truncated."
         "Ask an admin for a new token. `remuda account list` shows the accounts."
@@ -273,7 +309,8 @@ reasons! {
         "Ask an admin for a new token: `remuda account remove NAME`, then `remuda account create NAME`."
     AGENT_NOT_ENROLLED Unauthenticated Absent 0
         "The cluster requires accounts, and this agent has none."
-        "Make a join token with `remuda account create NAME --role join`, and set `join_file` in the agent's settings to its file."
+        "Make a join token with `remuda account create NAME --role join`, and set `join_file` in the agent's settings \
+         to its file."
     ROLE_MISSING PermissionDenied Absent 0
         "The account's role or pools do not permit this call. The error names the required permission."
         "Use another account, or ask an admin for one. `remuda account whoami` shows the current account."
@@ -303,7 +340,8 @@ reasons! {
         "Choose another name, or update the pool."
     POOL_NOT_EMPTY(PoolNotEmpty) FailedPrecondition Absent 0
         "The pool has workers that are not Retired, or that a former holder may still be using."
-        "Retire its workers first, with `remuda worker retire`. `remuda needs` lists those that wait for a former holder."
+        "Retire its workers first, with `remuda worker retire`. `remuda needs` lists those that wait for a former \
+         holder."
     POOL_DELETED(PoolDeleted) NotFound Absent 0
         "The pool was deleted while the acquire was waiting."
         "Use another pool."
@@ -315,7 +353,8 @@ reasons! {
         "Check the name with `remuda worker list`."
     WRONG_STATE(WrongState) FailedPrecondition Absent 0
         "The worker's current state does not allow this operation."
-        "The error names the state: wait until the worker leaves it, or change it first. `remuda worker --help` lists the actions."
+        "The error names the state: wait until the worker leaves it, or change it first. `remuda worker --help` lists \
+         the actions."
     STALE_TOKEN(StaleToken) Aborted Absent 0
         "The worker has changed since the caller read it."
         "Read the worker again."
@@ -324,22 +363,26 @@ reasons! {
         "No action is needed: it is proposed again when it is due."
     ALREADY_REGISTERED(AlreadyRegistered) AlreadyExists Absent 0
         "The worker's name belongs to another agent."
-        "`remuda needs` shows how to free the name, usually with `remuda worker release`. Or remove `name` from the agent's settings to get a generated one."
+        "`remuda needs` shows how to free the name, usually with `remuda worker release`. Or remove `name` from the \
+         agent's settings to get a generated one."
     WORKER_RETIRED(WorkerRetired) FailedPrecondition Absent 0
         "The worker has been retired, so it cannot be registered again."
         "Register it under a new name."
     AGENT_KEY_MISMATCH(AgentKeyMismatch) PermissionDenied Absent 0
         "The agent's key differs from the one that it first registered with, or the agent was removed."
-        "Restore the agent's state directory, or give the agent a new id. An agent that was removed needs a new join token in `join_file`."
+        "Restore the agent's state directory, or give the agent a new id. An agent that was removed needs a new join \
+         token in `join_file`."
     AGENT_DUPLICATED(AgentDuplicated) FailedPrecondition Absent 0
         "An agent with this id is running on another machine, or from another state directory."
-        "One state directory is a copy of the other: stop the agent that uses the copy, empty that directory and start it again."
+        "One state directory is a copy of the other: stop the agent that uses the copy, empty that directory and start \
+         it again."
     STALE_INCARNATION(StaleIncarnation) FailedPrecondition Absent 0
         "A newer process of the same agent has connected."
         "Stop this process."
     SESSION_ENDED(SessionEnded) FailedPrecondition Absent 0
         "The agent's session has ended."
-        "Open a new session and follow the instructions that the cluster sends in it; Remuda's agent does this automatically."
+        "Open a new session and follow the instructions that the cluster sends in it; Remuda's agent does this \
+         automatically."
     TOO_MANY_CLASSES(TooManyClasses) ResourceExhausted Absent 0
         "The workers of the pool have too many distinct sets of labels."
         "Each host has its own set. Upgrade the cluster, use another pool, or move unique labels to annotations."
@@ -347,8 +390,10 @@ reasons! {
         "No matching worker is free, or a limit of the pool holds the job back."
         "Retry later, wait for longer, or add workers."
     JOB_KEY_FENCED(JobKeyFenced) FailedPrecondition Absent 0
-        "Jobs with this job key (the label that groups related jobs) are blocked because they left too many workers dirty; the error names the workers."
-        "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with `remuda pool unfence`."
+        "Jobs with this job key (the label that groups related jobs) are blocked because they left too many workers \
+         dirty; the error names the workers."
+        "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with \
+         `remuda pool unfence`."
     JOB_KEY_NOT_FENCED(JobKeyNotFenced) NotFound Absent 0
         "Jobs with this job key (the label that groups related jobs) are not blocked."
         "Check the key; `remuda pool job-keys` lists the keys whose jobs left workers dirty."
@@ -362,25 +407,30 @@ reasons! {
         "The lease has ended; the error says why and names the return that followed."
         "Stop the job: it no longer holds the worker. Acquire another one."
     STALE_LEASE(StaleLease) FailedPrecondition Absent 0
-        "The request's epoch (fencing token), job id or secret does not match the worker's current lease; the error says what holds the worker now."
+        "The request's epoch (fencing token), job id or secret does not match the worker's current lease; the error \
+         says what holds the worker now."
         "Stop the job: it does not hold the worker."
     INTERRUPTED(Interrupted) FailedPrecondition Absent 0
         "The job is gone, for example because its host restarted, so the lease can only be returned."
         "Return the worker and run the job again."
     STALE_RUN(StaleRun) FailedPrecondition Absent 0
         "The cleaning run is not the worker's current one."
-        "Abandon the cleaning run and follow the cluster's current instructions for the worker; Remuda's agent does this automatically."
+        "Abandon the cleaning run and follow the cluster's current instructions for the worker; Remuda's agent does \
+         this automatically."
     RECEIPT_CONFLICT(ReceiptConflict) FailedPrecondition Absent 0
         "A different result has already been reported for this cleaning run."
-        "Discard the cleaning report and follow the cluster's current instructions for the worker; Remuda's agent does this automatically."
+        "Discard the cleaning report and follow the cluster's current instructions for the worker; Remuda's agent does \
+         this automatically."
     RUN_BACKS_OFF(RunBacksOff) FailedPrecondition Absent 0
-        "The cleaning run must not start yet, because an earlier attempt failed or a former holder may still be using the worker."
+        "The cleaning run must not start yet, because an earlier attempt failed or a former holder may still be using \
+         the worker."
         "Wait for the delay given in the worker's assignment; Remuda's agent does this automatically."
     WAITER_NOT_FOUND(WaiterNotFound) NotFound Absent 0
         "There is no such waiting acquire."
         "No action is needed: it has ended."
     WAITER_DROPPED(WaiterDropped) Aborted Absent 0
-        "No replica confirmed for 10 seconds that the client was still waiting, so the acquire lost its place in the queue."
+        "No replica confirmed for 10 seconds that the client was still waiting, so the acquire lost its place in the \
+         queue."
         "Acquire again under a new request id."
     WAITER_EXPIRED(WaiterExpired) ResourceExhausted Absent 0
         "No worker became free while the acquire waited."
@@ -401,10 +451,12 @@ reasons! {
         "The cluster is storing too many responses for possible retries, for this client or in total."
         "Acknowledge received responses with `answered_below`, or retry later."
     DIGEST_NOT_WANTED(DigestNotWanted) FailedPrecondition Absent 0
-        "A replica reported a checksum of its state for a comparison that is unknown or too old, or that it has already reported for."
+        "A replica reported a checksum of its state for a comparison that is unknown or too old, or that it has \
+         already reported for."
         "No action is needed."
     FEATURE_LEVEL(FeatureLevel) FailedPrecondition Absent 0
-        "The requested feature level, which enables a release's new features, is not above the cluster's current level, or this version does not support it."
+        "The requested feature level, which enables a release's new features, is not above the cluster's current \
+         level, or this version does not support it."
         "No action is needed, or upgrade the replica."
     NOTHING_OWED(NothingOwed) FailedPrecondition Absent 0
         "The leader proposed an internal follow-up command, but no work was pending for it."
@@ -417,7 +469,8 @@ reasons! {
         "Check the name with `remuda account list`. If an earlier attempt may have removed it, no action is needed."
     OWN_ACCOUNT FailedPrecondition Absent 0
         "An account cannot remove itself. This ensures that at least one admin remains."
-        "Use another admin's access token. On a replica's machine, root needs no token: `sudo remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account remove NAME`."
+        "Use another admin's access token. On a replica's machine, root needs no token: \
+         `sudo remuda --endpoints unix:/var/lib/remuda/replica/admin.sock account remove NAME`."
     JOIN_SPENT(JoinSpent) FailedPrecondition Absent 0
         "The join token has reached its maximum number of uses, or the agent was removed after the token was created."
         "Make another join token with `remuda account create NAME --role join`."
@@ -443,7 +496,8 @@ reasons! {
         "The pool cannot be deleted, because the machines of its managed hosts would keep running."
         "Set `hosts.max` to 0, and wait until `remuda hosts serve` has deleted them."
     ACCOUNTS_NEEDED FailedPrecondition Absent 0
-        "Managed hosts need a cluster that requires accounts, because a host is recognized by the invite with which it joins."
+        "Managed hosts need a cluster that requires accounts, because a host is recognized by the invite with which it \
+         joins."
         "Set up the cluster with `remuda cluster init`, or start `remuda dev` with --secure."
 }
 

@@ -78,15 +78,18 @@ pub fn parse(text: &str) -> Result<Selector, SelectorError> {
         let max = limits::TEXT_BYTES_MAX;
         return Err(SelectorError::TooBig { what: "bytes", found, max });
     }
+
     let requirements = selector.parse(text).map_err(|refused| SelectorError::Malformed {
         at: refused.offset(),
         problem: describe_parse_error(refused.inner(), &text[refused.offset()..]),
     })?;
+
     if requirements.len() > SELECTOR_REQUIREMENTS_MAX {
         let found = requirements.len();
         let max = SELECTOR_REQUIREMENTS_MAX;
         return Err(SelectorError::TooBig { what: "requirements", found, max });
     }
+
     let value_count = |r: &Requirement| match &r.condition {
         Condition::In(values) | Condition::NotIn(values) => values.len(),
         Condition::Exists | Condition::DoesNotExist => 0,
@@ -95,6 +98,7 @@ pub fn parse(text: &str) -> Result<Selector, SelectorError> {
     if found > limits::VALUES_MAX {
         return Err(SelectorError::TooBig { what: "values of one key", found, max: limits::VALUES_MAX });
     }
+
     Ok(Selector::new(requirements))
 }
 

@@ -35,7 +35,9 @@ pub fn with(reason: &str, detail: &str) -> String {
 }
 
 macro_rules! state_reasons {
-    ($($rows:ident $row:ident $type:ident $of:literal { $($variant:ident $(| $same:ident)? $name:ident $meaning:literal $remedy:literal)+ })+) => {
+    ($($rows:ident $row:ident $type:ident $of:literal {
+        $($variant:ident $(| $same:ident)? $name:ident $meaning:literal $remedy:literal)+
+    })+) => {
         $(
             const $rows: &[StateReason] =
                 &[$(StateReason { name: stringify!($name), of: $of, meaning: $meaning, remedy: $remedy }),+];
@@ -60,22 +62,28 @@ state_reasons! {
     MAINTENANCE maintenance MaintenanceReason "of a worker in Maintenance" {
         DiskLow DISK_LOW
             "The worker's host has too little free disk space for the pool's settings."
-            "Free disk space on the host; the worker is checked again automatically. `remuda pool get --all` shows health.disk_free_bytes and health.disk_free_permille."
+            "Free disk space on the host; the worker is checked again automatically. `remuda pool get --all` shows \
+             health.disk_free_bytes and health.disk_free_permille."
         InodesLow INODES_LOW
             "The file system of the worker's directory has too few free inodes."
-            "Remove files on the host; the worker is checked again automatically. `remuda pool get --all` shows health.inodes_free_permille."
+            "Remove files on the host; the worker is checked again automatically. `remuda pool get --all` shows \
+             health.inodes_free_permille."
         MemoryLow MEMORY_LOW
             "The worker's host has too little available memory for the pool's settings."
-            "Find out what uses the memory of the host; the worker is checked again automatically. `remuda pool get --all` shows health.memory_available_bytes."
+            "Find out what uses the memory of the host; the worker is checked again automatically. \
+             `remuda pool get --all` shows health.memory_available_bytes."
         LoadHigh LOAD_HIGH
             "The worker's host is busier than the pool's settings permit."
-            "Find out what keeps the host busy; the worker is checked again automatically. `remuda returns get` shows what was measured."
+            "Find out what keeps the host busy; the worker is checked again automatically. `remuda returns get` shows \
+             what was measured."
         ClockSkew CLOCK_SKEW
             "The clock of the worker's host differs from the leader's by more than the pool permits."
-            "Check time synchronization on the host and on the leader's machine; the worker is checked again automatically."
+            "Check time synchronization on the host and on the leader's machine; the worker is checked again \
+             automatically."
         ProbeFailed PROBE_FAILED
             "A health probe of the pool failed on the worker."
-            "`remuda worker get` names the probe and shows what it reported. Fix that; the worker is checked again automatically."
+            "`remuda worker get` names the probe and shows what it reported. Fix that; the worker is checked again \
+             automatically."
         LeftoverProcesses LEFTOVER_PROCESSES
             "Processes of an earlier job were still running after cleaning had stopped them."
             "`remuda returns get` lists them. If they survive the next cleaning attempts, restart the host."
@@ -87,16 +95,19 @@ state_reasons! {
             "`remuda returns get` lists them. Unmount them by hand if the next attempts fail as well."
         CleaningTimedOut CLEANING_TIMED_OUT
             "The agent did not report a clean worker in time, in any attempt."
-            "Check that the agent is running, that its disk has free space, and whether its host is overloaded. If the steps need more time, raise the pool's cleaning.timeout."
+            "Check that the agent is running, that its disk has free space, and whether its host is overloaded. If the \
+             steps need more time, raise the pool's cleaning.timeout."
         CleaningFailed CLEANING_FAILED
             "A cleaning step failed in every attempt."
-            "`remuda worker get` names the step, `remuda returns get` shows what it reported. Fix that; the worker is retried automatically."
+            "`remuda worker get` names the step, `remuda returns get` shows what it reported. Fix that; the worker is \
+             retried automatically."
         DeclaredBroken DECLARED_BROKEN
             "The worker was reported broken, by the holder of the lease or by the exit status of the job."
             "Examine the host, then run `remuda worker resume` or `remuda worker retire`."
         JobsFailed JOBS_FAILED
             "Too many different jobs in a row failed on the worker, while a job succeeded on another one."
-            "`remuda worker get` lists the jobs. The worker is retried automatically. If it is quarantined again, examine the host, then run `remuda worker resume`."
+            "`remuda worker get` lists the jobs. The worker is retried automatically. If it is quarantined again, \
+             examine the host, then run `remuda worker resume`."
         Held HELD
             "An operator stopped the job and kept its files for inspection."
             "Run `remuda worker resume` when you have finished inspecting the files."
@@ -105,30 +116,37 @@ state_reasons! {
             "Run `remuda worker resume` to put it back."
         SwapHigh SWAP_HIGH
             "The worker's host uses more swap space than the pool permits."
-            "Find out what uses the memory of the host; the worker is checked again automatically. `remuda pool get --all` shows health.swap_used_permille."
+            "Find out what uses the memory of the host; the worker is checked again automatically. \
+             `remuda pool get --all` shows health.swap_used_permille."
         FilesystemReadOnly FILESYSTEM_READ_ONLY
             "The file system of the worker's directory is read-only."
-            "Look for disk errors in the host's kernel log: the kernel remounts a file system read-only when its disk fails."
+            "Look for disk errors in the host's kernel log: the kernel remounts a file system read-only when its disk \
+             fails."
         OomKills OOM_KILLS
             "The kernel killed more processes for lack of memory than the pool permits."
             "Find out what used the memory, then run `remuda worker resume`, which resets the count."
         LinkSlow LINK_SLOW
             "The round-trip time between the worker's agent and the replicas is longer than the pool permits."
-            "Check the network between them; the worker is checked again automatically. `remuda pool get --all` shows health.round_trip_ms."
+            "Check the network between them; the worker is checked again automatically. `remuda pool get --all` shows \
+             health.round_trip_ms."
         ProbeUnknown PROBE_UNKNOWN
             "A health probe of the pool could not tell whether the worker is healthy."
-            "`remuda worker get` names the probe and shows what it reported. Fix the probe; the worker is checked again automatically."
+            "`remuda worker get` names the probe and shows what it reported. Fix the probe; the worker is checked \
+             again automatically."
     }
     GIVEN_UP given_up NoRetryReason "of a worker in Maintenance that is no longer retried" {
         RetriesSpent RETRIES_SPENT
             "The worker failed every automatic retry that the pool's maintenance.retries setting allows."
             "Find the cause with `remuda worker get`, fix it, then run `remuda worker resume`."
         FellInProbation FELL_IN_PROBATION
-            "The worker recovered automatically but failed again before it had served the number of successful leases set in the pool's maintenance.probation."
+            "The worker recovered automatically but failed again before it had served the number of successful leases \
+             set in the pool's maintenance.probation."
             "The fault is intermittent: examine the host, then run `remuda worker resume`."
         Flapping FLAPPING
-            "The worker kept failing and recovering, and reached the pool's limit of maintenance.flaps failures within maintenance.flap_window."
-            "`remuda worker get` lists each failure with its return; find their common cause, then run `remuda worker resume`."
+            "The worker kept failing and recovering, and reached the pool's limit of maintenance.flaps failures within \
+             maintenance.flap_window."
+            "`remuda worker get` lists each failure with its return; find their common cause, then run \
+             `remuda worker resume`."
     }
     RETIRED retired RetiredReason "of a retired worker" {
         Operator OPERATOR
@@ -139,26 +157,31 @@ state_reasons! {
             "Register a new worker under a new name, or raise the limit for future workers."
         Lost LOST
             "The worker's agent was unreachable for longer than the pool's retention.lost."
-            "The worker returns if its agent reconnects. To give its name to a reinstalled host, run `remuda worker release`."
+            "The worker returns if its agent reconnects. To give its name to a reinstalled host, run \
+             `remuda worker release`."
         DoNotReuse DO_NOT_REUSE
             "The worker was reported as not reusable, by the holder of the lease or by the exit status of the job."
             "Register a new worker under a new name."
         Departed DEPARTED
-            "The worker's agent gave it up, because the agent stopped with `on_stop = \"finish\"` or its settings no longer list the worker."
-            "No action is needed. The worker returns if its agent registers it again, and is otherwise removed after the pool's retention.retired."
+            "The worker's agent gave it up, because the agent stopped with `on_stop = \"finish\"` or its settings no \
+             longer list the worker."
+            "No action is needed. The worker returns if its agent registers it again, and is otherwise removed after \
+             the pool's retention.retired."
     }
     CAUSES cause Cause "of a cleaning" {
         Joined JOINED "The worker was registered." ""
         Returned RETURNED "The holder of the lease returned the worker." ""
         LeaseExpired LEASE_EXPIRED
-            "The lease expired: it was not renewed in time, or it reached the pool's lease.max, which renewals cannot extend."
-            "Check that the program that leased the worker was still running and could reach the cluster. For jobs that take longer than \
-             lease.max, raise that with `remuda pool update`."
+            "The lease expired: it was not renewed in time, or it reached the pool's lease.max, which renewals cannot \
+             extend."
+            "Check that the program that leased the worker was still running and could reach the cluster. For jobs \
+             that take longer than lease.max, raise that with `remuda pool update`."
         Drained DRAINED "The job was stopped at the deadline of `remuda worker drain`." ""
         Revoked REVOKED "An operator stopped the job at once." ""
         Rebooted REBOOTED "The worker's host was restarted." ""
         StaleReceipt STALE_RECEIPT
-            "The worker's last cleaning was too old or outdated, because the worker or its pool changed or an operator resumed it."
+            "The worker's last cleaning was too old or outdated, because the worker or its pool changed or an operator \
+             resumed it."
             ""
         IdleCheck IDLE_CHECK "The worker had been idle for the pool's idle_check interval, or reached max_age." ""
         SharedResidue SHARED_RESIDUE
@@ -170,8 +193,8 @@ state_reasons! {
         Retry RETRY "A worker in Maintenance is being retried automatically." ""
         Resumed RESUMED "An operator resumed the worker." ""
         Reconnected RECONNECTED
-            "The worker's agent reconnected. If this ended a lease, the cluster was restored from a backup, and the worker has been \
-             returned or leased again since."
+            "The worker's agent reconnected. If this ended a lease, the cluster was restored from a backup, and the \
+             worker has been returned or leased again since."
             ""
     }
     VERDICTS verdict Verdict "of a cleaning run" {
@@ -190,7 +213,9 @@ state_reasons! {
         Lost LOST
             "The worker's agent stopped responding while the worker was being cleaned."
             "Check the worker's host. The worker is cleaned again when the agent reconnects."
-        Overtaken OVERTAKEN "An operator held or resumed the worker during the cleaning run, so a new run replaced it." ""
+        Overtaken OVERTAKEN
+            "An operator held or resumed the worker during the cleaning run, so a new run replaced it."
+            ""
     }
     OPERATOR_TARGETS then TargetState "of an operator action on a worker" {
         Ready READY
@@ -221,30 +246,40 @@ state_reasons! {
             "Wait for longer, or add workers."
         PoolDeleted POOL_DELETED "The pool was deleted." "Use another pool."
         JobKeyFenced JOB_KEY_FENCED
-            "Jobs with this job key (the label that groups related jobs) are blocked because they left too many workers dirty."
-            "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with `remuda pool unfence`."
+            "Jobs with this job key (the label that groups related jobs) are blocked because they left too many \
+             workers dirty."
+            "Find out what the jobs leave behind with `remuda returns list`, then unblock the key with \
+             `remuda pool unfence`."
     }
     NEEDS need NeedKind "of a problem that needs attention" {
         PoolTooSmall POOL_TOO_SMALL
             "Jobs are waiting, and the pool has no free workers."
             "Add workers, or look for leases that last too long with `remuda worker list`."
         WaitsInVain WAITS_IN_VAIN
-            "Jobs can never start: no worker in service has the name or labels that they want, or they need more workers at once than the pool has."
-            "`remuda jobs` lists the jobs, and `remuda jobs NAME` says why one waits. Correct what it asks for, or start an agent whose workers fit."
+            "Jobs can never start: no worker in service has the name or labels that they want, or they need more \
+             workers at once than the pool has."
+            "`remuda jobs` lists the jobs, and `remuda jobs NAME` says why one waits. Correct what it asks for, or \
+             start an agent whose workers fit."
         AgentSilent AGENT_SILENT
             "An agent has stopped responding. Its workers are lost until it reconnects."
-            "Check the agent's host. If it is permanently gone, run `remuda worker retire` on its workers, or wait for the pool's retention.lost."
+            "Check the agent's host. If it is permanently gone, run `remuda worker retire` on its workers, or wait for \
+             the pool's retention.lost."
         WorkersRefused WORKERS_REFUSED
-            "A host's agent is running, but the cluster refuses to register its workers, for example because the host was reinstalled and its worker names belong to its previous agent."
+            "A host's agent is running, but the cluster refuses to register its workers, for example because the host \
+             was reinstalled and its worker names belong to its previous agent."
             "Follow the advice in the DETAIL column of `remuda needs`. The agent tries again about every 30 seconds."
         AgentUnreachable AGENT_UNREACHABLE
-            "An agent is running, but a client could not reach it directly, and this replica could not relay the connection."
-            "Let the replicas reach the agent's `listen` port, or correct its `advertise` setting. The entry disappears after ten minutes without a failure."
+            "An agent is running, but a client could not reach it directly, and this replica could not relay the \
+             connection."
+            "Let the replicas reach the agent's `listen` port, or correct its `advertise` setting. The entry \
+             disappears after ten minutes without a failure."
         ProbeSuspended PROBE_SUSPENDED
-            "A health probe failed on so many workers that the probe itself may be faulty. Its results are ignored until it is resumed."
+            "A health probe failed on so many workers that the probe itself may be faulty. Its results are ignored \
+             until it is resumed."
             "Correct the probe, then run `remuda pool resume-probe`."
         JobKeyFenced JOB_KEY_FENCED
-            "Jobs with this job key (the label that groups related jobs) left too many workers dirty, so they get no more workers."
+            "Jobs with this job key (the label that groups related jobs) left too many workers dirty, so they get no \
+             more workers."
             "Find out what they leave behind with `remuda returns list`, then run `remuda pool unfence`."
         WorkersOutOfService WORKERS_OUT_OF_SERVICE
             "Workers are in Maintenance and will not be retried automatically."
@@ -253,20 +288,29 @@ state_reasons! {
             "An operator cordoned workers, or sent them to Maintenance, more than a day ago."
             "If that is no longer needed, run `remuda worker uncordon` or `remuda worker resume`."
         PoolOutage POOL_OUTAGE
-            "More than half of the pool's workers are in Maintenance for the same reason, so the cause is probably something that they share."
-            "`remuda worker get` shows what failed on one of them. Fix the cause. The workers are retried every minute and return to service automatically."
+            "More than half of the pool's workers are in Maintenance for the same reason, so the cause is probably \
+             something that they share."
+            "`remuda worker get` shows what failed on one of them. Fix the cause. The workers are retried every minute \
+             and return to service automatically."
         AllJobsFailing ALL_JOBS_FAILING
-            "Many jobs in a row have failed, and none has succeeded on any worker of the pool. The workers stay in service."
-            "`remuda jobs` lists the jobs, and `remuda logs NAME` shows why one failed. The next successful job clears this."
+            "Many jobs in a row have failed, and none has succeeded on any worker of the pool. The workers stay in \
+             service."
+            "`remuda jobs` lists the jobs, and `remuda logs NAME` shows why one failed. The next successful job clears \
+             this."
         HostsFailing HOSTS_FAILING
-            "The pool's managed hosts cannot be started, listed or deleted, or the pool has no controller. The DETAIL column of `remuda needs` says which."
-            "Read the log of `remuda hosts serve`. If hosts do not join, check that their image has `remuda` and can reach the replicas. The controller keeps trying, one host at a time."
+            "The pool's managed hosts cannot be started, listed or deleted, or the pool has no controller. The DETAIL \
+             column of `remuda needs` says which."
+            "Read the log of `remuda hosts serve`. If hosts do not join, check that their image has `remuda` and can \
+             reach the replicas. The controller keeps trying, one host at a time."
         HostsAwaitAdoption HOSTS_AWAIT_ADOPTION
             "This cluster was restored from a backup, so it neither creates nor deletes the pool's managed hosts."
-            "If the original cluster is gone for good, run `remuda hosts adopt`. In a drill, do not: it would delete the original cluster's machines."
+            "If the original cluster is gone for good, run `remuda hosts adopt`. In a drill, do not: it would delete \
+             the original cluster's machines."
         HandoverWaiting HANDOVER_WAITING
-            "Lease-only workers are not cleaned yet, because a former holder may still be using them. The DETAIL column of `remuda needs` has the deadline."
-            "Wait for the holder's return or the deadline. If you know that nobody uses a worker, run `remuda worker confirm-stopped`."
+            "Lease-only workers are not cleaned yet, because a former holder may still be using them. The DETAIL \
+             column of `remuda needs` has the deadline."
+            "Wait for the holder's return or the deadline. If you know that nobody uses a worker, run \
+             `remuda worker confirm-stopped`."
     }
 }
 

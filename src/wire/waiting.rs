@@ -1,5 +1,5 @@
-//! Explains in one phrase why a job has no worker. Replicas put it in the error of a failed acquire, and the command line shows
-//! it for waiting jobs.
+//! Explains in one phrase why a job has no worker. Replicas put it in the error of a failed acquire, and the command
+//! line shows it for waiting jobs.
 
 use crate::v1::{Waiter, WorkerCounts};
 
@@ -12,15 +12,18 @@ pub fn explain_wait(waiter: &Waiter) -> String {
     let fits = waiter.fits.unwrap_or_default();
     let all = total_workers(&fits);
     let count = waiter.count.max(1);
+
     // A job that could use the free workers but did not get them is behind one that is collecting several.
     let is_reserved = waiter.ahead > 0 && fits.available >= count && waiter.held_back_by.is_none();
     let states = format_state_counts(&fits, if is_reserved { "reserved for a job that needs several" } else { "free" });
+
     let starting = match waiter.hosts_starting {
         _ if waiter.held_back_by.is_some() => String::new(),
         0 => String::new(),
         1 => "a host is starting for it".to_owned(),
         hosts => format!("{hosts} hosts are starting for it"),
     };
+
     let why = match all {
         _ if !starting.is_empty() && (all < count || waiter.stuck) => return starting,
         0 if !waiter.selector.is_empty() => format!("none has {}", waiter.selector),
@@ -42,6 +45,7 @@ pub fn explain_wait(waiter: &Waiter) -> String {
             format!("place {}{}. {states}{reason}", waiter.ahead + 1, expected.unwrap_or_default())
         }
     };
+
     if starting.is_empty() { why } else { format!("{why}; {starting}") }
 }
 
@@ -83,6 +87,7 @@ mod tests {
         let fits = |busy, maintenance| Some(WorkerCounts { busy, maintenance, retired: 9, ..Default::default() });
         let waiter = |fits| Waiter { place: 7, ahead: 2, fits, ..Default::default() };
         let expected = |seconds| prost_types::Duration { seconds, nanos: 0 };
+
         for (waiter, sentence) in [
             (waiter(fits(44, 2)), "place 3. 44 in use, 2 in Maintenance"),
             (Waiter { expected_wait: Some(expected(149)), ..waiter(fits(4, 0)) }, "place 3, about 2 min. 4 in use"),

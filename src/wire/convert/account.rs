@@ -23,8 +23,10 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
         "name",
         "must not be an agent's account name; an agent creates its account when it joins",
     );
+
     let role = role_from_proto(request.role());
     found.require(role.is_some(), "role", "must be VIEWER, CLIENT, OPERATOR, ADMIN, JOIN or HOSTS");
+
     found.require(!request.pools.is_empty(), "pools", "must not be empty; use `*` for all pools");
     let most = ACCOUNT_POOLS_MAX;
     found.require(request.pools.len() <= most, "pools", format!("must have at most {most} entries"));
@@ -32,8 +34,10 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
         let form = "must be a pool id, or a prefix of one followed by `*`";
         found.add(format!("pools[{at}]"), format!("{form}, not {pattern:?}"));
     }
+
     let secret = parse_token_hash(&request.secret_sha256);
     found.require(secret.is_some(), "secret_sha256", INVALID_HASH_MESSAGE);
+
     let lifetime = found.duration("lifetime", request.lifetime.as_ref());
     found.require(lifetime != Some(Millis(0)), "lifetime", "must be above zero");
     let uses_allowed = role == Some(Role::Join) && request.uses != Some(0);
@@ -42,9 +46,11 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
         "uses",
         "must be above zero, and is allowed only with role JOIN",
     );
+
     if !request.team.is_empty() {
         found.take("team", name::pool_id(&request.team));
     }
+
     let made = account.zip(role).zip(secret).map(|((account, role), secret)| NewAccount {
         account,
         secret: SecretHash(secret),
@@ -166,6 +172,7 @@ mod tests {
         let found = create_in(&wrong, "admin").expect_err("the request is invalid").0;
         let fields: Vec<_> = found.iter().map(|violation| violation.field.as_str()).collect();
         assert_eq!(fields, ["name", "role", "pools[1]", "secret_sha256", "lifetime", "uses"]);
+
         let right = v1::CreateAccountRequest {
             name: "ci-bot".into(),
             role: v1::Role::Client.into(),
@@ -175,6 +182,7 @@ mod tests {
         };
         let made = create_in(&right, "admin").expect("the request is valid");
         assert_eq!((made.role, &*made.actor, made.lifetime), (Role::Client, "admin", None));
+
         let zeros = v1::CreateAccountRequest { secret_sha256: vec![0; 32], ..right };
         let found = create_in(&zeros, "admin").expect_err("an all-zero hash marks a removed account").0;
         assert_eq!(found[0].field, "secret_sha256");

@@ -241,6 +241,7 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
         token: worker.token.0,
         ..Default::default()
     };
+
     match &worker.state {
         WorkerState::Cleaning(cleaning) => {
             let last = worker.last_lease.as_ref().filter(|last| Some(last.epoch) == cleaning.epoch);
@@ -277,6 +278,7 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
         | WorkerState::Maintenance(_)
         | WorkerState::Lost { .. } => {}
     }
+
     made
 }
 

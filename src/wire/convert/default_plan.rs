@@ -29,6 +29,7 @@ pub(super) fn build_default_cleaning_steps(
 ) -> Vec<PlanStep> {
     let mut steps = CleaningPlan::default().steps;
     let position_of = |steps: &[PlanStep], kind: &StepKind| steps.iter().position(|step| step.kind == *kind);
+
     if let Some(reset) = &settings.reset {
         let step = v1::Step {
             name: "reset".into(),
@@ -43,6 +44,7 @@ pub(super) fn build_default_cleaning_steps(
         steps.retain(|step| !matches!(step.kind, StepKind::Files | StepKind::Temp));
         steps.splice(at..at, plan::step_from_proto(violations, "cleaning.reset", &step));
     }
+
     if let (Some(rules), Some(at)) = (&settings.baseline, position_of(&steps, &StepKind::Baseline)) {
         let step = v1::Step { baseline: Some(rules.clone()), ..Default::default() };
         let condition = steps[at].post_condition.clone();
@@ -50,12 +52,14 @@ pub(super) fn build_default_cleaning_steps(
             step_parameters::parameters_from_proto(violations, "cleaning", &step, &StepKind::Baseline, condition);
         steps[at].parameters = parameters;
     }
+
     if let Some(root) = root {
         let timeout = Some(root_step_timeout(root));
         let step = v1::Step { name: "root".into(), kind: Kind::Root.into(), timeout, ..Default::default() };
         let at = position_of(&steps, &StepKind::Baseline).unwrap_or(steps.len());
         steps.splice(at..at, plan::step_from_proto(violations, "root", &step));
     }
+
     let hooks = settings.hooks.clone().unwrap_or_default();
     let hooks = [
         ("pre_clean", hooks.pre_clean, Some(StepKind::Mounts)),
@@ -71,6 +75,7 @@ pub(super) fn build_default_cleaning_steps(
         let at = before.and_then(|kind| position_of(&steps, &kind)).unwrap_or(steps.len());
         steps.splice(at..at, plan::step_from_proto(violations, &format!("cleaning.hooks.{field}"), &step));
     }
+
     steps
 }
 

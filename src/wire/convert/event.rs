@@ -48,6 +48,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         log_time_ms: event.at.0,
         ..Default::default()
     };
+
     match fact {
         EventKind::Worker(moved) => fill_worker_transition(&mut made, moved),
         EventKind::WorkerNoted { worker, state, note } => {
@@ -121,6 +122,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
         EventKind::DigestAgreed { mark, digest, .. } => made.detail = format!("mark {mark}, digest {digest}"),
         EventKind::DigestDiverged { mark } => made.detail = format!("mark {mark}"),
     }
+
     made
 }
 
@@ -169,6 +171,7 @@ fn fill_worker_event_details(message: &mut v1::Event, worker: &WorkerId, note: &
         message.actor = actor.to_owned();
         message.detail = because.to_owned();
     };
+
     match note {
         Note::RunProgressed { run, .. } => message.run = run.0,
         Note::LeaseClaimed { epoch } | Note::AgentSilent { epoch } => message.epoch = epoch.0,

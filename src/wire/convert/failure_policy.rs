@@ -54,6 +54,7 @@ pub(super) fn failure_causes_to_proto(strikes: &Strikes) -> Vec<String> {
 pub(super) fn fault_rules_from_proto(violations: &mut Violations, given: Option<&v1::FaultSettings>) -> FaultRules {
     let mut rules = FaultRules::default();
     let Some(given) = given else { return rules };
+
     if !given.job_key.is_empty() {
         violations.require(selector::is_key(&given.job_key), "faults.job_key", "must have the form [prefix/]name");
         rules.job_key = given.job_key.as_str().into();
@@ -61,6 +62,7 @@ pub(super) fn fault_rules_from_proto(violations: &mut Violations, given: Option<
     rules.job_key_workers = given.job_key_workers.unwrap_or(rules.job_key_workers);
     rules.worker_jobs = given.worker_jobs.unwrap_or(rules.worker_jobs);
     rules.window = violations.duration("faults.window", given.window.as_ref()).unwrap_or(rules.window);
+
     violations.require(
         given.exit_codes.len() <= MAX_EXIT_CODE_RULES,
         "faults.exit_codes",
@@ -71,6 +73,7 @@ pub(super) fn fault_rules_from_proto(violations: &mut Violations, given: Option<
         let field = format!("faults.exit_codes[{at}]");
         let code = u8::try_from(rule.code).ok().filter(|code| *code > 0);
         violations.require(code.is_some(), format_args!("{field}.code"), "must be from 1 to 255");
+
         let declared = unfit_worker_report_from_proto(violations, &format!("{field}.declares"), rule.declares);
         let known = v1::Declaration::try_from(rule.declares).is_ok();
         violations.require(
@@ -78,6 +81,7 @@ pub(super) fn fault_rules_from_proto(violations: &mut Violations, given: Option<
             format_args!("{field}.declares"),
             "must be DO_NOT_REUSE or BROKEN",
         );
+
         if let Some((code, declared)) = code.zip(declared) {
             let other = codes.insert(code, declared);
             violations.require(other.is_none(), format_args!("{field}.code"), "is given twice");

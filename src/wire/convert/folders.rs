@@ -180,6 +180,7 @@ mod tests {
         for directory in wrong {
             assert!(is_rejected(directory), "{directory}");
         }
+
         let right = [
             "/data",
             "/dev/shm/ci",

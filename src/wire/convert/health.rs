@@ -193,11 +193,13 @@ mod tests {
             recovery_margin_permille: Some(14),
             check_timeout: Some(duration(remuda_registry::Millis(15))),
         };
+
         let mut found = Violations::default();
         let mut made = PoolSpec::default();
         health_from_proto(&mut found, &health, &mut made);
         assert!(found.0.is_empty() && made.violations().is_empty());
         assert_eq!(health_to_proto(&made), health);
+
         let measures = v1::Measures {
             disk_free_bytes: 1,
             disk_free_permille: 2,
@@ -217,6 +219,7 @@ mod tests {
             round_trip_ms: Some(15),
         };
         assert_eq!(host_measurements_to_proto(&host_measurements_from_proto(&measures)), measures);
+
         let silent = host_measurements_from_proto(&v1::Measures::default());
         assert_eq!((silent.read_only, silent.oom_kills_host, silent.clock_skew_ms), (None, None, None));
     }

@@ -46,6 +46,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         until: timestamp(until),
         ..Default::default()
     };
+
     for PastReturn { row, before } in returns {
         let began = row.began.wall_ms;
         let before = before.map(|(state, lasted)| (state, began.saturating_sub(lasted.0)));
@@ -53,9 +54,11 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         let before =
             before.or_else(|| previous_end.filter(|_| row.epoch.is_some()).map(|(_, since)| (StateKind::Busy, since)));
         let (state, since) = before.unwrap_or((StateKind::Cleaning, began));
+
         if let Some((after, ended)) = previous_end.filter(|(_, ended)| *ended < since) {
             parts.push(part(after, ended, since));
         }
+
         let since = previous_end.map_or(since, |(_, ended)| since.max(ended));
         if state != StateKind::Cleaning && since < began {
             let job_id = row.job.as_ref().filter(|_| state == StateKind::Busy);
@@ -64,6 +67,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
                 ..part(state, since, began)
             });
         }
+
         let return_name = name::return_name(&row.worker, row.return_id);
         let ended = row.end.as_ref().map(|end| end.ended.wall_ms.max(began));
         previous_end = row.end.as_ref().zip(ended).map(|(end, ended)| (worker_state_after_return(&end.result), ended));
@@ -71,11 +75,13 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
         let until = ended.and_then(timestamp);
         parts.push(v1::HistoryPart { return_name, until, ..part(StateKind::Cleaning, began, 0) });
     }
+
     let state = present.state;
     let since = present.since_ms;
     if state == StateKind::Cleaning && parts.last().is_some_and(|last| last.until.is_none()) {
         return parts;
     }
+
     if let Some(last) = parts.last_mut().filter(|last| last.until.is_none()) {
         // The return ended after its record was read.
         last.until = timestamp(since);
@@ -83,6 +89,7 @@ pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::Hi
     if let Some((after, ended)) = previous_end.filter(|(_, ended)| *ended < since) {
         parts.push(part(after, ended, since));
     }
+
     let job_id = present.job.as_ref().map(ToString::to_string).unwrap_or_default();
     parts.push(v1::HistoryPart { job_id, ..part(state, since, 0) });
     parts

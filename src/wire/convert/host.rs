@@ -179,6 +179,7 @@ fn host_to_proto(state: &State, name: &str, host: &Host, demand: &HostDemand, no
         HostState::Draining => v1::host::State::Draining,
         HostState::Deleting => v1::host::State::Deleting,
     };
+
     v1::Host {
         name: name.to_owned(),
         state: host_state.into(),
@@ -226,6 +227,7 @@ pub(super) fn host_action_to_proto(action: &HostAction) -> v1::LogCommand {
         reason: reason.to_owned(),
         ..Default::default()
     };
+
     match action {
         HostAction::Add { etag, invite, .. } => {
             v1::LogCommand { etag: etag.to_string(), secret_sha256: invite.0.to_vec(), ..command("ADD", "", "") }

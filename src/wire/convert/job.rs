@@ -87,6 +87,7 @@ pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
         JobEnd::Lost => (job::State::Lost, "", ""),
         JobEnd::Expired => (job::State::Expired, "", ""),
     };
+
     v1::Job {
         job_id: ended.job.to_string(),
         worker: name::worker_name(&ended.worker),

@@ -32,14 +32,17 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
     let selector = found.take("selector", selector::parse(&request.selector));
     let secret: Option<[u8; 32]> = request.secret_sha256.as_slice().try_into().ok();
     found.require(secret.is_some(), "secret_sha256", "must have 32 bytes");
+
     let ttl = ttl_from_proto(&mut found, "ttl", request.ttl.as_ref());
     let wait = found.duration("wait", request.wait.as_ref()).unwrap_or(Millis(0));
     found.require(wait <= WAIT_MAX, "wait", "must be at most 24 hours");
     let has_request_id = request.request.as_ref().is_some_and(|options| !options.request_id.is_empty());
     found.require(wait == Millis(0) || has_request_id, "request.request_id", "must be set if wait is set");
+
     let job = job_id_from_proto(&mut found, "job_id", &request.job_id);
     let job_labels: Labels = found.labels("job_labels", &request.job_labels);
     let holder = found.text("holder", &request.holder, limits::ACTOR_MAX);
+
     found.require(request.count <= COUNT_MAX, "count", format_args!("must be at most {COUNT_MAX}"));
     let names_a_worker = from.as_ref().is_some_and(|(_, name)| name.is_some());
     found.require(
@@ -47,6 +50,7 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
         "count",
         "must be at most 1 when `pool` names a specific worker",
     );
+
     let made = from.zip(selector).zip(secret).map(|(((pool, name), selector), secret)| AcquireWorker {
         pool,
         selector,
@@ -120,7 +124,8 @@ pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violation
     found.finish(worker.map(|worker| Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }))
 }
 
-/// Validates a `ReturnWorkerToPool` request. If it has no epoch, the result's epoch is zero, and the caller must find it.
+/// Validates a `ReturnWorkerToPool` request. If it has no epoch, the result's epoch is zero, and the caller must find
+/// it.
 ///
 /// # Errors
 /// Returns a violation for every invalid field.

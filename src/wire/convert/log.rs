@@ -213,6 +213,7 @@ fn acquire_to_proto(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
         count: if count > 1 { count } else { 0 },
         holder: acquire.holder.to_string(),
     };
+
     v1::LogCommand {
         pool: request.pool.clone(),
         worker: named.as_ref().map(name::worker_name).unwrap_or_default(),
@@ -237,6 +238,7 @@ fn open_session_to_proto(open: &OpenSession) -> v1::LogCommand {
         }
         .into(),
     };
+
     let request = v1::OpenSessionRequest {
         agent_id: open.agent.to_string(),
         agent_key: Vec::new(),

@@ -33,6 +33,7 @@ pub fn need_out(state: &State, need: &Need) -> v1::Need {
         Detail::Text(text) => text.to_string(),
         Detail::Ordered(audit) => state_reasons::with(&audit.actor, &audit.reason),
     };
+
     v1::Need {
         kind: state_reasons::need(&need.kind).to_owned(),
         harm,

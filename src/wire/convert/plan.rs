@@ -49,9 +49,11 @@ pub(super) fn step_from_proto(violations: &mut Violations, field: &str, step: &v
     violations.require(step.retries <= 10, format_args!("{field}.retries"), "must be at most 10");
     let max_attempt = remuda_registry::pool::bounds::CLEANING_ATTEMPTS_MAX;
     violations.require(step.from_attempt <= max_attempt, format_args!("{field}.from_attempt"), "must be at most 100");
+
     let timeout =
         violations.duration(format_args!("{field}.timeout"), step.timeout.as_ref()).unwrap_or(DEFAULT_STEP_TIMEOUT);
     violations.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
+
     let (kind, post_condition) = match step.kind() {
         v1::step::Kind::Stop => (StepKind::Stop, PostCondition::NoProcesses),
         v1::step::Kind::Strays => (StepKind::Strays, PostCondition::NoProcesses),
@@ -69,6 +71,7 @@ pub(super) fn step_from_proto(violations: &mut Violations, field: &str, step: &v
             return None;
         }
     };
+
     let (post_condition, parameters) =
         step_parameters::parameters_from_proto(violations, field, step, &kind, post_condition);
     let name = Arc::from(step.name.as_str());
@@ -132,22 +135,26 @@ fn probe_from_proto(violations: &mut Violations, field: &str, probe: &v1::Probe)
         format_args!("{field}.name"),
         "must have the form [a-z][a-z0-9-]{0,30}",
     );
+
     let mut time = |name: &str, value: &Option<prost_types::Duration>, default: Millis| {
         let found_or_default = violations.duration(format_args!("{field}.{name}"), value.as_ref()).unwrap_or(default);
         let fits = found_or_default <= Millis::mins(10);
         violations.require(fits, format_args!("{field}.{name}"), "must be at most ten minutes");
         found_or_default
     };
+
     let initial_delay = time("initial_delay", &probe.initial_delay, Millis(0));
     let period = time("period", &probe.period, Probe::DEFAULT_PERIOD);
     let is_plugin = matches!(&probe.action, Some(v1::probe::Action::Exec(exec)) if exec.plugin);
     let timeout = time("timeout", &probe.timeout, Probe::default_timeout(is_plugin));
     violations.require(timeout > Millis(0), format_args!("{field}.timeout"), "must be above zero");
+
     for (name, threshold) in
         [("success_threshold", probe.success_threshold), ("failure_threshold", probe.failure_threshold)]
     {
         violations.require(threshold <= 100, format_args!("{field}.{name}"), "must be at most 100");
     }
+
     let Some(action) = &probe.action else {
         violations.add(format!("{field}.action"), "must be one of tcp, http, exec and grpc");
         return None;
@@ -176,6 +183,7 @@ fn probe_action_from_proto(violations: &mut Violations, field: &str, action: &v1
         let host = if host.is_empty() { "127.0.0.1" } else { host };
         if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     };
+
     match action {
         v1::probe::Action::Tcp(probe) => ProbeAction::Tcp { address: address("tcp", &probe.host, probe.port) },
         v1::probe::Action::Http(probe) => {
@@ -226,6 +234,7 @@ fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
         let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
         (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))
     };
+
     match action {
         ProbeAction::Tcp { address } => {
             let (host, port) = split(address);
@@ -284,8 +293,8 @@ pub fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPl
     }
 }
 
-/// Marks the paths and URLs that have placeholders, so that agents that do not expand them fail. Hosts and gRPC services
-/// need no mark, because none has a placeholder in its name.
+/// Marks the paths and URLs that have placeholders, so that they fail on an agent that does not expand them. Host and
+/// gRPC service names need no mark, because no real name contains a placeholder.
 fn mark_templates(steps: &mut [v1::Step], probes: &mut [v1::Probe]) {
     for webhook in steps.iter_mut().filter_map(|step| step.webhook.as_mut()) {
         placeholders::mark_template(&mut webhook.url);
@@ -303,6 +312,7 @@ pub(super) fn receipt_from_proto(violations: &mut Violations, field: &str, recei
     let most = remuda_registry::limits::PLAN_STEPS_MAX;
     violations.require(receipt.steps.len() <= most, format_args!("{field}.steps"), "must have at most 64 entries");
     violations.require(receipt.probes.len() <= most, format_args!("{field}.probes"), "must have at most 64 entries");
+
     let missing = &receipt.missing_capabilities;
     let fits = missing.len() <= limits::CAPABILITIES_MAX && missing.iter().all(|name| name.len() <= 256);
     violations.require(
@@ -310,9 +320,11 @@ pub(super) fn receipt_from_proto(violations: &mut Violations, field: &str, recei
         format_args!("{field}.missing_capabilities"),
         "must have at most 64 entries of at most 256 bytes each",
     );
+
     let took = violations.duration(format_args!("{field}.took"), receipt.took.as_ref()).unwrap_or_default();
     let declared =
         failure_policy::unfit_worker_report_from_proto(violations, &format!("{field}.declared"), receipt.declared);
+
     let mut steps = Vec::with_capacity(receipt.steps.len());
     for (at, step) in receipt.steps.iter().enumerate() {
         violations.require(
@@ -333,6 +345,7 @@ pub(super) fn receipt_from_proto(violations: &mut Violations, field: &str, recei
             left: step.left,
         });
     }
+
     let mut checks = Vec::with_capacity(receipt.probes.len());
     for (at, probe) in receipt.probes.iter().enumerate() {
         violations.require(
@@ -346,6 +359,7 @@ pub(super) fn receipt_from_proto(violations: &mut Violations, field: &str, recei
         let evidence = evidence_from_proto(&probe.detail);
         checks.push(CheckReceipt { name: Arc::from(probe.name.as_str()), outcome, took, evidence });
     }
+
     Receipt {
         generation: receipt.generation,
         steps,
@@ -392,6 +406,7 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
         removed: step.removed,
         left: step.left,
     };
+
     let probe = |check: &CheckReceipt| v1::ProbeResult {
         name: check.name.to_string(),
         passed: check.passed(),
@@ -399,6 +414,7 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
         took: Some(duration(check.took)),
         detail: check.evidence.0.clone(),
     };
+
     v1::CleaningReceipt {
         version: 1,
         generation: receipt.generation,

@@ -353,6 +353,7 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
     };
     let rules = &spec.cleaning;
     let plan_settings = default_plan::default_plan_settings_to_proto(spec).unwrap_or_default();
+
     v1::PoolSpec {
         description: spec.description.clone(),
         choice: choice.into(),

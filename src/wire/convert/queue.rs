@@ -20,6 +20,7 @@ pub fn waiter_out(
     let team = standing.team.as_ref().map(|team| &team.own);
     let named = waiter.key.0.as_ref().map(|name| WorkerId { pool: waiter.pool.clone(), name: name.clone() });
     let hosts_starting = if named.is_none() { state.starting_hosts(&waiter.pool, &waiter.key.1) } else { 0 };
+
     v1::Waiter {
         pool: name::pool_name(&waiter.pool),
         waiter: waiter.id.0,

@@ -89,10 +89,12 @@ pub fn mark_in(
         );
         return None;
     }
+
     let id = violations.take(format_args!("{field}.request_id"), id_in(&options.request_id));
     let needed = "must be set if request_id is set";
     violations.require(options.not_after_ms > 0, format_args!("{field}.not_after_ms"), needed);
     let id = id?;
+
     let numbered = matches!(id, RequestId::Numbered { .. }) || options.answered_below == 0;
     violations.require(
         numbered,
@@ -107,6 +109,7 @@ pub fn mark_in(
             "must not exceed the sequence number of this request",
         );
     }
+
     Some(RequestMark {
         id,
         identity: hash_request(method, options.not_after_ms, effect?),

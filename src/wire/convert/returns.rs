@@ -41,6 +41,7 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
     let reported = runs.iter().rev().find_map(|run| run.report.as_ref());
     let until = end.map_or(parts.now, |end| end.ended.at);
     let evidence = if result == v1::r#return::Result::Maintenance { failure_evidence(runs) } else { String::new() };
+
     v1::Return {
         name: name::return_name(&row.worker, row.return_id),
         worker: name::worker_name(&row.worker),
@@ -102,6 +103,7 @@ fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
         detail,
     };
     let none = String::new;
+
     let mut steps = vec![step("BEGUN", row.return_id.0, 1, &row.began, word(&row.cause.to_string()))];
     for run in parts.runs {
         let number = run.run.0;
@@ -110,11 +112,13 @@ fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
         let (name, detail) = describe_cleaning_verdict(&run.verdict);
         steps.push(step(name, number, run.attempt, &run.closed, detail));
     }
+
     if let Some(open) = parts.open.filter(|open| open.return_id == row.return_id && row.end.is_none()) {
         let number = open.run.0;
         steps.extend(open.queued.iter().map(|at| step("QUEUED", number, open.attempt, at, none())));
         steps.extend(open.started.iter().map(|at| step("STARTED", number, open.attempt, at, none())));
     }
+
     let (run, attempt) = parts.runs.last().map_or((row.return_id.0, 1), |run| (run.run.0, run.attempt));
     if let Some(end) = &row.end {
         let (result, reason) = return_result_to_proto(&end.result);

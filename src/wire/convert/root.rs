@@ -70,6 +70,7 @@ pub(super) fn root_parameters_from_proto(
         violations.require(*settings == v1::RootSettings::default(), "root.from", message);
         return None;
     }
+
     let is_host = settings.from == HOST;
     let message = match settings.from.as_str() {
         "/" => "must not be /, which would expose the host's secrets; use `host` for its world-readable files",
@@ -78,6 +79,7 @@ pub(super) fn root_parameters_from_proto(
     let is_valid = is_host || settings.from.is_empty() || is_normalized_absolute_path(&settings.from);
     violations.require(is_valid, "root.from", message);
     violations.require(!is_host || settings.fetch.is_empty(), "root.fetch", "requires `from` to be a path, not `host`");
+
     let mut parameters = BTreeMap::from([("from".to_owned(), settings.from.clone())]);
     add_image_parameters(violations, settings, &mut parameters);
     for (name, command) in [("fetch", &settings.fetch), ("prepare", &settings.prepare), ("start", &settings.start)] {
@@ -86,6 +88,7 @@ pub(super) fn root_parameters_from_proto(
             parameters.insert(name.to_owned(), to_json_list(command));
         }
     }
+
     violations.require(settings.show.len() <= limits::FOLDERS_MAX, "root.show", "must have at most 64 entries");
     let message = "must have absolute paths without empty, `.` or `..` components";
     violations.require(settings.show.iter().all(|path| is_normalized_absolute_path(path)), "root.show", message);
@@ -97,6 +100,7 @@ pub(super) fn root_parameters_from_proto(
         "must not include paths in /dev, /proc, /sys or /work",
     );
     parameters.insert("show".to_owned(), to_json_list(&settings.show));
+
     let network = Network::try_from(settings.network);
     violations.require(network.is_ok(), "root.network", "must be a network mode that this version supports");
     let network = match network {
@@ -105,10 +109,12 @@ pub(super) fn root_parameters_from_proto(
         _ => "own",
     };
     parameters.insert("network".to_owned(), network.to_owned());
+
     let fits =
         settings.size_bytes == 0 || (MIN_ROOTFS_DISK_BYTES..=MAX_ROOTFS_DISK_BYTES).contains(&settings.size_bytes);
     violations.require(fits, "root.size_bytes", "must be from 16 MiB to 15 TiB");
     parameters.insert("size_bytes".to_owned(), settings.size_bytes.to_string());
+
     let requested = violations.duration("root.timeout", settings.timeout.as_ref());
     violations.require(
         requested.is_none_or(|time| time == template_build_timeout(settings)),
@@ -116,12 +122,13 @@ pub(super) fn root_parameters_from_proto(
         "must be from 1 s to 12 h",
     );
     parameters.insert("timeout_ms".to_owned(), template_build_timeout(settings).0.to_string());
+
     parameters.insert("on_demand".to_owned(), settings.on_demand.to_string());
     Some(parameters)
 }
 
-/// Validates `root.image` and `root.allowed_images`, and adds those that are set to `parameters`. Pools without them keep
-/// the parameters that earlier releases store.
+/// Validates `root.image` and `root.allowed_images`, and adds those that are set to `parameters`. Pools without them
+/// keep the parameters that earlier releases store.
 fn add_image_parameters(
     violations: &mut Violations,
     settings: &v1::RootSettings,

@@ -48,6 +48,7 @@ pub(super) fn parameters_from_proto(
     let is_baseline = is(&[StepKind::Baseline]);
     let mut parameters = BTreeMap::new();
     let mut post_condition = default_condition;
+
     violations.require(
         is_reset || step.webhook.is_none(),
         format_args!("{field}.webhook"),
@@ -58,6 +59,7 @@ pub(super) fn parameters_from_proto(
         format_args!("{field}.baseline"),
         "is allowed only with KIND_BASELINE",
     );
+
     if let (true, Some(webhook)) = (is_reset, &step.webhook) {
         validate_webhook_url(violations, &format!("{field}.webhook.url"), &webhook.url);
         violations.require(
@@ -74,6 +76,7 @@ pub(super) fn parameters_from_proto(
         let message = "is allowed only with KIND_HOOK and KIND_RESET";
         violations.require(step.command.is_empty(), format_args!("{field}.command"), message);
     }
+
     if let (true, Some(rules)) = (is_baseline, &step.baseline) {
         validate_baseline_rules(violations, &format!("{field}.baseline"), rules);
         parameters.insert(GUARDED_PATHS_PARAMETER.to_owned(), to_json_list(&rules.guarded));
@@ -84,6 +87,7 @@ pub(super) fn parameters_from_proto(
             parameters.extend(growth.map(|growth| (name.to_owned(), growth.to_string())));
         }
     }
+
     (post_condition, parameters)
 }
 
@@ -183,14 +187,17 @@ mod tests {
             step(v1::step::Kind::Ipc),
             step(v1::step::Kind::Sockets),
         ];
+
         let mut found = Violations::default();
         let made = super::super::plan::steps_from_proto(&mut found, "steps", &given);
         assert!(found.0.is_empty(), "{found:?}");
+
         let shown = super::super::plan::steps_to_proto(&made);
         for (given, shown) in given.iter().zip(&shown) {
             let timeout = Some(super::super::duration(Millis::secs(10)));
             assert_eq!(shown, &v1::Step { timeout, ..given.clone() });
         }
+
         let observed: Vec<&PostCondition> = made.iter().map(|step| &step.post_condition).collect();
         let exit = &PostCondition::ExitZero;
         let accepted = &PostCondition::Accepted;

@@ -109,6 +109,7 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         WorkerState::Retired { reason, .. } => retired_reason = retired_out(*reason),
         WorkerState::Ready { .. } | WorkerState::Available { .. } | WorkerState::Lost { .. } => {}
     }
+
     let last_return = worker.last_return;
     let failures = worker.failures();
     v1::Worker {

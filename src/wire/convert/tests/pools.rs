@@ -267,6 +267,7 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
     let webhook = Some(v1::Webhook { url: "http://vm/revert".into() });
     let baseline = Some(v1::BaselineRules { guarded: vec!["/etc/hosts".into()], ..Default::default() });
     let reset = Some(v1::CleaningReset { webhook, timeout: seconds(5), ..Default::default() });
+
     let made =
         create_with_cleaning(v1::CleaningSettings { hooks: Some(hooks.clone()), baseline, ..Default::default() })
             .unwrap();
@@ -275,10 +276,12 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
     let shown = pool::spec_out(&made).cleaning.unwrap();
     assert_eq!(shown.hooks.unwrap().clean.unwrap().command, ["prune"]);
     assert_eq!(shown.steps[9].baseline, shown.baseline);
+
     let only = v1::CleaningHooks { post_clean: hook("warm"), ..Default::default() };
     let made = create_with_cleaning(v1::CleaningSettings { hooks: Some(only), reset, ..Default::default() }).unwrap();
     assert_eq!(step_names(&made), ["stop", "strays", "mounts", "reset", "ipc", "sockets", "baseline", "post-clean"]);
     assert_eq!(create(pool::spec_out(&made)).unwrap(), made);
+
     let slow = v1::CleaningHook { timeout: seconds(30), ..hook("prune").unwrap() };
     let hooks = v1::CleaningHooks { clean: Some(slow), ..hooks };
     let cleaning = v1::CleaningSettings { hooks: Some(hooks), ..Default::default() };
@@ -286,6 +289,7 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
     let refused = create_with_cleaning(v1::CleaningSettings { timeout: seconds(60), ..cleaning }).unwrap_err();
     assert_eq!(refused.0[0].field, "spec.cleaning.timeout");
     assert!(refused.0[0].description.contains("set it to 100s"), "{refused:?}");
+
     let empty = v1::CleaningHooks { clean: Some(v1::CleaningHook::default()), ..Default::default() };
     let refused = create_with_cleaning(v1::CleaningSettings { hooks: Some(empty), ..Default::default() });
     assert_eq!(invalid_fields(refused), ["spec.cleaning.hooks.clean.command"]);
@@ -386,11 +390,13 @@ fn update_mask_changes_only_named_fields() {
     let given = v1::PoolSpec { description: "other".into(), max_uses: 1, ..Default::default() };
     let pool = Some(v1::Pool { name: "pools/ci".into(), spec: Some(given), ..Default::default() });
     let mask = |paths: &[&str]| Some(FieldMask { paths: paths.iter().map(|path| (*path).to_owned()).collect() });
+
     let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&["max_uses"]), ..Default::default() };
     let merged = pool::merged(&request, &now).unwrap();
     assert_eq!(merged.reuse.max_uses, Some(1));
     assert_eq!(merged.description, "runners");
     assert_eq!(merged.plan, now.plan);
+
     let hour = prost_types::Duration { seconds: 3_600, nanos: 0 };
     let lease = v1::LeaseSettings { max: Some(hour), ttl: Some(hour), stop_grace: None };
     let spec = Some(v1::PoolSpec { lease: Some(lease), ..Default::default() });
@@ -401,12 +407,14 @@ fn update_mask_changes_only_named_fields() {
     let changed = pool::merged(&request, &now).unwrap();
     assert_eq!((changed.lease.max, changed.lease.ttl), (Millis::hours(1), now.lease.ttl));
     assert_eq!(changed.cleaning.stop_grace, Millis(2_500), "the default must fit into the 5 s of the stop step");
+
     for path in ["lease.no", "lease.ttl.seconds", "cleaning.steps.name", ""] {
         let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&[path]), ..Default::default() };
         assert_eq!(invalid_fields(pool::update_in(&request)), ["update_mask"], "{path}");
     }
     let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&["uses"]), ..Default::default() };
     assert_eq!(invalid_fields(pool::update_in(&request)), ["update_mask"]);
+
     let request = v1::UpdatePoolRequest { pool, ..Default::default() };
     assert_eq!(pool::merged(&request, &now).unwrap().description, "other");
 }
@@ -442,9 +450,11 @@ fn update_identity_depends_on_the_request_not_the_merged_settings() {
         Some(v1::Pool { name: "pools/ci".into(), etag: etag.into(), spec: Some(spec), ..Default::default() })
     };
     let mask = |paths: &[&str]| Some(FieldMask { paths: paths.iter().map(|path| (*path).to_owned()).collect() });
+
     let asked = v1::UpdatePoolRequest { pool: pool(1, "", ""), update_mask: mask(&["max_uses"]), ..Default::default() };
     let same = v1::UpdatePoolRequest { pool: pool(1, "not named", ""), ..asked.clone() };
     assert_eq!(identity(&asked), identity(&same), "a field that the mask does not name has no effect");
+
     for other in [
         v1::UpdatePoolRequest { pool: pool(2, "", ""), ..asked.clone() },
         v1::UpdatePoolRequest { pool: pool(1, "", "7"), ..asked.clone() },

@@ -18,6 +18,7 @@ fn acquire() -> v1::AcquireWorkerRequest {
 fn converts_acquire_and_reports_all_invalid_fields() {
     let made = lease::acquire_in(&acquire()).unwrap();
     assert_eq!((made.pool.as_str(), made.job.as_str(), made.ttl), ("ci", "build-1", Some(Millis::secs(30))));
+
     let bad = v1::AcquireWorkerRequest {
         pool: "ci".into(),
         job_id: String::new(),
@@ -30,6 +31,7 @@ fn converts_acquire_and_reports_all_invalid_fields() {
         holder: "a\nb".into(),
         ..Default::default()
     };
+
     let found = invalid_fields(lease::acquire_in(&bad));
     let expected = [
         "count",
@@ -73,6 +75,7 @@ fn a_return_needs_epoch_and_secret() {
         }
         other => panic!("{other:?}"),
     }
+
     let unused = v1::ReturnWorkerRequest { not_started: true, outcome: 0, exit_code: None, ..good.clone() };
     assert!(lease::return_in(&unused).is_ok());
     for contradiction in [
@@ -81,6 +84,7 @@ fn a_return_needs_epoch_and_secret() {
     ] {
         assert_eq!(invalid_fields(lease::return_in(&contradiction)), ["not_started"]);
     }
+
     let bad = v1::ReturnWorkerRequest { outcome: 9, exit_code: Some(256), ..Default::default() };
     assert_eq!(invalid_fields(lease::return_in(&bad)), ["epoch", "exit_code", "job_id", "outcome", "secret", "worker"]);
 }
@@ -198,6 +202,7 @@ fn cleaning_receipt_round_trips() {
         declared: v1::Declaration::Broken.into(),
         shared_residue: true,
     };
+
     let request = v1::ReportCleaningRequest {
         agent_id: "agent-0001".into(),
         session: 1,
@@ -205,6 +210,7 @@ fn cleaning_receipt_round_trips() {
         run: 2,
         receipt: Some(receipt.clone()),
     };
+
     match agent::report_in(&request).unwrap() {
         Command::CompleteCleaning { receipt: made, .. } => {
             let made = made.decode();
@@ -213,6 +219,7 @@ fn cleaning_receipt_round_trips() {
         }
         other => panic!("{other:?}"),
     }
+
     let found = invalid_fields(agent::report_in(&v1::ReportCleaningRequest::default()));
     assert_eq!(found, ["agent_id", "receipt", "receipt.version", "run", "session", "worker"]);
 }
