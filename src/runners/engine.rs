@@ -207,6 +207,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 .map_or_else(|| runner.state_without_job(), |job| RunnerState::Busy(&job.id)),
         });
         let seen: Vec<RunnerSummary> = seen.collect();
+
         let is_stopping = self.stopping.get().is_some();
         self.metrics.update(&seen);
         self.metrics.readiness.set_polling(demand.is_some() && !is_stopping);
@@ -214,6 +215,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             runners.iter().for_each(|runner| runner.dismiss());
         }
         let Some(demand) = demand.as_ref().filter(|_| !is_stopping) else { return Vec::new() };
+
         // Without a server, the count is the desired number of runners, whether or not they have a job.
         let running =
             runners.iter().filter(|one| one.has_running_job() || (!self.has_ci_server() && one.may_have_job()));
@@ -221,11 +223,13 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.metrics.set_waiting_jobs(demand.waiting.len() + unknown);
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
         let waiting: Vec<&CiJob> = demand.waiting.iter().chain(any).collect();
+
         let now = Instant::now();
         let mut paused = self.paused.borrow_mut();
         paused.retain(|_, (_, until)| now < *until + 5 * MAX_BACKOFF);
         let is_paused = |group: &str| paused.get(group).is_some_and(|(_, until)| now < *until);
         let plan = plan_scaling(&waiting, &seen, self.settings.max.unwrap_or(usize::MAX), is_paused);
+
         let surplus: HashSet<usize> = plan.surplus.into_iter().collect();
         // Without a server, there is no evidence that any job is waiting.
         let is_known = unknown > 0 && self.has_ci_server();
@@ -235,6 +239,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             let has_work = !is_surplus && (is_known || needed.contains(&*seen.wanted.group));
             self.dismiss_if_unneeded(runner, seen.state, is_surplus, has_work);
         }
+
         plan.missing.into_iter().cloned().collect()
     }
 
@@ -246,6 +251,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         if is_over || runner.idle.update_and_get_duration(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
             runner.dismiss();
         }
+
         let is_listening = is_idle && runner.stage() == RunnerStage::Started;
         // While no job waits, a runner that stays up is the only evidence that earlier failures are over.
         if runner
@@ -255,6 +261,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         {
             self.metrics.readiness.set_runners_failing(false);
         }
+
         if runner.needed.update_and_get_duration(is_listening && has_work).is_some_and(|time| time > JOB_PICKUP_TIMEOUT)
         {
             self.record_failing_runner();
@@ -348,6 +355,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let mut has_answered = false;
         let mut workers = 1;
         let mut is_connected = false;
+
         loop {
             let polled = async {
                 if !is_connected {
@@ -359,6 +367,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 self.taken_during_poll.borrow_mut().clear();
                 self.source.poll(PollRequest { capacity, runners: self.registrations(), store: &self.store }).await
             };
+
             match polled.await {
                 Ok(demand) => {
                     if !std::mem::replace(&mut has_answered, true) || failures > 0 {

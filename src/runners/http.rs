@@ -91,7 +91,8 @@ impl CiToken {
             (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
             (None, None) => {
                 return Err(Error::usage(format!(
-                    "give the CI server's token with {flag} or {variable}; --token-file is for Remuda's own access token"
+                    "give the CI server's token with {flag} or {variable}; --token-file is for Remuda's own access \
+                     token"
                 )));
             }
         };
@@ -145,10 +146,12 @@ impl HttpClient {
         if !url.username().is_empty() || url.password().is_some() {
             return Err(Error::usage("the CI server's address must not contain a user name or password"));
         }
+
         let path = url.path().trim_end_matches('/').trim_end_matches(".git").to_owned();
         url.set_path(&path);
         url.set_query(None);
         url.set_fragment(None);
+
         // This fails harmlessly if a provider is already installed.
         let _ = rustls::crypto::CryptoProvider::clone(&remuda_transport::provider()).install_default();
         let mut builder = reqwest::Client::builder()
@@ -163,6 +166,7 @@ impl HttpClient {
             // Do not load the system's CAs, so that plain HTTP works on a machine that has none.
             builder = builder.tls_certs_only([]);
         }
+
         let client =
             builder.build().map_err(|error| Error::other(format!("cannot use TLS: {}", root_cause(&error))))?;
         let http = Self { client, insecure };
@@ -194,6 +198,7 @@ impl HttpClient {
     ) -> Result<T, CiServerError> {
         let mut request = request.build().map_err(|error| CiServerError::refusal(root_cause(&error.without_url())))?;
         self.check_url_is_secure(request.url())?;
+
         if !scheme.is_empty() {
             let value = HeaderValue::try_from(format!("{scheme} {secret}"));
             let mut value =
@@ -201,11 +206,13 @@ impl HttpClient {
             value.set_sensitive(true);
             request.headers_mut().insert(AUTHORIZATION, value);
         }
+
         let url = request.url();
         let call = format!("{} {}{}", request.method(), url.origin().ascii_serialization(), url.path());
         let unavailable = |why: String| CiServerError { message: format!("{call}: {why}"), ..CiServerError::default() };
         let mut response =
             self.client.execute(request).await.map_err(|error| unavailable(root_cause(&error.without_url())))?;
+
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| unavailable(root_cause(&error.without_url())))? {
             body.extend(chunk);
@@ -213,6 +220,7 @@ impl HttpClient {
                 return Err(unavailable(format!("the response is larger than {} MiB", MAX_RESPONSE_BYTES >> 20)));
             }
         }
+
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
         if !response.status().is_success() {
             return Err(error_from_response(&call, &response, body, secret));
@@ -228,6 +236,7 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
     let status = response.status();
     let json = serde_json::from_slice::<Value>(body).unwrap_or_default();
     let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
+
     let mut detail = json["message"].as_str().unwrap_or_default().to_owned();
     let location = header(LOCATION.as_str()).filter(|_| status.is_redirection());
     if let Some(location) = location {
@@ -235,6 +244,7 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
     }
     // Redact the token, because some servers echo one that they reject.
     let detail: String = detail.replace(secret, "..").chars().take(300).collect();
+
     let is_limited = status == StatusCode::TOO_MANY_REQUESTS
         || header("x-ratelimit-remaining") == Some("0")
         || (status == StatusCode::FORBIDDEN && detail.contains("rate limit"));
@@ -245,6 +255,7 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
     let retry_after = seconds
         .or(is_limited.then_some(reset.unwrap_or(RATE_LIMIT_DELAY_SECS[0])))
         .map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
+
     let is_transient =
         status.is_server_error() || [StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status);
     CiServerError {

@@ -3,13 +3,13 @@
 //!
 //! ```text
 //!   CI server <──poll── engine ──plan──> one runner for each waiting job:
-//!                                        lease ─> upload software ─> register ─> run ─> describe ─> return ─> unregister
+//!                                    lease ─> upload software ─> register ─> run ─> describe ─> return ─> unregister
 //! ```
 //!
 //! The engine is an ordinary client of the cluster. `engine.rs` keeps as many runners as `plan.rs` asks for,
-//! `runner/` handles the lifecycle of one runner, and each CI system in `providers/` implements `CiSystem`. Workflows are
-//! interpreted by the CI system's own runner program. All runners are futures in a single task, so their shared state
-//! needs no locks.
+//! `runner/` handles the lifecycle of one runner, and each CI system in `providers/` implements `CiSystem`. Workflows
+//! are interpreted by the CI system's own runner program. All runners are futures in a single task, so their shared
+//! state needs no locks.
 //!
 //! To use the crate, create a [`Provider`], locate its [`RunnerSoftware`], and call [`Provider::run`] with an
 //! implementation of [`Frontend`]. The crate reports only through `tracing`, and never prints or parses arguments.

@@ -43,15 +43,16 @@ impl RunnerMetrics {
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
         let mut registry = Registry::with_prefix("remuda_runners");
-        let states = "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running one (`busy`) or \
-             shutting down (`leaving`)";
+        let states = "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running \
+             one (`busy`) or shutting down (`leaving`)";
         registry.register("current", states, self.runners.clone());
         registry.register(
             "jobs_waiting",
             "Number of jobs at the CI server that are waiting for one of these runners",
             self.waiting.clone(),
         );
-        let ended = "Runners that ended after running a job (`job`), without one (`no_job`), or by failing to start (`not_started`)";
+        let ended = "Runners that ended after running a job (`job`), without one (`no_job`), or by failing to start \
+                     (`not_started`)";
         registry.register("ended", ended, self.ended.clone());
         let errors = "Requests to the CI server that were rejected (`refused`) or failed because it was `unavailable`";
         registry.register("server_errors", errors, self.errors.clone());

@@ -72,17 +72,21 @@ pub(crate) fn plan_scaling<'a>(
             RunnerState::Leaving => {}
         }
     }
+
     // Skip jobs that a runner has already taken, because the server's list may be slightly stale.
     for (position, job) in waiting.iter().enumerate().filter(|(_, job)| job.id.is_empty() || !taken.contains(&*job.id))
     {
         groups.entry(&job.group).or_default().jobs.push((position, job));
     }
+
     let mut missing = Vec::new();
     let mut surplus = Vec::new();
     for (name, RunnerGroup { jobs, mut free, busy }) in groups {
         let waits: HashSet<&str> = jobs.iter().map(|(_, job)| &*job.id).collect();
+        // The runners that sort last become surplus, so keep those that already have a worker first.
         free.sort_by_key(|at| (runners[*at].state == RunnerState::Leasing, !waits.contains(&*runners[*at].wanted.id)));
         surplus.extend(free.iter().skip(jobs.len()));
+
         let named: HashSet<&str> = free.iter().map(|at| &*runners[*at].wanted.id).filter(|id| !id.is_empty()).collect();
         let unnamed: Vec<_> = jobs.iter().filter(|(_, job)| !named.contains(&*job.id)).collect();
         // The existing free runners will take the first jobs in the queue.
@@ -92,6 +96,7 @@ pub(crate) fn plan_scaling<'a>(
             missing.extend(turns.map(|(runner_count, (position, job))| (runner_count, *position, *job)));
         }
     }
+
     missing.sort_by_key(|(runner_count, position, _)| (*runner_count, *position));
     let leasing = runners.iter().filter(|runner| runner.state == RunnerState::Leasing).count();
     missing.truncate(max.saturating_sub(runners.len()).min(MAX_PENDING_ACQUIRES.saturating_sub(leasing)));
@@ -164,10 +169,12 @@ mod tests {
                     [RunnerState::Leasing, RunnerState::Idle, RunnerState::Busy(&wanted.id), RunnerState::Leaving];
                 runners.extend(states.get(rng.random_range(0..9)).map(|state| RunnerSummary { wanted, state: *state }));
             }
+
             let ScalingPlan { missing, surplus } = plan_scaling(&waiting, &runners, usize::MAX, |_| false);
             assert!(surplus.iter().all(|at| matches!(runners[*at].state, RunnerState::Leasing | RunnerState::Idle)));
             surplus.iter().for_each(|at| runners[*at].state = RunnerState::Leaving);
             runners.extend(missing.iter().map(|wanted| RunnerSummary { wanted, state: RunnerState::Leasing }));
+
             for group in ["a", "b", "c", ""] {
                 let runs = |job: &CiJob| {
                     !job.id.is_empty() && runners.iter().any(|one| one.state == RunnerState::Busy(&job.id))

@@ -74,6 +74,7 @@ impl RunnerSoftware {
         let Some(given_path) = &self.path else { return Ok(None) };
         let invalid = |why: &dyn std::fmt::Display| Error::usage(format!("--software {}: {why}", given_path.display()));
         let path = fs::canonicalize(given_path).map_err(|error| invalid(&error))?;
+
         let (top, entries, program) = match (path.is_dir(), path.parent(), path.file_name()) {
             (false, Some(top), Some(name)) => (top.to_owned(), vec![name.to_owned()], Some(PathBuf::from(name))),
             _ => {
@@ -88,6 +89,7 @@ impl RunnerSoftware {
                 (path, entries, program)
             }
         };
+
         if let Some(wanted) = self.relative_paths.first() {
             let file = top.join(
                 program.as_ref().ok_or_else(|| invalid(&format_args!("the directory does not contain {wanted}")))?,
@@ -108,6 +110,7 @@ impl RunnerSoftware {
                 )));
             }
         }
+
         Ok(Some((SoftwareFiles { top, entries }, program)))
     }
 

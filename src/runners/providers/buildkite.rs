@@ -7,8 +7,8 @@
 //! If an agent does not start, its job is retried under the same reservation. After a few attempts the job is failed
 //! with the agent's output, so that the build page shows the cause.
 //!
-//! The Buildkite cluster's token never reaches a worker. Each agent gets a job acquisition token, which is valid for one
-//! job and expires with the reservation.
+//! The Buildkite cluster's token never reaches a worker. Each agent gets a job acquisition token, which is valid for
+//! one job and expires with the reservation.
 
 mod batch;
 
@@ -103,12 +103,15 @@ impl Buildkite {
     pub(super) fn new(settings: &BuildkiteSettings) -> Result<Self, Error> {
         let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
         let token = CiToken::load(settings.token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+
         let tags: Vec<_> = settings.tags.iter().map(|tag| tag.trim().to_owned()).collect();
         let mut tags = parse_labels("--tags", &tags).map_err(Error::usage)?;
         tags.insert("queue".to_owned(), settings.queue.clone());
+
         // Each engine is a separate stack, with a key that stays the same across restarts.
         let own = format!("{} {} {:?} {}", settings.owner, settings.queue, settings.pool, settings.selector);
         let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
+
         let url = url.as_str().trim_end_matches('/').to_owned();
         let queue = settings.queue.clone();
         Ok(Self {

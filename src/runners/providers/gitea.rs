@@ -64,8 +64,9 @@ save_actions() {
 save_actions
 exit $status"#;
 
-const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have write access to `repository`, plus `organization` for an \
-    organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or later, with Actions enabled";
+const PERMISSIONS_ADVICE: &str = "The token must belong to an owner and have write access to `repository`, plus \
+    `organization` for an organization, `user` for a user, or `admin` for the whole server. Gitea must be 1.25 or \
+    later, with Actions enabled";
 
 pub(super) struct Gitea {
     http: HttpClient,
@@ -123,8 +124,8 @@ fn label_name(label: &str) -> &str {
     label.split_once(':').filter(has_place).map_or(label, |(name, _)| name)
 }
 
-/// Returns the API path to which Gitea redirects `path` after a repository or organization was renamed. Only the path is
-/// taken from the redirect, so that the token stays with the configured server.
+/// Returns the API path to which Gitea redirects `path` after a repository or organization was renamed. Only the path
+/// is taken from the redirect, so that the token stays with the configured server.
 fn path_after_rename(path: &str, error: &CiServerError) -> Option<String> {
     let (_, new_path) = error.location.as_deref()?.split_once("/api/v1/")?;
     let is_renamed = new_path.split('?').next() != path.split('?').next();
@@ -209,8 +210,8 @@ impl Gitea {
         };
         if version["version"].as_str().is_some_and(|text| text.contains("+gitea-")) || has_own_api().await.is_some() {
             return Err(CiServerError::refusal(format!(
-                "{server} is a Forgejo server, which `remuda runners gitea` does not support, because Forgejo registers \
-                 runners differently. A workflow can still use `remuda run` as a build step"
+                "{server} is a Forgejo server, which `remuda runners gitea` does not support, because Forgejo \
+                 registers runners differently. A workflow can still use `remuda run` as a build step"
             )));
         }
         Ok(())
@@ -327,7 +328,8 @@ impl CiSystem for Gitea {
                 "`services:` are not started for `runs-on: {}` without a `container:`",
                 on_host.join("` or `")
             ),
-            remedy: "give each label an image, as in --labels ubuntu-latest:docker://docker.gitea.com/runner-images:ubuntu-latest",
+            remedy: "give each label an image, as in \
+                     --labels ubuntu-latest:docker://docker.gitea.com/runner-images:ubuntu-latest",
         };
         RunnerProgram {
             relative_paths,
@@ -413,6 +415,7 @@ impl CiSystem for Gitea {
         if let Some(known) = &runner.job {
             return self.refresh_job(runner, known).await.map(Some);
         }
+
         // The job finished between two polls. It is most likely the one that the runner was started for, or else one of
         // the latest.
         let gitea_scope = self.resolve_scope().await?;
@@ -423,6 +426,7 @@ impl CiSystem for Gitea {
                 self.call::<ListedJob>(Method::GET, &gitea_scope.server, &runner.wanted.id).await,
             )?);
         }
+
         for status in ["in_progress", "completed"] {
             let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
             if listed.iter().all(|job| job.runner_name != runner.name)
@@ -438,6 +442,7 @@ impl CiSystem for Gitea {
                 }
             }
         }
+
         Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job_from_listing(gitea_scope, job)))
     }
 

@@ -6,8 +6,8 @@
 //! # Invariants
 //!
 //! * The number of jobs comes from GitHub's statistics, never from counting messages, which may be lost or repeated.
-//! * A message is only acknowledged after its jobs have been acquired and the engine has saved its events. GitHub says only
-//!   once which job a runner has taken.
+//! * A message is only acknowledged after its jobs have been acquired and the engine has saved its events. GitHub says
+//!   only once which job a runner has taken.
 
 mod service;
 
@@ -135,7 +135,12 @@ impl Github {
         let name = &self.labels[0];
         let group = self.group_id().await?;
         let labels: Vec<Value> = self.labels.iter().map(|name| json!({ "name": name, "type": "System" })).collect();
-        let wanted = json!({ "name": name, "runnerGroupId": group, "labels": labels, "RunnerSetting": { "disableUpdate": true } });
+        let wanted = json!({
+            "name": name,
+            "runnerGroupId": group,
+            "labels": labels,
+            "RunnerSetting": { "disableUpdate": true }
+        });
         let known =
             self.fetch_first_item(SCALE_SETS_PATH, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
         let (method, path) = match known.and_then(|set| set["id"].as_u64()) {
@@ -345,6 +350,7 @@ impl CiSystem for Github {
                 }
             })?;
         }
+
         let any = match self.service.scope.strip_prefix("repos/") {
             Some(name) => {
                 CiJob::default().with_label("repository", name).with_repository_caches(self.service.url.as_str(), name)

@@ -30,6 +30,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         if has_run {
             self.fetch_job_outcome(runner, status).await;
         }
+
         let mut known = runner.snapshot();
         let is_dismissed = runner.is_dismissed.get();
         // Even a successful exit is a failed start if the job that the runner was launched for is still waiting.
@@ -48,10 +49,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             RunnerEnd::Exited(129.., _) if known.job.is_none() && is_dismissed => RunnerEnd::Dismissed,
             end => end,
         };
+
         // The pool's `faults.exit_codes` treats a status as a verdict on the worker, which only a user-supplied command
         // can intend.
         let status = status.filter(|_| !self.has_ci_server() && !matches!(end, RunnerEnd::Dismissed));
         self.record_runner_end(runner, lease, &end);
+
         let has_left_job_waiting = has_run && known.job.is_none();
         // Without a server, a runner that was started may have run a job that nobody has reported.
         let is_unused = known.job.is_none()
@@ -62,6 +65,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                     !has_run || (self.has_ci_server() && !runner.may_have_job())
                 }
             };
+
         let result_without_job = match end {
             RunnerEnd::NotStarted(_) | RunnerEnd::Lost(_) => Some(JobResult::Failed),
             RunnerEnd::Exited(0, _) if !is_unused && !self.source.is_exit_status_conclusive() => {
@@ -69,6 +73,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             }
             RunnerEnd::Exited(..) | RunnerEnd::Dismissed | RunnerEnd::NotRegistered(_) => None,
         };
+
         let mut keep = Duration::ZERO;
         match end {
             RunnerEnd::NotStarted(why) => {
@@ -87,10 +92,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             }
             _ => {}
         }
+
         if known.job.is_none() && result_without_job.is_some() {
             known.job = Some(CiJob { result: result_without_job, ..CiJob::default() });
         }
         tokio::join!(self.publish_result(lease, known), sleep(keep));
+
         let return_worker = async || match is_unused {
             true => self.client.return_unused(lease.key()).await,
             false => self.client.begin_return_with_exit_code(lease.key(), JobOutcome::Success, status).await,
@@ -98,6 +105,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         while let Err(WorkerReturnError::Unfinished { .. }) = return_worker().await {
             sleep(RETRY_DELAY).await;
         }
+
         self.client.stop_renewing(lease);
         runner.stage.set(RunnerStage::Returned);
         self.changed.notify_one();
@@ -135,6 +143,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let RunnerRegistration { name, wanted, job } = runner.snapshot();
         let worker = short_name(lease.worker().as_str());
         self.metrics.record_runner_end(matches!(end, RunnerEnd::NotStarted(_)), job.is_some());
+
         match (end, job) {
             (RunnerEnd::NotStarted(why), _) => {
                 self.record_failing_runner();
@@ -191,6 +200,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 }
                 Err(error) => self.log_server_error(&error),
             }
+
             // A printed result only ends the wait once the CI server has said which job it belongs to.
             let is_named = runner.job().is_some_and(|job| !job.name.is_empty());
             if Instant::now() >= deadline || (is_named && runner.printed_result.get().is_some()) {
@@ -200,6 +210,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;
             }
         }
+
         if let Some(job) = runner.registration.borrow_mut().job.as_mut() {
             let fallback = if status == Some(0) { JobResult::Unknown } else { JobResult::Failed };
             job.result.get_or_insert(runner.printed_result.get().unwrap_or(fallback));

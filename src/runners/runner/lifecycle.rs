@@ -1,7 +1,8 @@
 //! The lifecycle of one runner, from acquiring its worker to unregistering it from the CI server.
 //!
 //! ```text
-//!   Leasing ──grant──> Starting ──command runs──> Started ──exit, or abandoned──> Ending ──return──> Returned ──unregistered──> gone
+//!   Leasing ──grant──> Starting ──command runs──> Started ──exit, or abandoned──> Ending
+//!   Ending ──return──> Returned ──unregistered──> gone
 //! ```
 //!
 //! The worker is leased before the runner is registered. An unused lease is simply returned, whereas a registration

@@ -72,6 +72,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let expected = Some(runner.snapshot().wanted).filter(|_| self.settings.min_idle == 0);
         let mut removal_retry = ServerRecheckTimer::default();
         let mut job_check = ServerRecheckTimer::default();
+
         loop {
             let known = runner.snapshot();
             if described.as_ref() != Some(&known) && self.update_lease_job(lease, &known, expected.as_ref()).await {
@@ -80,6 +81,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 }
                 described = Some(known.clone());
             }
+
             if since_lease_check.update_and_get_duration(true).is_some_and(|time| time > LEASE_CHECK_INTERVAL) {
                 since_lease_check.update_and_get_duration(false);
                 match self.check_lease(lease).await {
@@ -91,6 +93,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                     None => {}
                 }
             }
+
             let should_dismiss = runner.is_dismissed.get() && known.job.is_none() && !is_signalled;
             if should_dismiss && (!runner.may_have_job() || removal_retry.is_due()) {
                 match self.source.dismiss(&known).await {
@@ -103,12 +106,14 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                     Err(error) => self.log_server_error(&error),
                 }
             }
+
             if known.job.as_ref().is_some_and(|job| job.result.is_none())
                 && job_check.is_due()
                 && let Some(end) = self.check_job(runner).await
             {
                 return end;
             }
+
             let is_over = known.job.is_some() && !runner.has_running_job();
             let is_known_idle =
                 known.job.is_none() && !runner.may_have_job() && self.has_ci_server() && self.is_server_reachable();
@@ -125,6 +130,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             {
                 return RunnerEnd::Lost("the runner has no work left but did not exit".to_owned());
             }
+
             let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;
         }
     }

@@ -27,6 +27,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         acquire.job = cluster_job_id(&wanted).unwrap_or(acquire.job);
         acquire.job_labels = self.cluster_labels(&wanted);
         acquire.priority = acquire.priority.saturating_add(wanted.priority);
+
         let error = tokio::select! {
             biased;
             () = runner.wait_until_dismissed() => return None,
@@ -42,6 +43,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 Err(error) => error,
             },
         };
+
         self.back_off(&wanted.group, None);
         tracing::warn!("cannot lease a worker for {}: {}", job_title(&wanted), line(error.message()));
         if !error.is(reasons::JOB_KEY_FENCED.name) {

@@ -38,6 +38,7 @@ impl<T: Clone> Batcher<T> {
             self.pending.borrow_mut().push((job_id.to_owned(), reply));
             response
         };
+
         let mut response = enqueue();
         let mut next_call = self.next_call.lock().await;
         loop {
@@ -47,6 +48,7 @@ impl<T: Clone> Batcher<T> {
                 Err(oneshot::error::TryRecvError::Closed) => response = enqueue(),
                 Err(oneshot::error::TryRecvError::Empty) => {}
             }
+
             if let Some(time) = *next_call {
                 sleep_until(time).await;
             }
@@ -54,6 +56,7 @@ impl<T: Clone> Batcher<T> {
             let batch: Vec<_> = self.pending.borrow_mut().drain(..size).collect();
             let values = call(batch.iter().map(|(id, _)| id.clone()).collect()).await;
             *next_call = Some(Instant::now() + CALL_INTERVAL);
+
             for (id, reply) in batch {
                 // The requester may have stopped waiting.
                 let _ = reply.send(values.as_ref().map(|values| values.get(&id).cloned()).map_err(Clone::clone));

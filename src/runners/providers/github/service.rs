@@ -25,8 +25,9 @@ use crate::settings::GithubSettings;
 /// The tolerated difference between our clock and GitHub's, in seconds.
 const CLOCK_SKEW_SECS: i64 = 60;
 
-const PERMISSIONS_ADVICE: &str = "For a repository, the token needs `repo` or write access to Administration. For an organization, it needs \
-    `admin:org` or write access to Self-hosted runners. For an enterprise, it must be a classic token with `manage_runners:enterprise`";
+const PERMISSIONS_ADVICE: &str = "For a repository, the token needs `repo` or write access to Administration. For an \
+    organization, it needs `admin:org` or write access to Self-hosted runners. For an enterprise, it must be a classic \
+    token with `manage_runners:enterprise`";
 
 pub(super) struct ActionsService {
     pub(super) http: HttpClient,
@@ -72,6 +73,7 @@ impl ActionsService {
         if let Some(admin) = self.admin.borrow().clone().filter(|admin| !expires_soon(&admin.token)) {
             return Ok(admin);
         }
+
         let post =
             |path: &str| self.http.request(Method::POST, &format!("{}/{path}", self.api)).header("content-length", 0);
         let mut token = self.secret.read()?;
@@ -79,9 +81,11 @@ impl ActionsService {
             let request = post(&format!("app/installations/{installation}/access_tokens"));
             token = self.http.send::<IssuedToken>(request, "Bearer", &sign_app_jwt(id, &token)?).await?.token;
         }
+
         let request = post(&format!("{}/actions/runners/registration-token", self.scope));
         let issued: IssuedToken =
             self.http.send(request, "Bearer", &token).await.map_err(|error| error.with_advice(PERMISSIONS_ADVICE))?;
+
         let request = self.http.request(Method::POST, &format!("{}/actions/runner-registration", self.api));
         let request = request.json(&json!({ "url": self.url.as_str(), "runner_event": "register" }));
         let admin =
@@ -90,6 +94,7 @@ impl ActionsService {
                 let is_early = error.has_status(StatusCode::UNAUTHORIZED) || error.has_status(StatusCode::FORBIDDEN);
                 CiServerError { is_refusal: error.is_refusal && !is_early, ..error }
             })?;
+
         self.admin.replace(Some(admin.clone()));
         Ok(admin)
     }
