@@ -180,7 +180,8 @@ impl Remedy {
             Self::CreatePool => format!("needs a pool that does not exist; run `remuda pool create {pool}`"),
             Self::ReduceLabels => {
                 "would exceed the pool's limit on distinct label sets: use another pool, or move unique labels to \
-                 annotations".to_owned()
+                 annotations"
+                    .to_owned()
             }
             Self::EmptyStateDirectory => {
                 "runs from a copy of another agent's state_dir: stop it, empty that directory and start it again"

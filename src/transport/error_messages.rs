@@ -80,7 +80,8 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
         }
         CertificateError::Other(error) if format!("{error:?}").contains("CaUsedAsEndEntity") => {
             "its certificate is a CA certificate, which may only sign others: use that CA to issue a certificate for \
-             the host".to_owned()
+             the host"
+                .to_owned()
         }
         other => format!("its certificate cannot be used: {other}"),
     }

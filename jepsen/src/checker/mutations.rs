@@ -191,10 +191,12 @@ fn swapped(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
 }
 
 fn refusal_names_future_token(history: &mut SyntheticHistory, stream: &mut RandomStream) -> bool {
-    let predicate = |op: &remuda_tests::guarantees::history::Op| matches!(
-        &op.answer,
-        Answer::Refused { reason, .. } if reason == "STALE_LEASE"
-    );
+    let predicate = |op: &remuda_tests::guarantees::history::Op| {
+        matches!(
+            &op.answer,
+            Answer::Refused { reason, .. } if reason == "STALE_LEASE"
+        )
+    };
     let Some(index) = find(&history.ops, stream, predicate) else { return false };
     if let Answer::Refused { superseded_by, .. } = &mut history.ops[index].answer {
         *superseded_by = Some(1_000_000_000);

@@ -60,12 +60,10 @@ impl Nemesis<'_> {
         let leader = self.cluster.await_leader(None).await?;
         let gap_ms = self.record_failover_time(fault, began, Some(leader));
         let effective = refused == targets.len();
-        Ok(
-            json!({
-                "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader,
-                "gapMs": gap_ms
-            }),
-        )
+        Ok(json!({
+            "targets": targets, "effective": effective, "disksThatRefused": refused, "leader": leader,
+            "gapMs": gap_ms
+        }))
     }
 
     /// Fills a replica's disk and restarts the replica halfway through.

@@ -159,8 +159,10 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
     let places: Vec<_> = clusters.iter().map(|(cluster, urls)| format!("{cluster} at {}", urls.join(", "))).collect();
     (places.len() > 1).then(|| {
         let places = places.join("; ");
-        format!("the endpoints belong to different clusters ({places}), so a command may act on any of them; correct \
-                 --endpoints")
+        format!(
+            "the endpoints belong to different clusters ({places}), so a command may act on any of them; correct \
+                 --endpoints"
+        )
     })
 }
 

@@ -149,7 +149,7 @@ pub fn find_objection(me: &Introduction, stored_state: &Memory, answers: &Answer
         let has_lost_entries = standing.term >= stored_state.term && standing.acknowledged > stored_state.last_log;
         has_lost_entries.then(|| {
             let acknowledged = standing.acknowledged;
-let last = stored_state.last_log;
+            let last = stored_state.last_log;
             format!(
                 "replica {replica} has acknowledged entry {acknowledged} of the log, but its log ends at {last}: its \
                  disk was rolled back to an earlier state"

@@ -156,10 +156,12 @@ fn prepare_bundle(
     let Pair { cert, key } = make::replica(ca, &hosts, REPLICA_NAME, validity)?;
 
     let path = atomic_file::resolve_target(&args.dir.join(replica.bundle_file_name()))?;
-    let is_earlier_bundle = |text: String| matches!(
-        Credentials::decode(&text),
-        Ok(Credentials::Bundle(old)) if invite::is_same_ca(&old.ca, &ca.cert)
-    );
+    let is_earlier_bundle = |text: String| {
+        matches!(
+            Credentials::decode(&text),
+            Ok(Credentials::Bundle(old)) if invite::is_same_ca(&old.ca, &ca.cert)
+        )
+    };
     if path.exists() && !files::read(&path).is_ok_and(is_earlier_bundle) {
         return Err(Failure::File(format!(
             "{} already exists and is not a bundle of this cluster: remove it, or choose another directory with --dir",

@@ -239,10 +239,12 @@ fn a_run_keeps_the_settings_with_which_it_began() {
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
     assert_eq!(group.kind("w1"), StateKind::Cleaning, "the clock was not measured");
-    let failed = |event: &crate::event::Event| matches!(
-        &event.fact,
-        EventKind::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_))
-    );
+    let failed = |event: &crate::event::Event| {
+        matches!(
+            &event.fact,
+            EventKind::ReturnEnded(ended) if matches!(ended.result, ReturnResult::Failed(_))
+        )
+    };
     assert!(!group.events.iter().any(failed), "attempts are left");
 }
 
