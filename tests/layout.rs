@@ -253,7 +253,7 @@ fn only_the_raft_module_uses_openraft() {
         let text = read(source);
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
         let names = code.filter(|line| line.contains("openraft::") || line.contains("openraft_")).count();
-        if source.starts_with(RAFT_DIRECTORY) {
+        if source.starts_with(RAFT_DIRECTORY) || source == "src/server/raft.rs" {
             named += names;
         } else {
             assert_eq!(names, 0, "{source} names openraft");
@@ -264,7 +264,7 @@ fn only_the_raft_module_uses_openraft() {
 
 #[test]
 fn guarantee_checkers_import_no_product_code() {
-    for source in sources().iter().filter(|source| source.starts_with("tests/guarantees/")) {
+    for source in sources().iter().filter(|source| source.starts_with("tests/guarantees")) {
         let text = read(source);
         let mut code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
         assert!(code.all(|line| !line.contains("remuda_")), "{source} imports from the product");
@@ -278,6 +278,13 @@ fn no_source_embeds_its_build_directory() {
     let banned_macro = ["env!", "(\"CARGO_MANIFEST_DIR\")"].concat();
     let found: Vec<_> = sources().into_iter().filter(|source| read(source).contains(&banned_macro)).collect();
     assert_eq!(found, [""; 0], "ask the environment for it");
+}
+
+#[test]
+fn modules_are_named_after_their_files() {
+    // Cargo would build a `tests/bench.rs` as a test of its own, so this shared module keeps the other style.
+    let found: Vec<_> = sources().into_iter().filter(|source| source.ends_with("/mod.rs")).collect();
+    assert_eq!(found, ["src/registry/tests/bench/mod.rs"], "use NAME.rs next to the directory NAME");
 }
 
 #[test]
@@ -411,7 +418,7 @@ fn the_servers_modules_import_only_those_before_them() {
     for source in sources().iter().filter(|source| source.starts_with("src/server/") && !source.contains("/tests")) {
         let module =
             source["src/server/".len()..].trim_start_matches("tasks/").split(['/', '.']).next().unwrap_or_default();
-        let is_root = module == "lib" || module == "mod";
+        let is_root = module == "lib" || module == "tasks";
         assert!(is_root || SERVER_LAYERS.contains(&module), "{source} has no place in SERVER_LAYERS");
     }
     let mut crossings = 0;

@@ -21,7 +21,7 @@ impl Imports {
     /// Scans a source file and, recursively, the modules that it declares.
     pub(crate) fn read(&mut self, source: &str, module: &[String]) {
         let tokens = crate::read(source).parse().expect("a source file consists of valid Rust tokens");
-        let directory = ["/lib.rs", "/main.rs", "/mod.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
+        let directory = ["/lib.rs", "/main.rs", ".rs"].iter().find_map(|end| source.strip_suffix(end));
         self.walk(tokens, module, directory.expect("a source ends in .rs"));
     }
 
@@ -61,9 +61,7 @@ impl Imports {
         if let TokenTree::Group(group) = body {
             self.walk(group.stream(), &module, &directory);
         } else {
-            let files = [format!("{directory}.rs"), format!("{directory}/mod.rs")];
-            let file = files.into_iter().find(|file| crate::root().join(file).exists());
-            self.read(&file.unwrap_or_else(|| panic!("{directory} has no file")), &module);
+            self.read(&format!("{directory}.rs"), &module);
         }
         3
     }
