@@ -95,7 +95,8 @@ impl<C: Clone> SettingsFile<C> {
             if has_options && !is_original(None)? && !is_original(Some(config))? {
                 return Err(Failure::File(format!(
                     "{path} was edited, so it is not overwritten. Make the change in that file and restart the \
-                     service, or repeat this command without --workers, --pool, --listen, --admin and --advertise"
+                     service, or repeat this command without --workers, --pool, --label, --listen, --admin and \
+                     --advertise"
                 )));
             }
             notes.push(format!("kept your edits to {path}"));
