@@ -1,6 +1,6 @@
-"""A real Chromium, driven over the pipe that it has for debuggers: no port, and nothing else to install.
+"""Drives a real Chromium over its DevTools pipe, which needs no port and no other packages.
 
-`Tab` has what a person can do: look at a page, click, type. What the page complains of in its console is kept.
+`Tab` offers a user's actions: reading a page, clicking and typing. It also records the page's console errors.
 """
 
 import base64
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from remuda_testbed import until
 
-# It must not look anything up, nor call anybody.
+# Keep Chromium from making DNS lookups and network requests of its own.
 QUIET = [
     "--disable-background-networking",
     "--disable-component-update",
@@ -28,14 +28,14 @@ QUIET = [
     "--no-pings",
     "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
 ]
-# Pages in the back are as quick as the one in front: tests look at several.
+# Do not throttle background tabs, because tests use several at once.
 AWAKE = ["--disable-backgrounding-occluded-windows", "--disable-renderer-backgrounding", "--disable-dev-shm-usage"]
 ANSWER = 30
 WAIT = 20
 KEYS = {"Enter": (13, "\r"), "Escape": (27, ""), "ArrowRight": (39, ""), "ArrowDown": (40, ""), "End": (35, "")}
 
-# The first element in sight that fits and can be pressed, scrolled there, with the middle of its first line. `missed` holds
-# until a click has reached such an element.
+# Scrolls to the first visible, enabled element that matches, and returns the center of its first line.
+# `window.missed` stays true until a click reaches a matching element.
 FIND = """
 (([selector, text]) => {
   const fits = (element) =>
@@ -51,7 +51,7 @@ FIND = """
 })(%s)
 """
 STANDS = "document.readyState === 'complete' && document.querySelector('main h1') && !document.querySelector('main[aria-busy]')"
-# What the browser answers where a page is replaced while it is asked.
+# The errors that Chromium returns if the page navigates during a command.
 REPLACED = (
     "navigated or closed",
     "context was destroyed",
@@ -61,16 +61,16 @@ REPLACED = (
 
 
 class PageReplacedError(AssertionError):
-    """The page that was asked has given way to another."""
+    """The page navigated while a command was running."""
 
 
 class Browser:
-    """One process, with a profile of its own in `directory`."""
+    """A Chromium process with its own profile in `directory`."""
 
     def __init__(self, executable, directory):
         said, saying = os.pipe()
         hearing, heard = os.pipe()
-        # The browser has them as 3 and 4, so that these must be others.
+        # Chromium expects the pipes as descriptors 3 and 4, so keep the originals clear of those numbers.
         theirs = [fcntl.fcntl(end, fcntl.F_DUPFD, 64) for end in (hearing, saying)]
         words = [
             executable,
@@ -103,7 +103,7 @@ class Browser:
         os.close(self.heard)
 
     def call(self, method, session=None, **params):
-        """The answer to a command of the DevTools protocol."""
+        """Sends a DevTools command, and returns its result."""
         number = next(self.numbers)
         message = {"id": number, "method": method, "params": params, **({"sessionId": session} if session else {})}
         data = json.dumps(message).encode() + b"\0"
@@ -129,7 +129,7 @@ class Browser:
         return json.loads(message)
 
     def hear(self, event):
-        """Keeps what a page complains of."""
+        """Records the errors that a page reports."""
         tab, params = self.tabs.get(event.get("sessionId")), event.get("params", {})
         method = event.get("method")
         if method == "Runtime.exceptionThrown":
@@ -139,7 +139,7 @@ class Browser:
             tab.problems.append(" ".join(str(part.get("value", part)) for part in params["args"]))
         elif method == "Log.entryAdded" and params["entry"]["level"] == "error":
             text, address = params["entry"]["text"], params["entry"].get("url", "")
-            # A call that is refused stands here, too; what the page makes of it is tested.
+            # Refused API calls are logged too. Ignore them, since tests check how the page handles them.
             if "/api/" not in address:
                 tab.problems.append(f"{text} {address}")
 
@@ -172,7 +172,7 @@ class Tab:
         self.call("Emulation.setEmulatedMedia", features=[scheme])
 
     def go(self, page):
-        """Opens a page, such as `#/cluster`, as from a link in a mail."""
+        """Opens a page, such as `#/cluster`, as if following an external link."""
         self.call("Page.navigate", url="about:blank")
         self.until("location.href === 'about:blank'")
         self.call("Page.navigate", url=self.address + page)
@@ -181,7 +181,7 @@ class Tab:
         return self
 
     def run(self, script):
-        """The value of an expression in the page."""
+        """Evaluates an expression in the page, and returns its value."""
         asked = {"expression": script, "returnByValue": True, "awaitPromise": True, "userGesture": True}
         answer = self.call("Runtime.evaluate", **asked)
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
@@ -203,14 +203,14 @@ class Tab:
         return self.run("document.body?.innerText ?? ''")
 
     def shows(self, text, seconds=WAIT):
-        # There is no body while the page loads itself anew.
+        # The document has no body while the page reloads.
         self.until(f"document.body?.innerText.includes({json.dumps(text)})", seconds)
 
     def hides(self, text, seconds=WAIT):
         self.until(f"document.body && !document.body.innerText.includes({json.dumps(text)})", seconds)
 
     def click(self, selector, text=""):
-        """Clicks until a click arrives: buttons take none while the replicas elect, and elements move."""
+        """Retries until a click lands, because elements move and buttons are disabled during elections."""
         deadline = time.monotonic() + WAIT
         while True:
             x, y = self.until(FIND % json.dumps([selector, text]))
@@ -231,7 +231,7 @@ class Tab:
         self.call("Input.dispatchKeyEvent", type="keyUp", **what)
 
     def picture(self):
-        """The whole page as PNG."""
+        """Returns a PNG screenshot of the whole page."""
         height = self.run("document.documentElement.scrollHeight")
         width = self.run("innerWidth")
         clip = {"x": 0, "y": 0, "width": width, "height": height, "scale": 1}

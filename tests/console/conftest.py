@@ -1,6 +1,6 @@
-"""What the tests of the console need: a cluster of `remuda dev`, and Chromium.
+"""Fixtures for the console tests: a `remuda dev` cluster and Chromium.
 
-REMUDA_TEST_EXECUTABLE names the `remuda`. Without Chromium the tests are skipped, except in CI.
+REMUDA_TEST_EXECUTABLE is the path of `remuda`. Without Chromium the tests are skipped, except in CI.
 """
 
 import os
@@ -34,14 +34,14 @@ def cluster():
 
 @pytest.fixture
 def new_cluster():
-    """Starts clusters that a test has for itself."""
+    """Starts clusters that are private to one test."""
     with ExitStack() as clusters:
         yield lambda *flags, **options: clusters.enter_context(Dev(*flags, **options))
 
 
 @pytest.fixture
 def console(browser, cluster):
-    """A tab with the console. A page must not complain of anything."""
+    """Opens the console in a tab, and fails the test if the page reports an error."""
     tab = browser.tab(cluster.console)
     yield tab
     tab.close()

@@ -1,4 +1,4 @@
-"""A proxy between the browser and the replicas, as people put one there: nginx, a load balancer, an ingress."""
+"""A proxy between the browser and the replicas, which simulates nginx, a load balancer or an ingress."""
 
 import itertools
 import threading
@@ -9,19 +9,21 @@ from urllib.parse import urlsplit
 
 from remuda_testbed.http import QuietHandler
 
-# Of another place, which the browser does not reach here.
+# A login page on another origin, which the browser cannot reach.
 LOGIN = "http://login.invalid/"
-# What is about one connection, and not for those behind the proxy.
+# Headers that apply to one connection and are not forwarded.
 OWN = {"connection", "keep-alive", "transfer-encoding", "content-length"}
 
 
 class Proxy(ThreadingHTTPServer):
-    """Sends each request to the next of the `consoles`, without `path`, which the browser's addresses begin with.
+    """Forwards requests to the `consoles` in turn, removing the prefix `path` from each URL.
 
-    `host` says what becomes of the header; nginx's `$host` has no port. With `holds` nothing is passed on before an answer has
-    ended; with `slow` those to calls take so many seconds in their midst. Addresses that end with `lacks` are not found. Once
-    `closed`, the proxy wants people to sign in at another place. Nothing more comes by connections of an earlier `network`, and
-    nobody is told that they are gone.
+    * `host` controls how the Host header is rewritten. For example, nginx's `$host` drops the port.
+    * `holds` buffers each response until it is complete.
+    * `slow` pauses API responses midway for this many seconds.
+    * `lacks` makes URLs with this suffix return 404.
+    * `closed` redirects users to an external login page.
+    * Changing `network` makes existing connections go silent without closing them.
     """
 
     def __init__(self, consoles, path="/", host=str, *, holds=False, slow=0):
@@ -58,7 +60,7 @@ class Proxy(ThreadingHTTPServer):
                         time.sleep(slow if "/api/remuda" in self.path else 0)
                         self.wfile.write(piece[1:])
 
-            do_GET = do_POST = pass_on  # noqa: N815 (the names that the class looks for)
+            do_GET = do_POST = pass_on  # noqa: N815 (the base class requires these names)
 
         super().__init__(("127.0.0.1", 0), Handler)
         self.address = f"http://127.0.0.1:{self.server_port}{path}console/"

@@ -1,4 +1,4 @@
-"""Pictures of every page, light and dark, at 1440 and 375 pixels, into a directory: `tests/console/shots DIRECTORY`."""
+"""Takes screenshots of every page, light and dark, at 1440 and 375 pixels: `tests/console/shots DIRECTORY`."""
 
 import sys
 from contextlib import closing
@@ -10,7 +10,7 @@ from remuda_testbed import Dev
 
 
 def take(directory, cluster, browser):
-    """The cluster has a bit of everything, so that there is something to see."""
+    """Fills the cluster with varied sample data, and takes the screenshots."""
     cluster.run("run", "--pool", "default", "--job", "build-17", "--wait-clean", "--", "true")
     cluster.job("build-18", "sleep", "600")
     cluster.job("train-3", "true", selector="gpu=h100")

@@ -1,10 +1,10 @@
-"""What the console says of workers that fail, of what their jobs did, and of waits that have not ended."""
+"""Tests how the console shows failed workers, the jobs that broke them, and jobs that are still waiting."""
 
 import json
 
 from test_pages import SIDEWAYS
 
-# Where the job may write, and where it must not.
+# Sets which paths the job may write to, and which it must not change.
 SETTINGS = """
 [[pool]]
 name = "guarded"
@@ -15,7 +15,7 @@ attempts = 1
 [pool.cleaning.baseline]
 guarded = [{}]
 """
-# The cells of the table of events whose text does not fit into them.
+# Finds the cells of the events table whose text overflows.
 CUT = """
 [...document.querySelectorAll('.c-time, .c-event')].filter((cell) => cell.scrollWidth > cell.clientWidth)
   .map((cell) => cell.textContent)
@@ -29,7 +29,7 @@ def test_what_never_heals_by_itself_needs_attention(cluster, console):
     cluster.run("pool", "apply", "-f", cluster.file("guarded.toml", SETTINGS.format(json.dumps(str(guarded)))))
     cluster.agent("g-1", pool="guarded", host="build-host-7")
     cluster.until("guarded/g-1", "AVAILABLE")
-    # As a job of root's would do.
+    # Simulate a job that changes the host as root.
     job = cluster.job("changes-the-host", "sleep", "600", pool="guarded")
     cluster.until("guarded/g-1", "BUSY")
     (guarded / "left").touch()
@@ -42,7 +42,7 @@ def test_what_never_heals_by_itself_needs_attention(cluster, console):
     console.shows("step baseline failed")
     console.shows("failed: cleaning failed: baseline")
     assert "CleaningFailed" not in console.text()
-    # Logs and commands have UTC: a time says its zone.
+    # Logs and commands use UTC, so a displayed time must state its zone.
     assert "UTC" in console.run("document.querySelector('.c-time time').title")
     console.run(WIDE)
     assert console.run(CUT) == []
@@ -60,7 +60,7 @@ def test_a_wait_that_has_not_ended_is_in_the_chart(cluster, console):
     job = cluster.job("waits-on", "true", selector="gpu=none")
     console.go("#/")
     console.shows("waits-on waits for gpu=none")
-    # Of a cluster that is younger no minute may be over.
+    # A new cluster may not have a full minute of statistics yet.
     console.until("!/none median/.test(document.querySelector('.charts .reading')?.innerText ?? 'none median')", 90)
     job.terminate()
     job.wait(30)

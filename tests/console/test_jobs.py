@@ -1,4 +1,4 @@
-"""What people want to know of jobs, click by click; and output that is not what it looks like."""
+"""Tests the console's job pages, including output that contains markup and control sequences."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from remuda_testbed import until
 
 OUTPUT = "document.querySelector('.output')?.textContent"
 SIDEWAYS = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
-# Markup, colours, a title for a terminal, a progress bar, a letter that is cut in two, and a very long line.
+# Markup, colors, a terminal title, a progress bar, a character split across writes, and a very long line.
 ODD = r"""
 printf '<img src=x onerror=alert(1)><b>bold</b>\n\033[1;31mred\033[0m\033]0;title\007 plain\n10%%\r50%%\rdone\n\n\303'
 until [ -e go ]; do sleep 0.05; done
@@ -24,7 +24,7 @@ def secure(new_cluster):
 
 @pytest.fixture
 def signed_in(browser, secure):
-    """Opens the console as the holder of an account."""
+    """Opens the console, signed in to an account."""
     browser.call("Security.setIgnoreCertificateErrors", ignore=True)
     tabs = []
 

@@ -1,4 +1,4 @@
-"""What takes longer: other jobs, leaders that fail, replicas that are cut off, many tabs and many workers."""
+"""Slow console tests: successive jobs, leader failures, partitioned replicas, many tabs and many workers."""
 
 import json
 import os
@@ -22,9 +22,9 @@ name = "default"
 command = ["sleep", "10"]
 timeout = "30s"
 """
-# For so long 10,000 workers are followed: what a page keeps for ever shows in its memory by then.
+# How long the page follows 10,000 workers. This must be long enough to reveal a memory leak.
 SECONDS = float(os.environ.get("REMUDA_CONSOLE_SECONDS", "600"))
-# How long each frame took in 20 seconds, in milliseconds.
+# Measures the duration of each frame, in milliseconds, for 20 seconds.
 FRAMES = """
 new Promise((done) => {
   const [times, began] = [[], performance.now()];
@@ -70,7 +70,7 @@ def test_an_order_never_meets_the_next_job(cluster, console):
     console.click("dialog label", "stop it now")
     console.shows("first-job, which has run for")
     old = console.until("document.querySelector('dialog .command code').textContent")
-    # The next job gets this very worker, since it waits for it alone.
+    # Make sure that the next job can only get this same worker.
     others = [name for name in ("w-1", "w-2", "w-3", "w-4") if not worker.endswith(name)]
     for name in others:
         cluster.run("worker", "cordon", f"default/{name}")
@@ -112,13 +112,13 @@ def test_a_replica_that_is_cut_off_says_so(new_cluster, browser):
         tab.until("[...document.querySelectorAll('.actions button')].every((one) => one.ariaDisabled === 'true')")
         links = tab.run("[...document.querySelectorAll('.banner a')].map((link) => link.href)")
         assert links == [console + "#/workers/default/w-1" for console in cluster.consoles[1:]]
-        # It may have led, and still take itself for the leader.
+        # The replica may have been the leader, and may still believe that it is.
         tab.run("location.hash = '#/cluster'")
         tab.shows("This replica cannot reach a leader")
         tab.run("location.hash = '#/workers/default/w-1'")
         tab.shows("Maintenance…")
     tab.hides("cannot reach a leader", 60)
-    # Without the replica the page stays, and goes on when it is back.
+    # The page stays open while the replica is down, and resumes when it is back.
     cluster.kill("replica", 1)
     tab.shows("does not answer this browser")
     tab.shows("w-1")
@@ -156,7 +156,7 @@ def test_an_answer_may_take_long_on_a_slow_line(cluster, browser):
 
 
 def streams(cluster):
-    """Consoles that have a stream open, as the replica counts them."""
+    """Returns the number of open console streams that the replica reports."""
     with urlopen(cluster.console.replace("/console/", "/metrics")) as answer:
         return int(re.search(r'watchers\{[^}]*"console"[^}]*\} (\d+)', answer.read().decode())[1])
 
@@ -169,7 +169,7 @@ def test_many_tabs_share_a_stream(cluster, browser):
             tab.shows(reason)
         assert streams(cluster) == 1
         cluster.run("worker", "uncordon", "default/w-1")
-        # The first has the stream. It is closed, and another one takes it.
+        # The first tab owns the stream. When it closes, another tab takes over.
         tabs.pop(0).close()
     for tab in tabs:
         tab.close()
@@ -198,7 +198,7 @@ def test_pools_and_workers_come_and_go(new_cluster, browser):
 
 
 def processor(cluster):
-    """Seconds that the first replica has had of the processors."""
+    """Returns the CPU time of the first replica, in seconds."""
     pid = cluster.children("replica")[0]["pid"]
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
@@ -211,7 +211,7 @@ def test_ten_thousand_workers_are_followed(new_cluster, browser, capsys):
 
     # The browser gets the CPU first, because it normally has a machine of its own.
     cluster = new_cluster(replicas=3, workers=0, nice=True)
-    # Small agents join quickly on a slow machine, too. The load is ended with the test, and must not end before.
+    # Small agents join quickly even on a slow machine. The load must keep running until the test stops it.
     size = ["--workers", "10000", "--agents", "100"]
     load = cluster.start("bench", "cycle", *size, "--rate", "1300", "--duration", f"{SECONDS + 120:.0f}s")
     load.says("cycle with", 180)
@@ -227,7 +227,7 @@ def test_ten_thousand_workers_are_followed(new_cluster, browser, capsys):
         heap.append(tab.call("Runtime.getHeapUsage")["usedSize"] / 2**20)
         tell(second=lasted, frame_p50=statistics.median(times), frame_p99=p99(times), heap_mib=heap[-1])
     with_console = (processor(cluster) - used) / (time.monotonic() - began)
-    # The same without the console: what the load costs the replica, and how even an empty page's frames are beside it.
+    # Measure a baseline without the console: the replica's CPU use and an empty page's frame times under this load.
     tab.call("Page.navigate", url="about:blank")
     tab.until("location.href === 'about:blank'")
     began, used = time.monotonic(), processor(cluster)

@@ -7,10 +7,10 @@ import pytest
 from pages import addresses
 
 SIDEWAYS = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
-# The command in a dialog, once it has the reason.
+# Returns the command shown in the dialog, once it includes the reason.
 SHOWN = "((text) => text.includes('kernel') && text)(document.querySelector('dialog .command code').textContent)"
-# Asks whether to stop the jobs of six workers. While that is ordered, another job gets the last of them, and a proxy does not
-# reach the replica once. `given` has the leases that orders are about.
+# Opens the dialog to stop the jobs of six workers. During that action, another job leases the last worker, and one
+# request fails at a proxy. `given` records the leases that the requests target.
 MANY = """
 import("/console/actions.js").then(({ ask }) => {
   const worker = (id) => ({ name: `pools/default/workers/w-${id}`, state: "STATE_BUSY", lease: { jobId: id, epoch: id } });
@@ -26,7 +26,7 @@ import("/console/actions.js").then(({ ask }) => {
   ask("retire", workers, () => ({ free: 0, waiting: 0 }));
 })
 """
-# What a page says if it reads a field that is not there.
+# Text that appears when a page reads a missing field.
 HOLES = re.compile(r"\bundefined\b|\bNaN\b|\[object|Invalid Date")
 # A provider whose machines never boot, and which fails once a file exists.
 PROVIDER = """#!/bin/sh
@@ -92,7 +92,7 @@ def test_failed_hook_is_named_and_its_pool_is_out_of_workers(new_cluster, browse
 
 
 def plain(worker):
-    """What an order does to a worker, without who gave it and when."""
+    """Returns the effect of an operator action on a worker, without its actor and time."""
     cordon = {key: worker.get("cordon", {}).get(key) for key in ("reason", "then")}
     return worker["state"], cordon, worker.get("maintenance", {}).get("reason")
 

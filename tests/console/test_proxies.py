@@ -1,4 +1,4 @@
-"""The console behind proxies and beside other consoles, as companies have it."""
+"""Tests the console behind proxies, and alongside the consoles of other clusters."""
 
 import json
 from contextlib import closing
@@ -7,7 +7,7 @@ from browser import Browser
 from proxy import Proxy
 from remuda_testbed.http import serving
 
-# Lists come worker by worker, as if there were thousands.
+# Limits lists to one worker per page, to exercise pagination without thousands of workers.
 SMALL_PAGES = """
 const send = window.fetch;
 window.fetch = (path, options) =>
@@ -41,7 +41,7 @@ def test_a_proxy_that_passes_the_name_without_its_port(cluster, browser):
 
 
 def test_several_replicas_behind_one_address(cluster, browser):
-    """Only one of them knows the next page of a list."""
+    """Only the replica that started a listing can serve its next page."""
     with serving(Proxy(cluster.consoles)) as proxy:
         tab = browser.tab(proxy.address)
         tab.call("Page.addScriptToEvaluateOnNewDocument", source=SMALL_PAGES)
@@ -53,7 +53,7 @@ def test_several_replicas_behind_one_address(cluster, browser):
 
 
 def test_a_proxy_that_holds_answers_back_until_they_end(cluster, browser):
-    """A stream has no end."""
+    """A stream never ends, so a buffering proxy never forwards it."""
     with serving(Proxy([cluster.console], holds=True)) as proxy:
         tab = browser.tab(proxy.address).go("#/workers/default/w-2")
         tab.until("document.querySelector('.actions [data-verb=cordon]:not([aria-disabled])') !== null", 60)
@@ -65,7 +65,7 @@ def test_a_proxy_that_holds_answers_back_until_they_end(cluster, browser):
 
 
 def test_a_laptop_that_wakes_in_another_network(cluster, browser):
-    """Its old connections are gone, and nothing tells it so."""
+    """The laptop's old connections stop working without being closed."""
     with serving(Proxy([cluster.console])) as proxy:
         tab = browser.tab(proxy.address).go("#/workers/default/w-2")
         tab.shows("Live")
@@ -85,16 +85,16 @@ def test_a_login_before_the_replica_that_runs_out(cluster, browser):
         tab.call("Page.addScriptToEvaluateOnNewDocument", source="performance.now = () => 3_600_000")
         tab.go("#/workers/default/w-2").shows("Live")
         proxy.closed.set()
-        # The page may be on its way to the login already.
+        # The page may already be navigating to the login page.
         tab.until("location.href.startsWith('chrome-error:') || (location.hash = '#/cluster')")
-        # The browser is led to the login with the whole page.
+        # The whole tab navigates to the login page, which is unreachable.
         tab.until("location.href.startsWith('chrome-error:')")
         proxy.closed.clear()
         tab.close()
 
 
 def test_replicas_of_two_releases_behind_one_address(cluster, browser):
-    """During an upgrade the files of one page come from both, and may not fit together."""
+    """During an upgrade, a page may load incompatible files from both releases."""
     with serving(Proxy([cluster.console])) as proxy:
         proxy.lacks = "/why.js"
         tab = browser.tab(proxy.address)
@@ -106,7 +106,7 @@ def test_replicas_of_two_releases_behind_one_address(cluster, browser):
 
 
 def test_two_clusters_on_one_machine(new_cluster, browser, tmp_path):
-    """Browsers send the cookies of a name to all its ports."""
+    """Browsers send a host's cookies to all of its ports."""
     tabs = []
     for name in ("ann", "bob"):
         cluster = new_cluster("--secure", workers=1)
@@ -114,16 +114,16 @@ def test_two_clusters_on_one_machine(new_cluster, browser, tmp_path):
         tab = browser.tab(cluster.console).go("")
         tab.click("main input[name=token]")
         tab.type(token)
-        # By this password managers tell several tokens apart.
+        # Password managers use this name to tell tokens apart.
         assert tab.run("document.querySelector('input[autocomplete=username]').value") == name
         tab.click("main button", "Sign in")
         tab.shows(f"Sign out accounts/{name}")
         tabs.append(tab)
     for tab, name in zip(tabs, ("ann", "bob"), strict=True):
         tab.go("#/pools/-").shows(f"Sign out accounts/{name}")
-    # Any other page of this machine may leave a cookie.
+    # Any other site on this host may set a cookie.
     tabs[1].run("document.cookie = 'name=Jürgen; Path=/'")
-    # Whoever signs out there stays here.
+    # Signing out of one cluster must not sign the user out of the other.
     tabs[0].click("footer button", "Sign out")
     tabs[0].shows("Enter your account's access token")
     tabs[1].go("#/cluster").shows("Sign out accounts/bob")

@@ -1,6 +1,6 @@
-"""What people come for, click by click as `docs/operations/console.md` tells it.
+"""Tests common operator tasks by following the steps in `docs/operations/console.md`.
 
-Each click is on a text that the page shows. So a test fails where a person would be at a loss.
+Each click targets visible text, so a test fails if a user could not find the next step.
 """
 
 
@@ -27,7 +27,7 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     for worker in workers:
         cluster.until(f"default/{worker}", "AVAILABLE")
     job = cluster.job("goes-on", "sleep", "600", selector="rack=7")
-    # A job elsewhere that is named like the host's agent is not on that host.
+    # A job on another host must not be matched just because it has the same name as this host's agent.
     cluster.agent("rack-8-a", rack="8")
     cluster.until("default/rack-8-a", "AVAILABLE")
     other = cluster.job(
@@ -53,7 +53,7 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     other.wait(60)
     for worker in workers:
         assert cluster.until(f"default/{worker}", "MAINTENANCE")["maintenance"]["actorReason"] == "disk errors"
-    # The page marks the order that helps, once it can be given to all.
+    # The page highlights the recommended action once it applies to all of the workers.
     console.click("main button.primary", "Resume…")
     console.click("dialog button", "Resume")
     for worker in workers:

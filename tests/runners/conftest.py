@@ -1,6 +1,6 @@
-"""What the tests of runners need: clusters of `remuda dev`, and Gitea.
+"""Fixtures for the runner tests: `remuda dev` clusters and Gitea.
 
-REMUDA_TEST_EXECUTABLE names the `remuda`. Without Gitea its tests are skipped, except in CI.
+REMUDA_TEST_EXECUTABLE is the path of `remuda`. Without Gitea its tests are skipped, except in CI.
 """
 
 from contextlib import ExitStack

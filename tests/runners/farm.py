@@ -1,4 +1,4 @@
-"""A cluster with engines of `remuda runners`, and what must hold once these have nothing to do."""
+"""A cluster with `remuda runners` engines, and checks that they leave nothing behind once idle."""
 
 import json
 import os
@@ -88,7 +88,7 @@ class Farm(Dev):
         return done.returncode, done.stdout + done.stderr
 
     def let_job_finish(self, job):
-        """Lets a job end that waits for the file `$HOME/go`. The status is ignored, since the lease may end first."""
+        """Creates `$HOME/go`, which the job waits for. Ignores the exit status, since the lease may end first."""
         self.fails("exec", job, "--", "sh", "-c", 'touch "$HOME/go"')
 
     def script(self, name, text):
@@ -138,7 +138,7 @@ class Farm(Dev):
             print(found, end="")
             return found
 
-        # A return's files are deleted a moment after it.
+        # A lease's files are deleted shortly after its return.
         until(lambda: not files_with_secrets(), 30, "the files with secrets to be deleted")
 
     def promql_returns(self, replicas, expected):

@@ -57,7 +57,7 @@ class Gitea:
         (directory / "app.ini").write_text(
             SETTINGS.format(directory=directory, host=host, port=port, url=self.url, zombies=zombies)
         )
-        # It refuses root.
+        # Gitea refuses to run as root.
         other = ["unshare", "--map-user=65534", "--map-group=65534"] if os.geteuid() == 0 else []
         self.command = [
             *other,
@@ -91,7 +91,7 @@ class Gitea:
         )
 
     def repository(self, name):
-        """Makes it, and its organization; gives its address."""
+        """Creates a repository and its organization, and returns the repository's address."""
         owner, _, own = name.partition("/")
         if owner != "boss" and not answers(f"{self.url}/api/v1/orgs/{owner}"):
             self.api("orgs", {"username": owner})
@@ -99,7 +99,7 @@ class Gitea:
         return f"{self.url}/{name}"
 
     def push(self, repository, **jobs):
-        """Commits a workflow, which cancels the jobs of the last. A job is the line of its one step, or all that it has."""
+        """Commits a workflow, which cancels the previous one's jobs. Each job is one command or a full definition."""
         plain = {name: {"run": job} if isinstance(job, str) else job for name, job in jobs.items()}
         jobs = {name: {"runs-on": "remuda", "steps": [{"run": job.pop("run")}], **job} for name, job in plain.items()}
         text = json.dumps({"name": os.urandom(4).hex(), "on": "push", "jobs": jobs}, indent=2, ensure_ascii=False)
@@ -117,7 +117,7 @@ class Gitea:
         return [job for page in iter(pages.__next__, []) for job in page]
 
     def jobs(self, repository):
-        """Each one's name, and its result or else its status."""
+        """Returns each job's name with its result, or with its status if it has not finished."""
         return [(job["name"], job.get("conclusion", job["status"])) for job in self.listed(repository)]
 
     def ends(self, repository, *wanted, seconds=90):
@@ -136,6 +136,6 @@ class Gitea:
         return self.api("admin/actions/runners")["runners"]
 
     def engine(self, farm, url, *more, token=None):
-        # As editors on Windows save it.
+        # Add a byte order mark and CRLF, as Windows editors do.
         file = farm.file("gitea-token", f"\ufeff{token or self.token}\r\n")
         return farm.runners("gitea", url, "--gitea-token-file", file, "--software", self.software, *more)

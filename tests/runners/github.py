@@ -19,7 +19,7 @@ class Github:
         self.farm, port = farm, next(farm.ports)
         self.url, self.software = f"http://127.0.0.1:{port}", farm.directory / "actions-runner"
         farm.spawn("github", TOOLS / "bin/scaleset-emulator", "--port", str(port), "--long-poll-ms", "2000", *flags)
-        # As a runner leaves its directory that has been registered, and has updated itself.
+        # Imitate the directory of a runner that has been registered and has updated itself.
         for name in ["bin.2.400.0", "externals", "_work"]:
             (self.software / name).mkdir(parents=True)
         (self.software / "bin").symlink_to("bin.2.400.0")

@@ -1,4 +1,4 @@
-"""Seconds from a queued job of Gitea to its first step: on leased workers, and on a runner that waits idle on the host.
+"""Measures the time from queuing a Gitea job to its first step, on leased workers and on an idle host runner.
 
 latency.py REMUDA [ROUNDS]
 """
@@ -35,7 +35,7 @@ def measure(farm, gitea, rounds):
     for number in range(rounds + 1):
         on_the_host(gitea, farm.directory / f"host-{number}")
         for way, taken in times.items():
-            # At any moment between two polls.
+            # Queue the job at a random time between two polls.
             time.sleep(0.5 + 2 * random.random())
             gitea.push(f"boss/{way}", first="date +at=%s.%N")
             queued = time.time()

@@ -80,7 +80,7 @@ class Buildkite(ThreadingHTTPServer):
         return None
 
     def polled(self):
-        """Waits until the engine has had a whole list that was made from now on."""
+        """Waits until the engine has received a complete job list that was built after this call."""
         before = self.polls
         until(lambda: self.polls >= before + 2)
 
@@ -292,7 +292,7 @@ def test_check_rejects_an_agent_that_is_too_old(farm, buildkite):
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["scheduled", "canceled"])
 def test_an_agent_that_hangs_gives_up_its_worker(farm, buildkite, state):
-    """Its job is listed again when the reservation expires, or is cancelled."""
+    """The agent's job is either listed again when its reservation expires, or cancelled."""
     job = buildkite.add("build")
     engine(farm, buildkite, agent=script(farm, "exec sleep 600")).says("build of shop runs on")
     script(farm, f'exec python3 - <<"END"\n{AGENT.read_text()}END')

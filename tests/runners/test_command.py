@@ -1,11 +1,11 @@
-"""Any runner that does one job and exits."""
+"""Tests `remuda runners command`, which supports any runner that runs one job and exits."""
 
 import pytest
 
 from farm import readiness
 from remuda_testbed import until
 
-# It waits for a job; at QUIT it leaves, unless it has one.
+# A runner that waits for a job. It exits on SIGQUIT unless it is running one.
 RUNNER = """trap 'quit=1' QUIT; echo "$RUNNER_NAME has $GIVEN"
 until [ -s job ]; do [ -z "$quit" ] || exit 0; sleep 0.1; done; exit $(cat job)"""
 

@@ -1,4 +1,4 @@
-"""Workflows of a real Gitea on leased workers. Its lists have pages of four, so that all of them are read in several."""
+"""Runs a real Gitea's workflows on leased workers. Gitea's page size is four, to exercise pagination."""
 
 import os
 import re
@@ -160,7 +160,7 @@ def test_a_host_that_is_gone_fails_its_job_and_no_other(new_farm):
     gitea.push("boss/app", doomed=WAITS)
     engine.says("doomed of boss.app runs on default/gone")
     agent.kill()
-    # The job ends with its supervisor, as with its host.
+    # Killing the supervisor ends the job, as losing the host would.
     ours = [
         int(words.parent.name)
         for words in Path("/proc").glob("[0-9]*/cmdline")

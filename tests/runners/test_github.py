@@ -1,4 +1,4 @@
-"""Scale sets, against the emulator of the crate `scaleset` and its faults."""
+"""Tests GitHub scale sets against the emulator from the `scaleset` crate, with injected faults."""
 
 import base64
 import signal

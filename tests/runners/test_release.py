@@ -1,4 +1,4 @@
-"""The project's own `release.yml`, as it is committed, on Gitea and in a fresh root: cold, then with its caches."""
+"""Runs the project's committed `release.yml` on Gitea in a fresh root, first with cold and then with warm caches."""
 
 import hashlib
 import json
@@ -16,13 +16,13 @@ from gitea import Gitea
 from remuda_testbed import until
 
 CLONE = Path(__file__).parents[2]
-# No registry of images is asked: the image's Debian is made here, without device files, which a fresh root cannot make.
+# Build the Debian image locally, so that no registry is needed. Omit device files, which a fresh root cannot create.
 PREPARE = """apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends \
 docker.io iptables sudo jq debootstrap python3-venv && container=lxc debootstrap --variant=minbase bookworm /tmp/debian \
 && tar -C /tmp/debian -cf /opt/debian.tar ."""
 START = """dockerd >/var/log/dockerd.log 2>&1 & until docker info >/dev/null 2>&1; do sleep .1; done
 docker import /opt/debian.tar localhost/debian"""
-# What is tried is the workflow, not the compiler.
+# Turn off optimization, since only the workflow is under test.
 QUICK = ["OPT_LEVEL=0", "LTO=off", "CODEGEN_UNITS=256", "DEBUG=0"]
 
 
