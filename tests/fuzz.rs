@@ -344,7 +344,7 @@ fn rounds(seed: u64, mut should_stop: impl FnMut(u64) -> bool) -> (u64, u64) {
     assert!(
         fixture.is_clean(&fixture.valid_report)
             && fixture.check_report(&fixture.valid_report.encode_to_vec()).is_some(),
-        "the seed is good"
+        "the unmodified report must be valid"
     );
     let mut corpus = vec![fixture.valid_report.clone()];
     let mut round = 0;
@@ -391,7 +391,7 @@ fn seed() -> u64 {
 #[test]
 fn mutated_receipts_are_refused_or_validated() {
     let (rounds, decoded) = rounds(seed(), |round| round >= limits::SAMPLE_ROUNDS);
-    assert!(decoded * 3 > rounds, "only {decoded} of {rounds} reports decoded: the fuzzer looks at nothing");
+    assert!(decoded * 3 > rounds, "only {decoded} of {rounds} reports decoded, too few for a meaningful test");
 }
 
 #[test]

@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn every_checker_accepts_the_valid_sample_history() {
         for verdict in judge(&sample::valid_history()) {
-            assert!(verdict.judged > 0, "{} judged nothing", verdict.promise);
+            assert!(verdict.judged > 0, "{} checked nothing", verdict.promise);
             assert!(verdict.holds(), "{}: {:#?}", verdict.promise, verdict.violations);
         }
     }

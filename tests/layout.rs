@@ -146,13 +146,14 @@ fn crates_have_only_allowed_dependencies() {
     let ours: BTreeSet<&str> = members.keys().map(String::as_str).collect();
     let arrows: BTreeMap<&str, &[&str]> = ALLOWED_DEPENDENCIES.into_iter().collect();
     for (member, uses) in &members {
-        let allowed = arrows.get(member.as_str()).unwrap_or_else(|| panic!("{member} has no arrows here"));
+        let allowed =
+            arrows.get(member.as_str()).unwrap_or_else(|| panic!("{member} has no list of allowed dependencies"));
         for used in uses.iter().filter(|used| ours.contains(used.as_str())) {
             assert!(allowed.contains(&used.as_str()), "{member} must not depend on {used}");
         }
     }
     for (member, _) in ALLOWED_DEPENDENCIES {
-        assert!(ours.contains(member), "{member} is gone");
+        assert!(ours.contains(member), "{member} is listed, but no longer exists");
     }
 }
 
@@ -162,10 +163,10 @@ fn agent_modules_import_only_from_lower_layers() {
     imports.read("src/agent/lib.rs", &[]);
     let layer_index = |layer: &str| {
         let layer_index = AGENT_LAYERS.iter().position(|known| *known == layer);
-        layer_index.unwrap_or_else(|| panic!("src/agent/{layer} has no place among the layers"))
+        layer_index.unwrap_or_else(|| panic!("src/agent/{layer} is missing from the list of layers"))
     };
     for layer in AGENT_LAYERS {
-        assert!(imports.folders.contains(layer), "{layer} is gone");
+        assert!(imports.folders.contains(layer), "{layer} is listed, but no longer exists");
     }
     imports.folders.iter().for_each(|directory| assert!(layer_index(directory) < AGENT_LAYERS.len()));
     let mut crossings = 0;
@@ -174,7 +175,11 @@ fn agent_modules_import_only_from_lower_layers() {
         let used = imports.exports.get(&path[0]).unwrap_or(&path[0]);
         if !imports.folders.contains(used) {
             // The item comes from another crate and is re-exported by `lib.rs`.
-            assert!(imports.exports.contains_key(&path[0]), "{} uses {shown}, which is nowhere", module.join("::"));
+            assert!(
+                imports.exports.contains_key(&path[0]),
+                "{} uses {shown}, which cannot be resolved",
+                module.join("::")
+            );
             continue;
         }
         crossings += usize::from(*used != module[0]);
@@ -277,7 +282,7 @@ fn no_source_embeds_its_build_directory() {
     // exists.
     let banned_macro = ["env!", "(\"CARGO_MANIFEST_DIR\")"].concat();
     let found: Vec<_> = sources().into_iter().filter(|source| read(source).contains(&banned_macro)).collect();
-    assert_eq!(found, [""; 0], "ask the environment for it");
+    assert_eq!(found, [""; 0], "read CARGO_MANIFEST_DIR at run time instead");
 }
 
 #[test]
@@ -302,7 +307,7 @@ fn every_file_starts_with_a_module_comment() {
 #[test]
 fn the_client_only_command_pulls_in_no_daemon_code() {
     let tree = cargo(&["tree", "-p", "remuda", "--no-default-features", "--edges", "normal,build", "--prefix", "none"]);
-    assert!(tree.contains("remuda-client v"), "the tree is broken:\n{tree}");
+    assert!(tree.contains("remuda-client v"), "unexpected output from `cargo tree`:\n{tree}");
     for banned in ["remuda-server", "remuda-agent", "librocksdb-sys", "bindgen", "tikv-jemalloc", "procfs"] {
         let found = tree.lines().find(|line| line.starts_with(banned));
         assert!(found.is_none(), "the client-only command pulls in {found:?}");
@@ -312,7 +317,7 @@ fn the_client_only_command_pulls_in_no_daemon_code() {
 #[test]
 fn the_client_pulls_in_neither_storage_nor_raft() {
     let tree = cargo(&["tree", "-p", "remuda-client", "--edges", "normal,build", "--prefix", "none"]);
-    assert!(tree.contains("tonic v"), "the tree is broken:\n{tree}");
+    assert!(tree.contains("tonic v"), "unexpected output from `cargo tree`:\n{tree}");
     for banned in ["rocksdb", "librocksdb-sys", "openraft", "remuda-daemon", "remuda-server"] {
         let found = tree.lines().find(|line| line.starts_with(banned));
         assert!(found.is_none(), "remuda-client pulls in {found:?}");
@@ -324,7 +329,10 @@ fn release_builds_contain_no_failpoints() {
     let manifest = read("Cargo.toml");
     let release: Vec<_> = manifest.split("\n[").filter(|section| section.starts_with("profile.release")).collect();
     assert!(!release.is_empty(), "the manifest has no profile for releases");
-    assert!(release.iter().all(|section| !section.contains("debug-assertions")), "these put them in: {release:?}");
+    assert!(
+        release.iter().all(|section| !section.contains("debug-assertions")),
+        "debug assertions would enable failpoints in a release: {release:?}"
+    );
 }
 
 /// Returns the module names in a crate's layer diagram in docs/development/architecture.md, from top to bottom.
@@ -419,7 +427,7 @@ fn the_servers_modules_import_only_those_before_them() {
         let module =
             source["src/server/".len()..].trim_start_matches("tasks/").split(['/', '.']).next().unwrap_or_default();
         let is_root = module == "lib" || module == "tasks";
-        assert!(is_root || SERVER_LAYERS.contains(&module), "{source} has no place in SERVER_LAYERS");
+        assert!(is_root || SERVER_LAYERS.contains(&module), "{source} is missing from SERVER_LAYERS");
     }
     let mut crossings = 0;
     for (module, path) in &imports.paths {

@@ -61,7 +61,7 @@ mod tests {
             let kind = rustix::fs::statfs(shm).unwrap().f_type;
             assert_eq!(ensure_on_disk(shm).is_err(), kind == 0x0102_1994, "{kind:x}");
         }
-        assert!(ensure_on_disk(Path::new("/proc")).is_ok(), "only what is known to be memory is refused");
+        assert!(ensure_on_disk(Path::new("/proc")).is_ok(), "only known in-memory file systems must be refused");
         assert!(machine().contains("cores"), "{}", machine());
     }
 }

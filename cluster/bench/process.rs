@@ -211,7 +211,7 @@ mod tests {
         .unwrap();
         let began = Instant::now();
         drop(process);
-        assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "it was killed");
+        assert!(began.elapsed() < SHUTDOWN_TIMEOUT, "the process did not exit before the shutdown timeout");
     }
 
     #[test]

@@ -259,7 +259,7 @@ mod tests {
         let read_as = read(&report, "cycle").unwrap();
         let costs = Costs::default();
         assert_eq!(read_as, Measurement { per_second: 7.5, p50_us: 900, p99_us: 2_000, failed: 3, costs });
-        assert!(read(&report, "acquire").is_err(), "another figure was taken for it");
+        assert!(read(&report, "acquire").is_err(), "a different measurement was read as `acquire`");
     }
 
     #[test]

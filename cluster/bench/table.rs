@@ -162,7 +162,7 @@ mod tests {
             "{table}"
         );
         assert!(table.contains("Clients: 64; acquires reach 40 % of the echo's rate."), "{table}");
-        assert!(!table.contains("postgres"), "what was not measured has no row: {table}");
+        assert!(!table.contains("postgres"), "a system that was not measured must have no row: {table}");
         assert!(!table.contains("each costs"), "{table}");
     }
 

@@ -454,7 +454,7 @@ mod tests {
         use v1::worker::State::{Available, Busy, Cleaning};
         let rest = |workers: &[v1::Worker]| only_inherited_are_leased(workers, &BTreeSet::from([7]));
         assert!(rest(&[worker(Available, 0), worker(Busy, 7)]));
-        assert!(!rest(&[worker(Busy, 7), worker(Busy, 8)]), "a lease of the new cluster does not end");
-        assert!(!rest(&[worker(Busy, 7), worker(Cleaning, 7)]), "a worker does not get clean");
+        assert!(!rest(&[worker(Busy, 7), worker(Busy, 8)]), "a lease of the new cluster is still active");
+        assert!(!rest(&[worker(Busy, 7), worker(Cleaning, 7)]), "a worker is still being cleaned");
     }
 }

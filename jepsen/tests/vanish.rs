@@ -90,9 +90,9 @@ fn killed_harness_leaves_nothing_behind_and_spares_others() {
     let store = tempfile::tempdir().unwrap();
     let first = Harness::start(&store.path().join("first"));
     let second = Harness::start(&store.path().join("second"));
-    assert!(first.is_whole(), "the second took something of the first");
+    assert!(first.is_whole(), "starting the second harness damaged the first");
     first.vanishes();
-    assert!(second.is_whole(), "the first took something of the second along");
+    assert!(second.is_whole(), "stopping the first harness damaged the second");
     second.vanishes();
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
     assert!(!mounts.contains("remuda-jepsen"), "a mount was left: {mounts}");

@@ -454,7 +454,7 @@ mod tests {
     fn flags_after_double_dash_go_to_the_job() {
         let cli = Cli::try_parse_from(["remuda", "run", "--pool", "p", "--", "ls", "-o", "json"])
             .expect("the arguments are valid");
-        let Command::Run(run) = cli.command else { panic!("run is run") };
+        let Command::Run(run) = cli.command else { panic!("expected the `run` command") };
         assert_eq!(run.command, ["ls", "-o", "json"]);
         assert_eq!(cli.output, Format::Table);
     }

@@ -373,7 +373,7 @@ name = "pools/gpu"
         assert_eq!(cleaning.steps[0].kind(), step::Kind::Hook);
         assert_eq!(cleaning.steps[0].timeout.map(|d| d.seconds), Some(90));
         let health = spec.health.as_ref().unwrap();
-        assert_eq!(health.disk_free_permille, Some(0), "zero that is written is not unset");
+        assert_eq!(health.disk_free_permille, Some(0), "an explicit zero must not be treated as unset");
         assert_eq!(health.disk_free_bytes, None);
         assert!(matches!(&health.probes[0].action, Some(Action::Http(http)) if http.port == 80));
     }

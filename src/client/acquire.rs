@@ -452,10 +452,10 @@ mod tests {
         let error = |code, reason| Error::local(reason, code, Outcome::Unknown, "");
         let election = error(Code::Unavailable, "NOT_ACCEPTED");
         assert!(timed_out_in_queue(&election, "WAITER"));
-        assert!(!timed_out_in_queue(&election, "ABSENT"), "it never waited: there was no leader");
+        assert!(!timed_out_in_queue(&election, "ABSENT"), "without a leader, the request was never queued");
         assert!(
             !timed_out_in_queue(&error(Code::Unauthenticated, "TOKEN_EXPIRED"), "WAITER"),
-            "it may not wait any more"
+            "an expired token is not a queue timeout"
         );
     }
 }

@@ -479,7 +479,11 @@ mod tests {
         let sent = BootInstant::now();
         let until = safe_lease_deadline(sent, Duration::from_secs(30));
         assert_eq!(until.left(sent), Duration::from_millis(30_000 - 100 - 300));
-        assert_eq!(safe_lease_deadline(sent, Duration::from_millis(50)), sent, "never before the send");
+        assert_eq!(
+            safe_lease_deadline(sent, Duration::from_millis(50)),
+            sent,
+            "the deadline must not precede the request"
+        );
     }
 
     #[tokio::test]
@@ -494,7 +498,7 @@ mod tests {
         assert!(!held.apply_renewal(&granted(10), sent, sent));
         assert_eq!(lease.status().held_until, Some(first));
         let due = lease.renewal_due().left(sent);
-        assert!(due <= Duration::from_secs(5), "never later than half of what was granted: {due:?}");
+        assert!(due <= Duration::from_secs(5), "renewal must be due within half of the TTL: {due:?}");
     }
 
     #[test]
@@ -518,7 +522,7 @@ mod tests {
         let newer = leases.add(key(2));
         assert_eq!(lease.ended().await.reason, "STALE_LEASE");
         leases.remove(newer.worker(), 1, "RETURNED", "");
-        assert_eq!(newer.status().ended, None, "the older epoch's end is not the newer one's");
+        assert_eq!(newer.status().ended, None, "the end of an older epoch must not end the newer lease");
         leases.remove(newer.worker(), 2, "RETURNED", "");
         leases.remove(newer.worker(), 2, "LEASE_ENDED", "");
         assert_eq!(newer.status().ended.map(|e| e.reason).as_deref(), Some("RETURNED"));

@@ -256,7 +256,7 @@ mod tests {
         while !requests.open.lock().has_waiters {
             tokio::task::yield_now().await;
         }
-        assert!(!next.is_finished(), "the cluster would have to keep too many answers");
+        assert!(!next.is_finished(), "the request must wait, to limit the responses that the cluster stores");
         drop(oldest);
         let expected = format!("{}/{}", requests.client_id, limits::MAX_SEQUENCE_SPAN + 1);
         assert_eq!(next.await.unwrap(), expected);

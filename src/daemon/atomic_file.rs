@@ -177,7 +177,11 @@ mod tests {
             file.exchange(content.as_bytes()).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), content);
             assert!(temporary.exists());
-            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o027, 0, "no more than asked for");
+            assert_eq!(
+                fs::metadata(&path).unwrap().permissions().mode() & 0o027,
+                0,
+                "the file has more permissions than requested"
+            );
         }
     }
 

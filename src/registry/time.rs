@@ -130,10 +130,10 @@ mod tests {
     fn durations_use_the_wall_clock_only_if_plausible() {
         let moment = |at, wall_ms, term| Moment { at: LogTime(at), wall_ms, revision: Revision(1), term };
         let since = |later: Moment| later.since(moment(1_000, 50_000, 3)).0;
-        assert_eq!(since(moment(1_100, 50_042, 3)), 42, "finer than a tick");
+        assert_eq!(since(moment(1_100, 50_042, 3)), 42, "the result must be more precise than a tick");
         assert_eq!(since(moment(1_000, 50_017, 3)), 17, "within a tick");
         assert_eq!(since(moment(1_100, 50_042, 4)), 100, "another leader's clock");
-        assert_eq!(since(moment(1_100, 49_000, 3)), 100, "set back");
-        assert_eq!(since(moment(1_100, 3_600_000, 3)), 100, "set forward");
+        assert_eq!(since(moment(1_100, 49_000, 3)), 100, "the wall clock was set back");
+        assert_eq!(since(moment(1_100, 3_600_000, 3)), 100, "the wall clock was set forward");
     }
 }

@@ -460,8 +460,8 @@ mod tests {
         assert_eq!([99, 100, 102].map(|minute| of(minute).free_least), [3, 1, 1]);
         assert_eq!([100, 101, 102].map(|minute| of(minute).waiting), [0, 1, 0]);
 
-        assert_eq!(of(100).acquire_wait_p99, Some(duration(Millis(0))), "they were served at once");
-        assert_eq!(of(102).acquire_wait_p50, Some(duration(Millis(1_500))), "and this one was not");
+        assert_eq!(of(100).acquire_wait_p99, Some(duration(Millis(0))), "these acquires did not wait");
+        assert_eq!(of(102).acquire_wait_p50, Some(duration(Millis(1_500))), "this acquire had to wait");
         assert_eq!(of(101).acquire_wait_p50, None);
         assert_eq!((of(101).at, of(101).return_p50), (timestamp(101 * MINUTE_MS), None));
         let took = (of(102).return_p50, of(102).return_p99);
@@ -508,7 +508,7 @@ mod tests {
         let pool = PoolId::from("ci");
         let has_report =
             || minutes.last_hour_stats(&pool, CurrentPoolCounts { free: 3, waiting: 0, created: 0 }, 100).is_some();
-        assert!(!has_report(), "three workers would have been free for an hour");
+        assert!(!has_report(), "there must be no report before the backfill");
         minutes.history.lock().backfilled = true;
         assert!(has_report());
         minutes.jumped(Revision(9));
@@ -528,7 +528,7 @@ mod tests {
             Ok(())
         };
         tokio::select! {
-            _ = run_to_completion(&lock, work) => panic!("it has ended before it could"),
+            _ = run_to_completion(&lock, work) => panic!("the work finished before it was released"),
             begun = is_begun => begun.unwrap(),
         }
         end.send(()).unwrap();

@@ -171,7 +171,7 @@ fn confined_copy_does_not_follow_symlinks_out_of_the_destination() {
     let messages = copied(&[&path("second/.")], &path("out"), true).unwrap();
     assert!(messages.len() == 1 && messages[0].contains("is a link to"), "{messages:?}");
     assert!(fs::read_dir(path("outside")).unwrap().next().is_none());
-    assert!(path("out/real/file").is_file(), "within the place links are followed");
+    assert!(path("out/real/file").is_file(), "links within the destination must be followed");
     // An unconfined copy follows every link.
     assert_eq!(copied(&[&path("second/.")], &path("out"), false), Ok(vec![]));
     assert!(path("outside/key").is_file());
@@ -351,7 +351,7 @@ fn truncated_or_invalid_stream_changes_nothing() {
     let (mut failures, _) = report();
     receive(&target, &bytes[..], &mut failures).unwrap();
     assert_eq!((failures.failures(), listed(&path("new")).len()), (1, 0));
-    assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 2, "the source, and the last copy");
+    assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 2, "only the source and the last copy must remain");
 }
 
 #[test]

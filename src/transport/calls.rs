@@ -355,8 +355,11 @@ mod tests {
         let stream = Numbers::open(RULES, |batches| async move {
             Ok::<Messages, _>(batches.map(|_| Err(Status::unimplemented("no such call"))).boxed())
         });
-        assert!(matches!(send(&stream, 1, 1).await.unwrap(), Err(Unanswered::Lost(_))), "it may have been done");
-        assert_eq!(stream.state(), StreamState::Ended, "the server has such streams");
+        assert!(
+            matches!(send(&stream, 1, 1).await.unwrap(), Err(Unanswered::Lost(_))),
+            "the call may have taken effect"
+        );
+        assert_eq!(stream.state(), StreamState::Ended, "the stream must count as ended, not as unsupported");
     }
 
     #[tokio::test]

@@ -155,17 +155,17 @@ mod tests {
         for _ in 0..2 {
             assert!(write(&mut connection, &[b"ab", b"cd"]));
         }
-        assert!(write(&mut connection, &[b"1234567"]), "all of it, however often that takes");
+        assert!(write(&mut connection, &[b"1234567"]), "partial writes must be repeated until all data is written");
         assert_eq!(connection.io.0, [&b"abcd"[..], b"abcd", b"12345", b"67"]);
-        assert_eq!(connection.buffered.capacity(), 0, "an idle connection takes no memory for it");
+        assert_eq!(connection.buffered.capacity(), 0, "an idle connection must free its buffer");
     }
 
     #[tokio::test]
     async fn flush_yields_to_other_tasks_if_more_may_follow() {
         let mut connection = CoalescedWrites::new(Writes::default(), || true);
         for _ in 0..2 {
-            assert!(!write(&mut connection, &[b"a"]), "others may have something to write, too");
-            assert!(!write(&mut connection, &[b"b"]), "each of them has the connection flushed");
+            assert!(!write(&mut connection, &[b"a"]), "the flush must yield, so that other tasks can write");
+            assert!(!write(&mut connection, &[b"b"]), "the flush must yield again after another write");
             tokio::task::yield_now().await;
             assert!(write(&mut connection, &[b"c"]));
         }

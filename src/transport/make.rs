@@ -418,8 +418,8 @@ mod tests {
         let ends = |chain: &[_], cas: &[_]| accepted(chain, cas).unwrap().until;
         assert_eq!(ends(&good, std::slice::from_ref(&new_ca)), now + DAY * 90);
         assert_eq!(ends(&good, &[old_ca.clone(), new_ca.clone()]), now + DAY * 90);
-        assert_eq!(ends(&good, &[]), now + DAY * 90, "others may know the CA");
-        assert_eq!(ends(&good, &[old_ca]), expired, "here nobody knows the new one");
+        assert_eq!(ends(&good, &[]), now + DAY * 90, "peers may trust a CA that is not configured here");
+        assert_eq!(ends(&good, &[old_ca]), expired, "only the expired CA is trusted");
         assert_eq!(ends(&chain(now - DAY), &[new_ca]), now - DAY);
         assert_eq!(ends(&chain(now - DAY), &[]), now - DAY);
         assert_eq!(accepted(&[], &[]), None);

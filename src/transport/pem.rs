@@ -100,7 +100,7 @@ mod tests {
         let one = "-----BEGIN A-----\nYWJj\n-----END A-----";
         assert_eq!(found(""), [""; 0]);
         assert_eq!(found(&format!("{one}\n{one}\n")), ["1 A", "4 A"]);
-        assert_eq!(found(&format!("{one}{one}")), ["1 A", "3 A"], "the first file had no last line end");
+        assert_eq!(found(&format!("{one}{one}")), ["1 A", "3 A"], "the first file had no trailing newline");
         assert_eq!(found(&format!("subject=CN = a\r\n\u{feff}{}", one.replace('\n', "\r\n"))), ["2 A"]);
         assert_eq!(found(&one.replace('\n', " ")), ["1 A"]);
         assert_eq!(found(&one[1..]), ["line 3: this END line has no matching BEGIN line"]);

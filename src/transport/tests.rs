@@ -212,7 +212,11 @@ async fn detects_plaintext_and_tls_mismatch_in_both_directions() {
     let uri = serve(ours.acceptor("r")).await;
     let response = send_plaintext(&uri, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
     assert_eq!(response[..9], [0, 0, 0, 4, 0, 0, 0, 0, 0], "SETTINGS come first");
-    assert_eq!((response[12], usize::from(response[11])), (7, response.len() - 18), "GOAWAY, as long as it says");
+    assert_eq!(
+        (response[12], usize::from(response[11])),
+        (7, response.len() - 18),
+        "expected a GOAWAY frame with the correct length"
+    );
     assert!(String::from_utf8_lossy(&response).contains("this port takes TLS only"));
     for method in ["GET", "POST", "PUT", "PATCH", "PROPFIND"] {
         let response = send_plaintext(&uri, format!("{method} / HTTP/1.1\r\n\r\n").as_bytes()).await;
@@ -324,7 +328,7 @@ async fn peer_port_accepts_only_replicas_of_its_cluster() {
     let stream = TcpStream::connect(uri.authority().unwrap().as_str()).await.unwrap();
     let name = ServerName::try_from(REPLICA_NAME).unwrap();
     let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap();
-    assert!(stream.read_u8().await.is_err(), "it is not greeted");
+    assert!(stream.read_u8().await.is_err(), "the connection must be closed without a response");
 }
 
 #[tokio::test]
@@ -449,7 +453,7 @@ fn describes_and_checks_generated_certificates() {
     assert_eq!(found.names, ["r1.example", "10.0.0.1", "localhost", "127.0.0.1", "::1", REPLICA_NAME]);
     let ca = make::describe(&ours.path("ca.pem")).unwrap().remove(0);
     assert!(ca.is_ca && !found.is_ca && found.issuer == ca.subject);
-    assert_eq!(found.validity.until, ca.validity.until, "it cannot outlive its CA");
+    assert_eq!(found.validity.until, ca.validity.until, "a certificate must not outlive its CA");
 
     let check = |key: &str, ca: &Path| {
         let checked = make::check(&path, Some(&ours.path(key)), Some(ca));

@@ -46,7 +46,7 @@ pub(crate) fn run_isolated(test: &str, body: impl FnOnce() -> Result<()>) {
         return;
     }
     if let Err(why) = check_can_isolate() {
-        assert!(std::env::var_os("CI").is_none(), "may not be skipped here: {why}");
+        assert!(std::env::var_os("CI").is_none(), "this test must not be skipped in CI: {why}");
         eprintln!("skipped: {why}");
         return;
     }
@@ -63,7 +63,7 @@ pub(crate) fn run_isolated(test: &str, body: impl FnOnce() -> Result<()>) {
     }
     let status = unshare.env(INSIDE_ENV, program).status().expect("unshare was there a moment ago");
     group.as_deref().into_iter().for_each(remove_group);
-    assert!(status.success(), "inside, the test ended with {status}");
+    assert!(status.success(), "the isolated test ended with {status}");
 }
 
 /// Checks that this process can create the namespaces. The error explains why it cannot.
@@ -110,7 +110,7 @@ fn prepare() -> Result<()> {
     let first = std::fs::read_to_string("/proc/1/comm")?;
     ensure!(
         std::os::unix::process::parent_id() == 1 && first.trim() == "sh",
-        "{INSIDE_ENV} is set, but this is outside"
+        "{INSIDE_ENV} is set, but the test is not isolated"
     );
     if let Some(group) = group() {
         std::fs::write(group.join("cgroup.procs"), "0")?;

@@ -187,7 +187,7 @@ async fn run_job(cluster: &TestCluster, setup: AgentSetup, script: &str) -> Resu
             return Err(error.context(format!("the job: {standing:?}")));
         }
     };
-    ensure!(status == "dirty" || status.contains(' '), "the job said {status:?}");
+    ensure!(status == "dirty" || status.contains(' '), "unexpected job status {status:?}");
     Ok((key, status))
 }
 
@@ -200,7 +200,11 @@ async fn wait_for_leftovers(cluster: &TestCluster, kind: &Kind, before: &Snapsho
         if during.iter().any(|line| line.contains(kind.observed_as)) {
             return Ok(());
         }
-        ensure!(begun.elapsed() < SETTLE_TIMEOUT, "the observer does not see {:?} but {during:#?}", kind.observed_as);
+        ensure!(
+            begun.elapsed() < SETTLE_TIMEOUT,
+            "expected the observer to see {:?}, got {during:#?}",
+            kind.observed_as
+        );
         tokio::time::sleep(limits::POLL_INTERVAL).await;
     }
 }

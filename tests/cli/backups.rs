@@ -49,7 +49,7 @@ fn save_closes_the_file_before_verifying_it(cluster: &Cluster) -> Result<()> {
     }
     ensure!(
         seen.starts_with(&[ReadFlags::OPEN, ReadFlags::CLOSE_WRITE, ReadFlags::OPEN]),
-        "it is read before: {seen:?}"
+        "the file must be written and closed before it is read: {seen:?}"
     );
     Ok(())
 }
@@ -62,7 +62,7 @@ fn check_reports_a_full_disk(cluster: &Cluster) -> Result<()> {
     let denied = said.err.contains("unshare") || said.status.code() == Some(77);
     ensure!(
         denied || said.status.code() == Some(1) && said.err.contains("enough free space"),
-        "the backup seems to be bad: {said:?}"
+        "expected an error about permissions or free space: {said:?}"
     );
     Ok(())
 }
@@ -151,7 +151,7 @@ fn interrupted_backup_check_leaves_no_temporary_copy() -> Result<()> {
     until("its copy", || Ok(copies()? == 1))?;
     signal(&killed, Signal::KILL)?;
     end(&mut killed, "remuda backup check")?;
-    ensure!(copies()? == 1, "somebody else has removed it");
+    ensure!(copies()? == 1, "the killed check must leave its copy behind");
     let next = machine.types("TMPDIR=tmp remuda backup check - < /dev/null")?;
     ensure!(next.status.code() == Some(2) && copies()? == 0, "{next:?}, {} copies", copies()?);
     Ok(())

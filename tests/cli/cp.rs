@@ -49,7 +49,7 @@ fn time_plain_tar(machine: &Machine) -> Result<Duration> {
     let mut received = receiver.stdin.take().context("stdin was piped")?;
     copy(&mut server.accept()?.0, &mut received)?;
     drop(received);
-    ensure!(end(&mut receiver, "tar -x")?.success() && end(&mut sender, "tar -c")?.success(), "tar succeeds");
+    ensure!(end(&mut receiver, "tar -x")?.success() && end(&mut sender, "tar -c")?.success(), "tar failed");
     sending.join().ok().context("the sender ended")??;
     Ok(started.elapsed())
 }
@@ -64,6 +64,6 @@ fn peak_memory_kib(mut program: Child) -> Result<u64> {
         peak = most.unwrap_or(peak);
         Ok(program.try_wait()?.is_some())
     })?;
-    ensure!(program.wait()?.success(), "it succeeds");
+    ensure!(program.wait()?.success(), "the program failed");
     Ok(peak)
 }

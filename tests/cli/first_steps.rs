@@ -48,7 +48,7 @@ fn minimal_pool_file_creates_a_pool(machine: &Machine) -> Result<()> {
 
 fn endpoints_are_accepted_in_common_formats(machine: &Machine) -> Result<()> {
     let all: Vec<_> = machine.endpoints().split(',').collect();
-    let [one, two, ..] = all.as_slice() else { anyhow::bail!("there are three replicas: {all:?}") };
+    let [one, two, ..] = all.as_slice() else { anyhow::bail!("expected three replicas: {all:?}") };
     let port = one.rsplit(':').next().unwrap_or_default();
     for written in [
         format!("{one},"),
@@ -77,7 +77,7 @@ fn cluster_keeps_its_state_when_restarted_on_other_ports(machine: &mut Machine) 
     let old = before.split(',').next().context("an endpoint")?;
     let _taken = TcpListener::bind(old)?;
     machine.start_dev(&["--replicas", "3"])?;
-    ensure!(machine.endpoints() != before, "it did not move: {before}");
+    ensure!(machine.endpoints() != before, "the endpoints did not change: {before}");
     let listed = machine.ok("remuda pool list")?;
     ensure!(listed.contains("kept"), "{listed}");
     machine.ok("remuda run --pool default --wait 30s -- true")?;

@@ -78,6 +78,6 @@ async fn read_only_visit_cannot_run_commands() -> Result<()> {
     machine.ok(&format!(
         "{ACCOUNT_HELPERS} remuda stop seen; until remuda jobs seen | grep 'was clean'; do sleep 0.2; done"
     ))?;
-    assert_eq!(reason(guessed.commands().await.err()), "WRONG_SECRET", "what is kept afterwards");
+    assert_eq!(reason(guessed.commands().await.err()), "WRONG_SECRET", "retained output must require the secret too");
     Ok(())
 }

@@ -23,7 +23,7 @@ fn read_until(reader: &mut PipeReader, text: &str) -> Result<()> {
     while !String::from_utf8_lossy(&read).contains(text) {
         let mut buffer = [0; 1 << 16];
         let count = reader.read(&mut buffer)?;
-        ensure!(count > 0 && read.len() < MAX_READ_BYTES, "{text:?} does not come");
+        ensure!(count > 0 && read.len() < MAX_READ_BYTES, "{text:?} did not appear in the log");
         read.extend_from_slice(&buffer[..count]);
     }
     Ok(())
@@ -67,7 +67,7 @@ fn replicas_serve_whether_their_logs_are_read_or_not() -> Result<()> {
     drop(readers);
     let before = lost(&cluster)?;
     cluster.serves()?;
-    ensure!(lost(&cluster)? > before, "what cannot be read is counted");
+    ensure!(lost(&cluster)? > before, "lost log lines must be counted");
     cluster.ends(&[Signal::TERM])
 }
 
@@ -76,7 +76,7 @@ fn replicas_and_agents_serve_while_the_disk_of_their_logs_is_full() -> Result<()
     let full = || Ok(Some(File::options().write(true).open("/dev/full")?.into()));
     let mut cluster = Cluster::start_with(3, &[], full)?;
     cluster.serves()?;
-    ensure!((1..=3).all(|id| cluster.lost(id).is_ok_and(|lost| lost > 0)), "lines are counted");
+    ensure!((1..=3).all(|id| cluster.lost(id).is_ok_and(|lost| lost > 0)), "every replica must count its lost lines");
     cluster.types("printf '[[pool]]\\nname = \"default\"\\n' > pools.toml && remuda pool apply -f pools.toml")?;
     // The second agent logs to a pipe whose reader has exited, as with `| head -1`.
     let (reader, writer) = std::io::pipe()?;
@@ -86,7 +86,7 @@ fn replicas_and_agents_serve_while_the_disk_of_their_logs_is_full() -> Result<()
         cluster.start_agent(&format!("admin = {admin:?}\n{}", settings::worker("default", id)), log)?;
         let said = cluster.types(&format!("remuda run --pool default/w-{id} --wait 30s -- echo served"))?;
         ensure!(said == "served\n", "{said}");
-        ensure!(figure(&admin, "remuda_agent_log_lines_lost_total")? > 0, "an agent counts them as well");
+        ensure!(figure(&admin, "remuda_agent_log_lines_lost_total")? > 0, "the agent must count its lost lines");
     }
     cluster.ends(&[Signal::TERM])
 }
@@ -103,7 +103,7 @@ fn truncated_log_restarts_without_a_hole() -> Result<()> {
     File::options().write(true).open(&path)?.set_len(0)?;
     cluster.set.replicas[0].signal(Signal::HUP)?;
     until("a line about that", || Ok(log()?.contains("SIGHUP")))?;
-    ensure!(log()?.starts_with('{'), "there is a hole before {:?}", log()?.trim_start_matches('\0'));
+    ensure!(log()?.starts_with('{'), "the truncated log has null bytes before {:?}", log()?.trim_start_matches('\0'));
     cluster.types("remuda cluster status --check")?;
     // Some service managers send SIGTERM and SIGHUP together.
     cluster.ends(&[Signal::TERM, Signal::HUP])

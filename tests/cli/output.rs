@@ -26,7 +26,7 @@ fn check_slow_reader(bytes: u64, pause_every: u64) -> Result<()> {
         if count == 0 {
             break;
         }
-        ensure!(buffer[..count] == expected[..count], "other bytes around {received}");
+        ensure!(buffer[..count] == expected[..count], "the output differs near byte {received}");
         let before = received;
         received += count as u64;
         if received < bytes && received / pause_every > before / pause_every {

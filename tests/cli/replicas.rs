@@ -44,10 +44,10 @@ fn leadership_is_not_transferred_to_an_unresponsive_replica() -> Result<()> {
         cluster.types(&format!("remuda --endpoints {at} cluster transfer --to {silent} 2>&1; echo status $?"))?;
     let took = begun.elapsed();
     ensure!(said.contains("does not answer") && said.ends_with("status 4\n"), "{said}");
-    ensure!(leader()? == leader_id, "another one leads since");
+    ensure!(leader()? == leader_id, "the failed transfer changed the leader");
     ensure!(took < Duration::from_secs(5), "after {took:?}");
     replica.signal(Signal::CONT)?;
     until("it to answer", || Ok(cluster.types(&format!("remuda cluster transfer --to {silent}")).is_ok()))?;
-    ensure!(leader()? == silent, "status 0, and another one leads");
+    ensure!(leader()? == silent, "the transfer succeeded, but its target is not the leader");
     Ok(())
 }

@@ -48,7 +48,7 @@ fn empty_lists_are_included_in_the_output(machine: &Machine) -> Result<()> {
     // Empty lists inside an item are printed too.
     let json: serde_json::Value = serde_json::from_str(&machine.ok("remuda worker get w-1 -o json")?)?;
     ensure!(json["worker"]["recovering"] == serde_json::json!([]), "{json}");
-    ensure!(json["worker"]["uses"].is_null(), "what is no list is left out: {json}");
+    ensure!(json["worker"]["uses"].is_null(), "empty fields other than lists must be omitted: {json}");
 
     let here = machine.ok("TZ=EST5 remuda worker list")?;
     ensure!(here.contains("-05:00 "), "{here}");
@@ -114,8 +114,8 @@ fn control_characters_in_untrusted_text_are_escaped(machine: &Machine) -> Result
     shown.extend([log, http::get(admin, "/metrics")?.1]);
     for text in &shown {
         ensure!(!text.contains(is_terminal_control), "{text:?}");
-        ensure!(!text.lines().any(|line| line == "worker  mine"), "a line of another's: {text}");
+        ensure!(!text.lines().any(|line| line == "worker  mine"), "a value injected a line into the output: {text}");
     }
-    ensure!(shown[1].contains("\\u{1b}]0;title"), "it is not shown at all: {}", shown[1]);
+    ensure!(shown[1].contains("\\u{1b}]0;title"), "the escaped control sequence is missing: {}", shown[1]);
     Ok(())
 }

@@ -138,7 +138,7 @@ async fn check_account_is_listed(client: &Client) -> Result<()> {
             created_by: "accounts/admin".into(),
             ..shown.clone()
         };
-        ensure!(shown == expected, "{shown:?} is not {expected:?}");
+        ensure!(shown == expected, "got {shown:?}, expected {expected:?}");
     }
     Ok(())
 }

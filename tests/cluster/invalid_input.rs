@@ -71,14 +71,14 @@ fn invalid_input_is_rejected_without_side_effects() {
         for part in 0.. {
             let Some(methods) = cases_for_service(part, &world).await? else { break };
             for method in methods {
-                ensure!(untested.remove(&method.name), "{} is no call, or is listed twice", method.name);
+                ensure!(untested.remove(&method.name), "{} is not a known method, or is listed twice", method.name);
                 rows += method.rows.len();
                 failures.extend(table::run_cases(cluster, &mut world, &method).await?);
             }
         }
         failures.extend(untested.iter().map(|name| format!("{name} has no rows")));
         println!("{rows} rows of {} calls", calls()?.len());
-        ensure!(failures.is_empty(), "{} faults:\n{}", failures.len(), failures.join("\n"));
+        ensure!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
         world.tear_down(cluster).await
     });
 }

@@ -88,7 +88,7 @@ mod tests {
         let refusal =
             |revision| Answer::Refused { revision, reason: "NO_AVAILABLE_WORKER".into(), superseded_by: None };
         assert_rejected(judge, &with_guest_answer(refusal(Some(16))), "had been removed at");
-        assert!(judge(&with_guest_answer(refusal(None))).holds(), "no log has seen it");
+        assert!(judge(&with_guest_answer(refusal(None))).holds(), "a refusal that never reached the log is allowed");
     }
 
     #[test]

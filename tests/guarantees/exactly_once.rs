@@ -135,7 +135,7 @@ mod tests {
         bad.events.push(second);
         assert_rejected(judge, &bad, "was granted epochs");
         bad.ops.clear();
-        assert_eq!(judge(&bad).violations, Vec::<String>::new(), "it may have asked for two");
+        assert_eq!(judge(&bad).violations, Vec::<String>::new(), "the request may have been for two workers");
     }
 
     #[test]

@@ -159,7 +159,9 @@ mod tests {
     fn a_return_that_ended_no_lease_is_rejected() {
         let mut bad = valid_history();
         let returned = bad.ops.iter_mut().find(|op| matches!(op.call, Call::Return { .. })).unwrap();
-        let Answer::Ok { revision, .. } = &mut returned.answer else { panic!("the sample's return succeeds") };
+        let Answer::Ok { revision, .. } = &mut returned.answer else {
+            panic!("expected the sample's return to succeed")
+        };
         *revision += 1;
         assert_rejected(judge, &bad, "ended no lease");
     }

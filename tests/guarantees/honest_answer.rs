@@ -174,7 +174,9 @@ mod tests {
     fn refused_before(attempt: u32, reason: &str) -> History {
         let mut history = valid_history();
         let granted = history.ops.iter().find(|op| matches!(op.call, Call::Acquire { .. })).unwrap().clone();
-        let Answer::Ok { revision, .. } = granted.answer else { panic!("the sample's first acquire is granted") };
+        let Answer::Ok { revision, .. } = granted.answer else {
+            panic!("expected the sample's first acquire to be granted")
+        };
         let reason = reason.into();
         let superseded_by = None;
         let answer = Answer::Refused { revision: Some(revision - 1), reason, superseded_by };

@@ -52,7 +52,7 @@ impl Imports {
 
     /// Scans the module declared by `mod name;` or `mod name { .. }`. Returns the number of tokens consumed.
     fn declare(&mut self, tokens: &[TokenTree], module: &[String], directory: &str) -> usize {
-        let [_, name, body, ..] = tokens else { panic!("{directory} ends in the midst of a module") };
+        let [_, name, body, ..] = tokens else { panic!("{directory} ends in the middle of a module") };
         let directory = format!("{directory}/{name}");
         if module.is_empty() {
             self.folders.insert(name.to_string());

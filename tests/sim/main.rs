@@ -261,7 +261,7 @@ fn every_promise_holds_in_a_shared_pool() {
     let asked = done.get("AskToMakeWay").copied().unwrap_or(0);
     println!("{} facts judged by in_turn, {asked} times asked to make way", judged["in_turn"]);
     assert!(found.is_empty(), "REMUDA_SEED=n runs one seed alone:\n{}", found.join("\n"));
-    assert!(asked >= seeds.count() as u64 / 4, "jobs were asked to make way only {asked} times");
+    assert!(asked >= seeds.count() as u64 / 4, "jobs were preempted only {asked} times");
 }
 
 #[test]

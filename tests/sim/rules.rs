@@ -104,7 +104,7 @@ fn assert_detected(injected_bug: InjectedBug, promise: &str, expected: &str) {
         }
         other = other.or(found.into_iter().next());
     }
-    panic!("{injected_bug:?} was not found by {promise} as {expected:?}; something else: {other:?}");
+    panic!("{promise} did not report {injected_bug:?} as {expected:?}; other violations: {other:?}");
 }
 
 #[test]

@@ -193,7 +193,7 @@ mod tests {
         bad[3].members[2] = member(1042, "LEARNER", 100, "d");
         assert_rejected(&bad, "replica 1042 is given a vote with 100 of 9500 entries");
         bad[3].members[2] = member(1042, "LEARNER", 8_600, "d");
-        assert_eq!(check_samples(&bad).validity, Validity::Valid, "it lacks no more than a replica in step may");
+        assert_eq!(check_samples(&bad).validity, Validity::Valid, "the lag is within the limit for an in-sync replica");
         bad[2].members.iter_mut().for_each(|member| member.last = 900);
         bad[3].members[2] = member(1042, "LEARNER", 0, "d");
         assert_rejected(&bad, "replica 1042 is given a vote with 0 of 900 entries");
@@ -212,7 +212,7 @@ mod tests {
         bad.push(Sample { time: 61 * SECOND, ..bad[7].clone() });
         assert_rejected(&bad, "replica 3 goes on");
         bad[6].serving.pop();
-        assert_eq!(check_samples(&bad).validity, Validity::Valid, "it had stopped in between");
+        assert_eq!(check_samples(&bad).validity, Validity::Valid, "the replica had stopped between the samples");
     }
 
     #[test]

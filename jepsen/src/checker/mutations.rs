@@ -235,7 +235,7 @@ mod tests {
             let history = make(seed, SHAPE);
             let found = witness::run_checker(&InternedHistory::new(&history.events, &history.ops, &[]));
             assert_eq!(found.validity, Validity::Valid, "seed {seed}: {:#?}", found.violations);
-            assert!(found.judged > 300, "seed {seed}: only {} judged", found.judged);
+            assert!(found.judged > 300, "seed {seed}: only {} items were checked", found.judged);
         }
     }
 
@@ -273,7 +273,7 @@ mod tests {
                 let found = witness::run_checker(&InternedHistory::new(&history.events, &history.ops, &[]));
                 assert_eq!(found.validity, Validity::Invalid, "{name}, seed {seed}, was not detected");
             }
-            assert!(applied >= 50, "{name} was made only {applied} times");
+            assert!(applied >= 50, "{name} was applied only {applied} times");
         }
     }
 }

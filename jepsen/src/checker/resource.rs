@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(
             run_checker(&requests, &events("Expired")).validity,
             Validity::Valid,
-            "its work may have come later"
+            "the holder's request may have arrived after the expiry"
         );
     }
 }

@@ -348,8 +348,8 @@ mod tests {
     fn detects_expiry_before_renewed_deadline() {
         assert_eq!(ended(3, "LeaseExpired", false), [""; 0]);
         assert_found(&ended(2, "LeaseExpired", false), "though granted until");
-        assert_eq!(ended(1, "Returned", false), [""; 0], "its holder may end it at any time");
-        assert_eq!(ended(1, "Revoked", false), [""; 0], "and so may an operator");
+        assert_eq!(ended(1, "Returned", false), [""; 0], "the holder may end a lease at any time");
+        assert_eq!(ended(1, "Revoked", false), [""; 0], "an operator may end a lease at any time");
         assert_eq!(ended(1, "LeaseExpired", true), [""; 0], "its job was gone");
     }
 
@@ -387,10 +387,10 @@ mod tests {
 
         assert_eq!(drained(true, 4, None), [""; 0]);
         assert_found(&drained(true, 3, None), "though granted until");
-        assert_eq!(drained(false, 1, None), [""; 0], "it may have been ordered to end at once");
+        assert_eq!(drained(false, 1, None), [""; 0], "an operator may have ended the lease immediately");
         assert_eq!(drained(true, 4, Some((1, 3_000))), [""; 0]);
         assert_found(&drained(true, 4, Some((1, 3_001))), "though drained until");
-        assert_eq!(drained(true, 6, Some((5, 0))), [""; 0], "it is past its deadline, and not ended yet");
+        assert_eq!(drained(true, 6, Some((5, 0))), [""; 0], "the lease is past its deadline, but has not ended yet");
         assert_found(&drained(true, 6, Some((5, 1))), "though drained until");
     }
 
@@ -485,7 +485,7 @@ mod tests {
         assert_eq!(listed(&both[..1], &[0, 0], None), [""; 0]);
         assert_found(&listed(&both[..1], &[0, 1], None), "the pages of a list");
         assert_found(&listed(&both, &[0], None), "while there are");
-        assert_eq!(listed(&both, &[0], Some(1)), [""; 0], "the other is of another zone");
+        assert_eq!(listed(&both, &[0], Some(1)), [""; 0], "the other worker is in a different zone");
     }
 
     #[test]

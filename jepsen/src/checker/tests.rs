@@ -154,7 +154,7 @@ fn valid_run_stores_its_results() {
     let directory = tempfile::tempdir().unwrap();
     let results = check(&stored(directory.path(), &sequential_history(), 10)).unwrap();
     assert_eq!(results.validity, Validity::Valid, "{:#?}", results.findings);
-    assert_eq!(results.calls, results.calls_placed + 1, "all but the one without an answer");
+    assert_eq!(results.calls, results.calls_placed + 1, "only the call without a response must remain unplaced");
     let written: Value =
         serde_json::from_slice(&std::fs::read(directory.path().join("results.json")).unwrap()).unwrap();
     assert_eq!(written["validity"], "valid");
@@ -181,7 +181,7 @@ fn a_run_that_shows_too_little_is_unknown() {
     assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "a replica's log is missing");
     let store = stored(directory.path(), &sequential_history(), 10);
     std::fs::remove_file(directory.path().join("endings.json")).unwrap();
-    assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the run did not get to its end");
+    assert_eq!(check(&store).unwrap().validity, Validity::Unknown, "the run did not finish");
 }
 
 /// A modification of a run's required coverage.
@@ -281,7 +281,7 @@ fn a_call_that_is_accepted_after_its_account_was_removed_is_found() {
         let findings = check(&store).unwrap().findings;
         let access = findings.iter().find(|finding| finding.checker == "access_ends").unwrap();
         assert_eq!(access.violations.len(), found, "{access:?}");
-        assert_ne!(access.validity, Validity::Valid, "nothing was judged, or it is broken");
+        assert_ne!(access.validity, Validity::Valid, "expected a violation or an unknown verdict");
     }
 }
 

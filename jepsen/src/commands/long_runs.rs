@@ -342,7 +342,11 @@ mod tests {
             seeds.sort_unstable();
             seeds
         };
-        assert_eq!(seeds("member"), (5..12).map(|seed| (seed, 1_200)).collect::<Vec<_>>(), "six were judged");
+        assert_eq!(
+            seeds("member"),
+            (5..12).map(|seed| (seed, 1_200)).collect::<Vec<_>>(),
+            "six runs already have a verdict"
+        );
         assert_eq!(seeds("restore"), [(5, 1_200), (6, 600)]);
         assert_eq!(plan.verdict(), Validity::Invalid);
 
@@ -366,7 +370,7 @@ mod tests {
         }
         let options = options(&["member=1.2"]);
         let mut plan = Plan::new(&options, run_summaries::read(&file).unwrap());
-        assert_eq!(plan.verdict(), Validity::Unknown, "it is not done");
+        assert_eq!(plan.verdict(), Validity::Unknown, "the plan is not finished");
         assert_eq!(plan.next_run(), Some(part(6)));
         assert_eq!(plan.next_run(), Some(PlannedRun { faults_for: 720, ..part(8) }));
         assert_eq!(plan.next_run(), None);

@@ -136,6 +136,6 @@ mod tests {
             Ok(false)
         });
         assert_eq!(all.unwrap(), whole);
-        assert!(asked < 60, "{asked} runs for 17 faults of which none can be spared");
+        assert!(asked < 60, "shrinking took {asked} runs for 17 faults that are all needed");
     }
 }

@@ -214,7 +214,7 @@ mod tests {
             assert_eq!((op.attempt, op.request_id.as_deref(), op.served_by), (2, Some("c/1"), 2));
         }
         assert_eq!((&ops[0].call, &ops[1].call), (&acquire, &renew));
-        assert!(ops[3].returned_at.is_none(), "an info never returns");
+        assert!(ops[3].returned_at.is_none(), "an `info` operation must have no return time");
         assert!(matches!(ops[4].answer, Answer::Unknown { .. }), "a call without an end is unknown");
     }
 

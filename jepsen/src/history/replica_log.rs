@@ -476,7 +476,10 @@ mod tests {
         let other = LINES.replacen(r#""epoch":"9""#, r#""epoch":"8""#, 1);
         assert!(!verdict(merge(&[dumped(1, LINES), dumped(2, &other)])).holds());
         let other = LINES.replacen(r#""entryHash":"f4""#, r#""entryHash":"f5""#, 1);
-        assert!(!verdict(merge(&[dumped(1, LINES), dumped(2, &other)])).holds(), "the same events of another entry");
+        assert!(
+            !verdict(merge(&[dumped(1, LINES), dumped(2, &other)])).holds(),
+            "the same events in different entries must be a violation"
+        );
         let lines: Vec<&str> = LINES.lines().collect();
         let without = [lines[0], lines[2], lines[3], ""].join("\n");
         assert!(!verdict(merge(&[dumped(1, LINES), dumped(2, &without)])).holds());

@@ -506,7 +506,7 @@ mod tests {
         for fault in Fault::value_variants() {
             assert_eq!(rows.iter().filter(|row| *row == fault).count(), 1, "{fault:?}");
             let stored = serde_json::to_value(fault).unwrap();
-            assert_eq!(stored, fault.name(), "one name in files and on the command line");
+            assert_eq!(stored, fault.name(), "files and the command line must use the same name");
         }
     }
 }

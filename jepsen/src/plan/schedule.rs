@@ -220,9 +220,12 @@ mod tests {
         let planned = schedule(Seed(7), 400_000, &default_faults(), true);
         let first = planned.iter().position(|planned| planned.fault.may_lose_a_replica()).unwrap();
         assert!(planned[first..].iter().all(|planned| planned.fault.may_lose_a_replica()));
-        assert!(planned[..first].iter().any(|planned| planned.fault == Fault::Wipe), "another replica takes its place");
+        assert!(
+            planned[..first].iter().any(|planned| planned.fault == Fault::Wipe),
+            "a wipe may come earlier, because the replica is replaced"
+        );
         let again = schedule(Seed(7), 100_000, &[Fault::FlipLog, Fault::CutLog], true);
-        assert!(again.len() > 10, "a family of these alone fills its time: {}", again.len());
+        assert!(again.len() > 10, "these faults alone must fill the schedule, but it has only {}", again.len());
     }
 
     #[test]
@@ -264,7 +267,7 @@ mod tests {
         let unsupported = |fault: Fault| (fault.family() == Family::Access).then_some("it needs curl");
         assert!(
             super::kinds(&[Family::Access], &[], unsupported).is_err(),
-            "a cluster without accounts would show nothing"
+            "access faults must require a cluster with accounts"
         );
     }
 }

@@ -101,7 +101,7 @@ mod tests {
     fn weights_are_kept() {
         let mut stream = Seed(1).stream("weights");
         let rare = (0..10_000).filter(|_| *stream.weighted(&[(9, false), (1, true)])).count();
-        assert!((800..1_200).contains(&rare), "{rare} of 10000 at one tenth");
+        assert!((800..1_200).contains(&rare), "{rare} hits in 10000 draws with a probability of 0.1");
         assert!((0..1000).all(|_| stream.between(3, 5) >= 3));
         assert!((0..1000).any(|_| stream.between(3, 5) == 5));
     }

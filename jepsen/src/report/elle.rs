@@ -137,9 +137,13 @@ mod tests {
         assert_eq!(read(&lists, "p/w", 18).1, "[:r \"p/w 3\" [17 18]]");
         assert!(
             read(&lists, "p/w", 16).1.ends_with("15 16]] [:r \"p/w 3\" nil]"),
-            "a full part says that the next is empty"
+            "reading a full list must also report the next as empty"
         );
-        assert_eq!(read(&lists, "p/w", 40).1, "[:r \"p/w 3\" [17 18 40]]", "what no client appended is not hidden");
+        assert_eq!(
+            read(&lists, "p/w", 40).1,
+            "[:r \"p/w 3\" [17 18 40]]",
+            "a value that no client appended must be shown"
+        );
         assert_eq!(append(&lists, "p/w", 17), "[:append \"p/w 3\" 17]");
     }
 }

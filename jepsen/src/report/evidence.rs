@@ -302,9 +302,9 @@ mod tests {
         assert_eq!(found.iter().map(|(a, b)| (a.id, b.id)).collect::<Vec<_>>(), [(4, 5)]);
         assert!(contradictions(&ops[..4]).is_empty(), "a lease may end before its holder hears of it");
         let overlapping = [acquire(1, (0, 5), 10), acquire(2, (6, 9), 20), renew(3, (7, 11), 10)];
-        assert!(contradictions(&overlapping).is_empty(), "calls that overlap may stand in any order");
+        assert!(contradictions(&overlapping).is_empty(), "overlapping calls may take effect in any order");
         let again = [acquire(1, (0, 5), 10), acquire(2, (6, 9), 10)];
-        assert_eq!(contradictions(&again).len(), 1, "no token is given twice");
+        assert_eq!(contradictions(&again).len(), 1, "a token that is granted twice is a contradiction");
     }
 
     #[test]

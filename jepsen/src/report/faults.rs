@@ -330,7 +330,7 @@ mod tests {
         assert_eq!(describe, [(60, 1, Some(70)), (105, 0, Some(35)), (200, 0, Some(10))]);
         let outcomes: Vec<_> = faults.iter().map(|fault| fault.outcome.clone()).collect();
         assert_eq!(outcomes, [Outcome::Effective, Outcome::Skipped("no disk".into()), Outcome::Unfinished]);
-        assert_eq!(others.len(), 1, "a process that ended by itself is no fault");
+        assert_eq!(others.len(), 1, "a process that exited by itself is not an injected fault");
         assert_eq!(failovers(&faults).into_iter().collect::<Vec<_>>(), [("kill", vec![70])]);
     }
 }

@@ -95,7 +95,7 @@ fn well_formed(text: &str) {
         }
         assert!(tag.matches('"').count() % 2 == 0, "{tag}");
     }
-    assert!(open.is_empty(), "{open:?} never end");
+    assert!(open.is_empty(), "{open:?} are never closed");
 }
 
 #[test]
@@ -132,9 +132,9 @@ fn the_page_shows_every_fault_and_worker_and_needs_nothing_else() {
         assert!(page.contains(part), "{part} is not on the page");
     }
 
-    assert!(!page.contains("<i>disk") && !page.contains("<b>w&"), "a name became markup");
+    assert!(!page.contains("<i>disk") && !page.contains("<b>w&"), "a name was not escaped");
     for outside in ["http:", "https:", "src=", "url(", "@import", "<link"] {
-        assert!(!page.contains(outside), "the page asks for something outside: {outside}");
+        assert!(!page.contains(outside), "the page loads an external resource: {outside}");
     }
 
     let marks = [
@@ -170,7 +170,7 @@ fn a_violation_is_shown_by_the_calls_that_contradict_each_other() {
     for part in ["A guarantee was violated", "A lease or a run that has ended has no effect any more."] {
         assert!(page.contains(part), "{part} is not on the page");
     }
-    assert!(wrong.contains("<td>op 4</td>") && wrong.contains("<td>op 6</td>"), "the two renewals: {wrong}");
+    assert!(wrong.contains("<td>op 4</td>") && wrong.contains("<td>op 6</td>"), "expected both renewals: {wrong}");
     assert!(!wrong.contains("<td>op 0</td>") && !wrong.contains("<td>op 2</td>"), "more calls than needed: {wrong}");
 }
 

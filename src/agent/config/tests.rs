@@ -79,11 +79,11 @@ fn containment_is_weaker_only_on_request() {
     for (mode, without) in cases {
         let config = load(VALID_CONFIG, &[("REMUDA_AGENT__CONTAINMENT", mode)], &[]).unwrap();
         assert_eq!(config.containment.without(), without, "{mode}");
-        assert!(Switches::without(without.iter().copied()).is_ok(), "{mode}: capabilities are called so");
+        assert!(Switches::without(without.iter().copied()).is_ok(), "{mode}: unknown capability name");
     }
     assert!(load(VALID_CONFIG, &[], &[("containment", "none")]).is_err());
     assert!(load(VALID_CONFIG, &[], &[("uids_from", "1000")]).is_err(), "overlaps the IDs of regular users");
-    assert!(load(VALID_CONFIG, &[], &[("uids_from", "2147418113")]).is_err(), "past the end");
+    assert!(load(VALID_CONFIG, &[], &[("uids_from", "2147418113")]).is_err(), "exceeds the range of user IDs");
     assert_eq!(load(VALID_CONFIG, &[], &[("uids_from", "2147418112")]).unwrap().uids_from, Some(2_147_418_112));
 }
 

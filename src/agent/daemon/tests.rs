@@ -52,7 +52,7 @@ async fn second_agent_on_the_same_state_directory_is_refused() {
     let first = rig.start_host_agent(&config).await;
     let refused = run(config, CancellationToken::new()).await.unwrap_err();
     assert!(refused.to_string().contains("in use by another agent process"), "{refused}");
-    assert_eq!(rig.registry.memory.lock().opens.len(), 1, "it did not come as far as opening a session");
+    assert_eq!(rig.registry.memory.lock().opens.len(), 1, "no second session must be opened");
     first.stop().await;
 }
 
@@ -76,7 +76,7 @@ async fn a_stop_leaves_jobs_running_and_drain_ends_them() {
     assert!(is_alive(pid), "an agent that is replaced leaves the job alone");
     let drained = rig.start_host_agent(&AgentConfig { drain: true, ..rig.config(&["w-1"]) }).await;
     drained.stop().await;
-    assert!(!is_alive(pid), "also a job that an earlier process started");
+    assert!(!is_alive(pid), "a job started by an earlier agent process must be stopped too");
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn ending_jobs_waits_for_starts_in_progress() {
     {
         let starting = worker.gate().await;
         let mut ending = pin!(agent.end_jobs());
-        assert!(ending.as_mut().now_or_never().is_none(), "a job would be left");
+        assert!(ending.as_mut().now_or_never().is_none(), "shutdown must wait for the job");
         drop(starting);
         ending.await;
     }
@@ -104,7 +104,7 @@ async fn an_orphaned_agent_ends_its_jobs_and_stops() {
     agent.ended().await;
     assert!(!is_alive(pid));
     let gone = client.get_execution(GetExecutionRequest::default()).await;
-    assert!(gone.is_err(), "nothing is served any more");
+    assert!(gone.is_err(), "the agent must no longer serve requests");
 }
 
 #[tokio::test]
@@ -291,7 +291,7 @@ fn a_worker_stays_in_its_pool_until_it_is_retired_there() {
     state_dir.save_worker("w-1", &WorkerRecord::new("ci", retired)).unwrap();
     assert!(
         load_worker_record(&state_dir, &worker("ci")).unwrap().facts.retired.is_some(),
-        "there it may not come back"
+        "the worker must stay retired in the same pool"
     );
     let moved = load_worker_record(&state_dir, &worker("build")).unwrap();
     assert_eq!((moved.pool.as_str(), &moved.facts), ("build", &Facts::default()));

@@ -219,6 +219,6 @@ mod tests {
             return crate::host::fixtures::skip("no right to give a link away");
         }
         assert!(resolve_links(&link.join("x"), |_| Ok(false)).unwrap_err().to_string().contains("user 4711"));
-        assert_eq!(resolve_links(&link, |user| Ok(user == 4711)).unwrap(), link, "a job's");
+        assert_eq!(resolve_links(&link, |user| Ok(user == 4711)).unwrap(), link, "a job's link must not be followed");
     }
 }

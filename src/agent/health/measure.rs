@@ -141,7 +141,11 @@ mod tests {
         assert!(measures.read_only == Some(false) && measures.swap_used_permille.is_some());
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "measuring must not leave files behind");
         assert!(measure(&directory.path().join("none")).is_err());
-        assert_eq!(measure(Path::new("/proc")).unwrap().read_only, Some(false), "no place for files is not read-only");
+        assert_eq!(
+            measure(Path::new("/proc")).unwrap().read_only,
+            Some(false),
+            "/proc must not be reported as read-only"
+        );
         assert!(is_read_only(directory.path(), StatVfsMountFlags::RDONLY));
     }
 

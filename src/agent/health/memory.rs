@@ -58,7 +58,7 @@ mod tests {
         limit(&pod, "100", "70");
         assert_eq!(available_memory_in(root.path(), &own), Some(30));
         fs::write(pod.join("memory.stat"), "anon 40\ninactive_file 20\nactive_file 10\n").unwrap();
-        assert_eq!(available_memory_in(root.path(), &own), Some(60), "the kernel takes back what it keeps of files");
+        assert_eq!(available_memory_in(root.path(), &own), Some(60), "the page cache must count as available");
         limit(&own, "60", "70");
         assert_eq!(available_memory_in(root.path(), &own), Some(0));
     }

@@ -309,7 +309,7 @@ mod tests {
         for plugin in [false, true] {
             assert!(verdict_for(plugin, ran(Some(0), 0)).is_ok());
             let Err(ProbeFailure::Failed(message)) = verdict_for(plugin, ran(Some(0), 2)) else {
-                panic!("it did not fail")
+                panic!("expected the probe to fail")
             };
             assert!(message.starts_with("2 processes of probe could not be ended"));
         }
@@ -327,10 +327,13 @@ mod tests {
             };
             assert!(message.contains("has no meaning for a plugin") && message.contains("and the rest"), "{message}");
         }
-        assert!(matches!(verdict_for(true, ran(None, 0)), Err(ProbeFailure::Hung(_))), "killed by us, not by its own");
+        assert!(
+            matches!(verdict_for(true, ran(None, 0)), Err(ProbeFailure::Hung(_))),
+            "a probe that the agent killed must count as hung"
+        );
         assert!(
             matches!(verdict_for(false, ran(Some(2 << 8), 0)), Err(ProbeFailure::Failed(_))),
-            "only a plugin has an UNKNOWN"
+            "only a plugin can report UNKNOWN"
         );
         let silent = CommandResult { head: String::new(), ..ran(Some(0), 0) };
         assert_eq!(verdict_for(true, silent), Ok(String::new()));

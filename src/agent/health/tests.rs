@@ -161,7 +161,7 @@ async fn exec() {
         let pid = bench.outside.join("pid");
         let hung = probe(&bench, exec(format!("sleep 1000 & echo $! > {}; wait", pid.display()))).await;
         assert!(!hung.passed && hung.detail.contains("exec probe hung"), "{hung:?}");
-        assert!(!is_alive(wait_for_pid_file(&pid).await), "what it had started was killed");
+        assert!(!is_alive(wait_for_pid_file(&pid).await), "the probe's child process must be killed");
         let missing = Action::Exec(ExecProbe { command: vec!["/nowhere/x".into()], plugin: false });
         assert!(!probe(&bench, missing).await.passed);
         assert!(bench.roots.groups().unwrap().is_empty());
@@ -244,15 +244,18 @@ async fn check_timeout_kills_and_names_the_running_probe() {
         let check = Check::begin(&plan, &target);
         let results = check.probes(&CancellationToken::new()).await;
         let measures = check.measures().await;
-        assert!(begun.elapsed() < TEST_TIMEOUT / 2, "the probe alone had {TEST_TIMEOUT:?}");
+        assert!(
+            begun.elapsed() < TEST_TIMEOUT / 2,
+            "the check must end before the probe's own timeout of {TEST_TIMEOUT:?}"
+        );
         let outcomes: Vec<_> = results.iter().map(|result| (result.name.as_str(), result.outcome())).collect();
         let expected = [("well", Outcome::Passed), ("hangs", Outcome::TimedOut), ("late", Outcome::Skipped)];
         assert_eq!(outcomes, expected, "{results:?}");
         assert!(results[1].detail.contains("still running") && !results[1].passed, "{results:?}");
         assert!(results[2].detail.contains("ran out during hangs"), "{results:?}");
-        assert!(!is_alive(wait_for_pid_file(&pid).await), "what was running was killed");
+        assert!(!is_alive(wait_for_pid_file(&pid).await), "the running probe must be killed");
         assert!(bench.roots.groups().unwrap().is_empty());
-        assert!(measures.is_some_and(|measures| measures.read_only == Some(false)), "and the host was measured");
+        assert!(measures.is_some_and(|measures| measures.read_only == Some(false)), "the host must still be measured");
     }
 }
 

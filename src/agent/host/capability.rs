@@ -257,9 +257,9 @@ mod tests {
     #[test]
     fn switches_disable_capabilities() {
         let switches = Switches::without(NAMES.iter().copied()).unwrap();
-        let found = Capabilities::detect(&switches, None, &|_, _| panic!("nothing is to be tried"));
+        let found = Capabilities::detect(&switches, None, &|_, _| panic!("no capability must be tested"));
         assert_eq!(found.missing(), NAMES);
-        assert!(found.shortfalls().iter().all(|line| line.contains(": ")), "each shortfall says what is done instead");
+        assert!(found.shortfalls().iter().all(|line| line.contains(": ")), "each shortfall must name its fallback");
         assert!(Switches::without(["cgruop"]).unwrap_err().contains("cgruop"));
     }
 

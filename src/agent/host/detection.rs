@@ -266,8 +266,8 @@ mod tests {
         for end in ["exit 75", "kill -9 $$"] {
             let bench = TestHost::with_shell_prelude(&format!(r#"case "$*" in *'{{"try":'*) {end};; esac"#), &[]);
             let host = bench.roots.host();
-            assert!(host.capabilities().namespaces, "{end} refuses nothing");
-            assert!(host.retry_inconclusive_detection().is_err(), "{end}: no job starts until it is known");
+            assert!(host.capabilities().namespaces, "{end} must not disable namespaces");
+            assert!(host.retry_inconclusive_detection().is_err(), "{end}: no job may start until detection succeeds");
         }
     }
 

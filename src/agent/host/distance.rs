@@ -178,7 +178,7 @@ mod tests {
                 let (least, most) = (least.unwrap(), least.unwrap() + width.unwrap());
                 let real = ahead.unsigned_abs();
                 assert!((least..=most).contains(&real), "{real} is not in {least}..={most} after {took}");
-                assert!(least + 2 * took + 6 >= real, "{least} says too little of {real} after {took}");
+                assert!(least + 2 * took + 6 >= real, "the lower bound {least} is too far below {real} after {took}");
             }
         }
     }
@@ -205,8 +205,12 @@ mod tests {
         for number in 0..8 {
             distance.add_sample(beat(begin, 1, 3_000 + number, 40, 0, 1));
         }
-        assert_eq!(measured(&distance, at(begin, 4_000), 4_000).2, Some(40), "the last eight count");
-        assert_eq!(measured(&distance, at(begin, 90_000), 90_000), (None, None, None), "of a minute ago");
+        assert_eq!(measured(&distance, at(begin, 4_000), 4_000).2, Some(40), "only the last eight samples must count");
+        assert_eq!(
+            measured(&distance, at(begin, 90_000), 90_000),
+            (None, None, None),
+            "samples older than a minute must be ignored"
+        );
     }
 
     #[test]

@@ -282,7 +282,7 @@ mod tests {
             }
         }
         let full = first_free(&host("", "all:65536:2031616\n"), "one");
-        assert!(full.first >= 0x7000_0000, "{full:?}: better than none");
+        assert!(full.first >= 0x7000_0000, "expected a fallback to the high range, got {full:?}");
     }
 
     #[test]
@@ -301,7 +301,7 @@ mod tests {
     fn reads_pod_ids_from_the_kubelet_directory() {
         let node = tempfile::tempdir().unwrap();
         let pods = node.path().join("pods");
-        assert_eq!(ids_assigned_to_pods(&pods).unwrap(), None, "no node");
+        assert_eq!(ids_assigned_to_pods(&pods).unwrap(), None, "the host is not a Kubernetes node");
         for pod in ["own", "of-the-host", "half-written"] {
             fs::create_dir_all(pods.join(pod)).unwrap();
         }

@@ -371,18 +371,26 @@ mod tests {
             assert_eq!(
                 oom_record.unacknowledged_oom_kills(Some(13)),
                 kills(1, 0),
-                "{again}: what was killed after the receipt counts"
+                "{again}: kills after the receipt must count"
             );
         }
 
         oom_record.record_cgroup_kills([(10, 1)].into_iter(), Some(13), false);
         let rebooted = oom_record.clone().for_boot("b".to_owned());
-        assert_eq!(rebooted.unacknowledged_oom_kills(Some(4)), kills(4, 1), "the host counts from zero");
+        assert_eq!(
+            rebooted.unacknowledged_oom_kills(Some(4)),
+            kills(4, 1),
+            "the host's counter restarts after a reboot"
+        );
         assert_eq!(oom_record.clone().for_boot("a".to_owned()), oom_record);
 
         oom_record.record_cgroup_kills([(11, 5)].into_iter(), Some(13), true);
-        assert_eq!(oom_record.unacknowledged_oom_kills(Some(13)), kills(0, 0), "an operator has looked at it");
-        assert_eq!(oom_record.unacknowledged_oom_kills(None).host, None, "a kernel that does not count");
+        assert_eq!(
+            oom_record.unacknowledged_oom_kills(Some(13)),
+            kills(0, 0),
+            "an operator has acknowledged the kills"
+        );
+        assert_eq!(oom_record.unacknowledged_oom_kills(None).host, None, "the kernel has no OOM counter");
     }
 
     #[test]
@@ -397,13 +405,17 @@ mod tests {
             let kills = oom_record.unacknowledged_oom_kills(Some(host));
             (kills.host.unwrap(), kills.worker.unwrap())
         };
-        assert_eq!(after(sent.clone(), &[8], 13), (3, 1), "the lease before it shows nothing");
-        assert_eq!(after(sent.clone(), &[9], 13), (1, 0), "what was killed after the receipt counts");
+        assert_eq!(after(sent.clone(), &[8], 13), (3, 1), "an earlier lease must not acknowledge the kills");
+        assert_eq!(after(sent.clone(), &[9], 13), (1, 0), "kills after the receipt must count");
         assert_eq!(after(sent.clone(), &[8, 12], 13), (3, 1), "another run came between");
-        assert_eq!(after(sent.clone().for_boot("b".to_owned()), &[9], 4), (4, 0), "the host counts from zero");
+        assert_eq!(
+            after(sent.clone().for_boot("b".to_owned()), &[9], 4),
+            (4, 0),
+            "the host's counter restarts after a reboot"
+        );
         let mut answered = sent;
         answered.accept(9, OomKills { host: Some(2), worker: Some(1) });
-        assert_eq!(after(answered, &[9], 13), (1, 0), "nothing is taken away twice");
+        assert_eq!(after(answered, &[9], 13), (1, 0), "kills must not be subtracted twice");
     }
 
     fn killed(number: u64, uid: u32) -> OomKill {
@@ -423,15 +435,15 @@ mod tests {
         assert_eq!(
             oom_record.unacknowledged_oom_kills(Some(6)),
             OomKills { host: Some(3), worker: Some(2) },
-            "the oldest is not of the three"
+            "only the three newest kills in the log must count"
         );
-        assert!(!oom_record.has_unattributed_kills(6), "asked once");
+        assert!(!oom_record.has_unattributed_kills(6), "the kills have already been attributed");
         oom_record.attribute_kills_from_kernel_log(20, Ok((7, [&log[..], &[killed(12, 0)]].concat())), ours);
-        assert_eq!(oom_record.unacknowledged_oom_kills(Some(7)).worker, Some(2), "nothing counts twice");
+        assert_eq!(oom_record.unacknowledged_oom_kills(Some(7)).worker, Some(2), "kills must not be counted twice");
         oom_record.attribute_kills_from_kernel_log(21, Err(io::ErrorKind::PermissionDenied.into()), ours);
         assert!(
             oom_record.log_missed && !oom_record.overwritten && oom_record.has_unattributed_kills(9),
-            "to be asked again"
+            "the kernel log must be read again"
         );
         oom_record.accept(21, OomKills { host: Some(6), worker: None });
         assert!(
@@ -448,7 +460,7 @@ mod tests {
             oom_record.attribute_kills_from_kernel_log(20, Ok((2, log.clone())), ours);
             assert!(oom_record.overwritten, "{log:?}");
             oom_record.attribute_kills_from_kernel_log(20, Ok((3, [&log[..], &[killed(12, 0)]].concat())), ours);
-            assert!(oom_record.overwritten, "it will not be known later either");
+            assert!(oom_record.overwritten, "the log must be marked as overwritten");
             oom_record.accept(21, OomKills { host: Some(3), worker: None });
             assert!(!oom_record.overwritten);
         }
@@ -474,10 +486,10 @@ mod tests {
         assert_eq!(
             kills(roots).unwrap(),
             OomKills { host: Some(0), worker: Some(0) },
-            "a new worker begins with what there is"
+            "a new worker must ignore earlier kills"
         );
         let file = record_path(roots).unwrap();
-        assert!(!file.starts_with(roots.folder()), "cleaning empties that");
+        assert!(!file.starts_with(roots.folder()), "cleaning would delete the record");
         let written = || fs::metadata(&file).unwrap().modified().unwrap();
         let first = written();
         begin(roots, false, 0).unwrap();

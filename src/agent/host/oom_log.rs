@@ -144,9 +144,13 @@ mod tests {
         assert_eq!(
             kills_in(&[KILLED, CHOSEN]),
             std::slice::from_ref(&without),
-            "one that was chosen and not killed yet"
+            "a victim that has not been killed yet must not count"
         );
-        assert_eq!(kills_in(&[&CHOSEN.replace("pid=7,", "pid=8,"), KILLED]), [without], "another one was chosen");
+        assert_eq!(
+            kills_in(&[&CHOSEN.replace("pid=7,", "pid=8,"), KILLED]),
+            [without],
+            "a different process was chosen"
+        );
         let old = KILLED.replace(" UID:70001", "");
         assert_eq!(kills_in(&[CHOSEN, &old]), [killed], "before Linux 5.4");
         assert_eq!(kills_in(&[&old])[0].uid, None);
@@ -155,7 +159,7 @@ mod tests {
     #[test]
     fn ignores_unrelated_records() {
         let user_space_record = KILLED.replacen("3,", "11,", 1);
-        assert_eq!(parse_oom_log_record(&user_space_record), None, "a program's own words");
+        assert_eq!(parse_oom_log_record(&user_space_record), None, "records from user space must be ignored");
         for record in ["6,1,0,-;Linux version 6\n", "4,1,0,-;Killed process invoked oom-killer: gfp_mask=0x0\n"] {
             assert_eq!(parse_oom_log_record(record), None, "{record}");
         }

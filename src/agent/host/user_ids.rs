@@ -342,7 +342,7 @@ mod tests {
         let span = host.claim("one", None, &[]).unwrap().lock_record().span;
         let first = span.first;
         assert!(span.fits_in_ustar());
-        assert_eq!(host.claim("one", None, &[]).unwrap().unassigned_uid(), first, "it keeps its range");
+        assert_eq!(host.claim("one", None, &[]).unwrap().unassigned_uid(), first, "an instance must keep its range");
         // A configured range must not overlap the other agent's range, even partially.
         for clash in [first, first + 1, first - 1] {
             assert!(host.claim("two", Some(clash), &[]).is_err(), "{clash}");
@@ -390,7 +390,7 @@ mod tests {
         let first = u32::try_from(picked).unwrap();
         let containers = picked - 1..picked + 65_535;
         assert!(other.claim("two", Some(first), from_ref(&containers)).is_err());
-        assert!(other.claim("two", Some((1 << 31) - 1), &[]).is_err(), "past the end");
+        assert!(other.claim("two", Some((1 << 31) - 1), &[]).is_err(), "exceeds the range of user IDs");
     }
 
     #[test]
@@ -402,7 +402,7 @@ mod tests {
         let pod = 65_536..131_072;
         for (pods, keeps) in [(&[][..], true), (from_ref(&pod), !pod.contains(&u64::from(uid)))] {
             let users = host.claim_on(&HostUidSpace::on_kubernetes_node(pods), "one", None).unwrap();
-            assert!(users.unassigned_uid() >= 0x7000_0000, "{}: pods will have that", users.unassigned_uid());
+            assert!(users.unassigned_uid() >= 0x7000_0000, "user ID {} is reserved for pods", users.unassigned_uid());
             // The worker keeps its ID so that its leftovers can be found, unless a pod now uses that ID.
             assert_eq!(users.get_or_assign_uid(worker).unwrap() == uid, keeps);
         }

@@ -487,7 +487,7 @@ mod tests {
         if delegate(&unit) {
             assert_eq!(enclosing_systemd_unit(agent.path()).as_deref(), Some(unit.path()));
             assert!(delegate(&agent));
-            assert_eq!(enclosing_systemd_unit(agent.path()), None, "it has all of its own group");
+            assert_eq!(enclosing_systemd_unit(agent.path()), None, "the agent's own cgroup is delegated");
         }
         unit.remove().unwrap();
     }

@@ -164,7 +164,7 @@ mod tests {
         let again = watch_directory(directory.path(), |_| false).unwrap();
         assert!(!is_woken(&again, moment).await);
         std::fs::remove_dir_all(directory.path()).unwrap();
-        assert!(is_woken(&again, long).await, "the folder itself counts");
+        assert!(is_woken(&again, long).await, "an event on the directory itself must wake the watcher");
         assert!(watch_directory(&directory.path().join("none"), |_| true).is_err());
     }
 }

@@ -134,7 +134,7 @@ mod tests {
             let inode = entries.find(|entry| entry.file_name() == name.as_str()).unwrap().ino();
             child.kill().unwrap();
             child.wait().unwrap();
-            assert!(inode > 1 && numbers.insert(inode), "{inode} was another one's");
+            assert!(inode > 1 && numbers.insert(inode), "inode {inode} is invalid or duplicated");
         }
     }
 }

@@ -202,7 +202,7 @@ mod tests {
     fn accessibility_check_rejects_links_mount_points_and_restricted_modes() {
         let temp_dir = tempfile::tempdir().unwrap();
         let [directory, link] = ["folder", "link"].map(|name| temp_dir.path().join(name));
-        assert!(!is_accessible_plain_directory(&directory), "there is none");
+        assert!(!is_accessible_plain_directory(&directory), "the directory does not exist");
         std::fs::create_dir(&directory).unwrap();
         std::os::unix::fs::symlink(&directory, &link).unwrap();
         assert!(
@@ -216,7 +216,11 @@ mod tests {
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
         let mut numbers = kernel.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().unwrap_or(0));
         let version = (numbers.next().unwrap(), numbers.next().unwrap());
-        assert_eq!(seen, version >= (5, 8), "else each step of a cleaning run reads all mounts");
+        assert_eq!(
+            seen,
+            version >= (5, 8),
+            "expected support from Linux 5.8 on, or each cleaning step reads all mounts"
+        );
     }
 
     #[test]

@@ -116,7 +116,7 @@ mod tests {
         let mut child = Command::new("false").spawn().unwrap();
         let deadline = Instant::now() + Duration::from_secs(30);
         while !has_unreaped_child() {
-            assert!(Instant::now() < deadline, "it goes unnoticed");
+            assert!(Instant::now() < deadline, "timed out waiting for the exit to be noticed");
             std::thread::sleep(Duration::from_millis(1));
         }
         assert!(!child.wait().unwrap().success());

@@ -479,14 +479,14 @@ mod tests {
         };
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
         while sleepers().len() < 2 {
-            assert!(std::time::Instant::now() < deadline, "never begun");
+            assert!(std::time::Instant::now() < deadline, "the process never started");
             std::thread::yield_now();
         }
         let sleepers = sleepers();
         kill_process_tree(id).unwrap();
         assert!(!root.wait().unwrap().success());
         while sleepers.iter().any(|sleeper| is_alive(*sleeper)) {
-            assert!(std::time::Instant::now() < deadline, "never ended");
+            assert!(std::time::Instant::now() < deadline, "the process never ended");
             std::thread::yield_now();
         }
     }
@@ -517,7 +517,7 @@ mod tests {
         let ended = rustix::process::WaitIdOptions::EXITED | rustix::process::WaitIdOptions::NOWAIT;
         let pid = rustix::process::Pid::from_child(&child);
         rustix::process::waitid(rustix::process::WaitId::Pid(pid), ended).unwrap();
-        assert!(lives && !is_unused_user(uid), "one that only waits for its parent counts");
+        assert!(lives && !is_unused_user(uid), "both a live process and a zombie must keep their user in use");
         child.wait().unwrap();
         assert!(is_unused_user(uid));
     }
@@ -543,7 +543,7 @@ mod tests {
         // The child only has the new environment once it has called exec.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while environment_entry(pid, b"REMUDA_TEST_MARK=here/").unwrap().as_deref() != Some(b"1") {
-            assert!(std::time::Instant::now() < deadline, "never seen");
+            assert!(std::time::Instant::now() < deadline, "the process was never found");
             std::thread::yield_now();
         }
         assert_eq!(environment_entry(pid, b"REMUDA_TEST_MARK=there").unwrap(), None);
@@ -561,7 +561,7 @@ mod tests {
         assert!(holds(own).contains(&path));
         drop(writer);
         let _reader = fs::File::open(&path).unwrap();
-        assert!(!holds(own).contains(&path), "who reads only looks in");
+        assert!(!holds(own).contains(&path), "a file that is open only for reading must not count");
 
         child.kill().unwrap();
         child.wait().unwrap();

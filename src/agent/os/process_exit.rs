@@ -77,12 +77,12 @@ mod tests {
             rustix::process::pidfd_open(pid, PidfdFlags::empty())
         };
         assert!(!wait_with_pidfd_opener(counted, &ids, short_timeout).unwrap());
-        assert_eq!(opened.get(), 1, "one after the other");
+        assert_eq!(opened.get(), 1, "descriptors must be opened one at a time");
         assert!(!wait_with_pidfd_opener(|_| Err(Errno::MFILE), &ids, short_timeout).unwrap(), "no descriptor is left");
         let others = ids.map(|id| Id { start: id.start + 1, ..id });
-        assert!(wait_for_exits(&others, short_timeout).unwrap(), "these pids are of others now");
+        assert!(wait_for_exits(&others, short_timeout).unwrap(), "reused process IDs must count as exited");
         children[0].kill().unwrap();
-        assert!(!wait_for_exits(&ids, short_timeout).unwrap(), "one is left");
+        assert!(!wait_for_exits(&ids, short_timeout).unwrap(), "one process is still running");
         children[1].kill().unwrap();
         // The process counts as exited even though it has not been reaped.
         assert!(wait_for_exits(&ids, Duration::from_secs(30)).unwrap());

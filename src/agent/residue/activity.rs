@@ -306,7 +306,11 @@ mod tests {
         let running = activity(&now, &[("system.slice/old.service", 5)]);
         let installed =
             |activity: &HostActivity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
-        assert_eq!(installed(&running), [true, false], "what ran before is the host's, also after an update");
+        assert_eq!(
+            installed(&running),
+            [true, false],
+            "a service that ran before the job belongs to the host, even after an update"
+        );
         assert_eq!(running.units_that_may_have_started_in(host.path(), "docker/1"), [""; 0]);
         assert_eq!(installed(&HostActivity { before: None, ..running }), [false; 2]);
     }
@@ -322,7 +326,7 @@ mod tests {
         let later = SystemTime::now() + Duration::from_secs(60);
         let before = idle.before.map(|before| UnitCpuTimes { at: later, ..before });
         let idle = HostActivity { before, ..HostActivity::default() };
-        assert_eq!(idle.package_updates_recorded_in(fired.path()), [""; 0], "it was over when the job began");
+        assert_eq!(idle.package_updates_recorded_in(fired.path()), [""; 0], "the update ended before the job began");
         let busy = activity(&[], &[("system.slice/dnf-automatic.service", 1)]);
         assert_eq!(busy.package_updates_recorded_in(Path::new("/not/there")), ["system.slice/dnf-automatic.service"]);
     }
@@ -334,11 +338,11 @@ mod tests {
         record_cpu_times(&bench.roots).unwrap();
         let activity = HostActivity::since_job_start(&bench.roots).unwrap();
         assert!(activity.before.is_some() && has_cpu_time_record(&bench.roots).unwrap());
-        assert!(!activity.was_idle(rustix::process::getpid().as_raw_nonzero().get()), "this one is in no unit");
+        assert!(!activity.was_idle(rustix::process::getpid().as_raw_nonzero().get()), "this process is not in a unit");
         fs::write(record_path(&bench.roots), "{}").unwrap();
         assert!(
             HostActivity::since_job_start(&bench.roots).unwrap().before.is_none(),
-            "a note of another kind says nothing"
+            "a record in an unknown format must be ignored"
         );
         clear_cpu_time_record(&bench.roots).unwrap();
         assert!(!has_cpu_time_record(&bench.roots).unwrap());

@@ -200,9 +200,13 @@ mod tests {
         };
         assert_eq!(access(&[106]), [false; 4], "a group for devices");
         assert_eq!(access(&[106, 4711]), [true, false, false, false]);
-        assert_eq!(access(&[4712]), [false, false, false, true], "everybody may connect, and is refused then");
+        assert_eq!(
+            access(&[4712]),
+            [false, false, false, true],
+            "anyone may connect, but the daemon then denies access"
+        );
         fs::set_permissions(root.join("run"), fs::Permissions::from_mode(0o700)).unwrap();
-        assert_eq!(access(&[4711]), [false; 4], "no way to the socket");
+        assert_eq!(access(&[4711]), [false; 4], "the socket's path is inaccessible");
     }
 
     #[test]
@@ -233,8 +237,8 @@ mod tests {
             is_on_request("system.slice/docker.service", long_ago)
                 && is_on_request("system.slice/containerd.service", long_ago)
         );
-        assert!(!is_on_request("system.slice/app.service", long_ago), "that may have asked Docker");
+        assert!(!is_on_request("system.slice/app.service", long_ago), "the service may have started the container");
         let later = SystemTime::now() + Duration::from_secs(60);
-        assert!(!is_on_request("system.slice/docker.service", later), "it is started again with Docker itself");
+        assert!(!is_on_request("system.slice/docker.service", later), "the container restarts with Docker itself");
     }
 }

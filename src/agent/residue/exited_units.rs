@@ -90,11 +90,14 @@ mod tests {
         let before = ended(&[("s", 90), ("s/ssh.service", 30), ("s/cron.service", 20)]);
         assert_eq!(before, ExitedUnitsCpuTime { least: 40, most: 40 });
         let busy = ended(&[("s", 190), ("s/ssh.service", 100), ("s/cron.service", 50)]);
-        assert!(!busy.has_grown_since(before), "these have only worked on");
+        assert!(!busy.has_grown_since(before), "the CPU time of running units must not count");
         assert!(ended(&[("s", 91), ("s/ssh.service", 30), ("s/cron.service", 20)]).has_grown_since(before));
-        assert!(ended(&[("s", 90), ("s/ssh.service", 30)]).has_grown_since(before), "one that was there is gone");
+        assert!(
+            ended(&[("s", 90), ("s/ssh.service", 30)]).has_grown_since(before),
+            "the CPU time of a unit that exited must count"
+        );
         let getty = ended(&[("s", 100), ("s/ssh.service", 30), ("s/g.slice", 30), ("s/g.slice/getty@1.service", 20)]);
-        assert_eq!(getty, ExitedUnitsCpuTime { least: 50, most: 50 }, "also in a slice of its own");
+        assert_eq!(getty, ExitedUnitsCpuTime { least: 50, most: 50 }, "units in nested slices must be handled too");
         assert_eq!(ended(&[]), ExitedUnitsCpuTime::default());
     }
 

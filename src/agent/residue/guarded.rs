@@ -122,6 +122,10 @@ mod tests {
 
         let different: std::collections::BTreeSet<_> = seen.iter().collect();
         assert_eq!(different.len(), seen.len(), "{seen:#?}");
-        assert_eq!(summarize_path(&directory).unwrap(), *seen.last().unwrap(), "what did not change looks alike");
+        assert_eq!(
+            summarize_path(&directory).unwrap(),
+            *seen.last().unwrap(),
+            "an unchanged directory must have the same summary"
+        );
     }
 }

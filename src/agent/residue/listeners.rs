@@ -153,6 +153,9 @@ mod tests {
 
         let connection = std::net::TcpStream::connect(tcp.local_addr().unwrap()).unwrap();
         let here = format!("tcp {}", connection.local_addr().unwrap());
-        assert!(list_listeners().unwrap().iter().all(|listener| listener.shown != here), "a connection does not wait");
+        assert!(
+            list_listeners().unwrap().iter().all(|listener| listener.shown != here),
+            "a connected socket is not a listener"
+        );
     }
 }

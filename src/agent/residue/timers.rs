@@ -127,9 +127,12 @@ mod tests {
         for directory in ["/var/spool/cron/atjobs", "/var/spool/at"] {
             let job = format!("{directory}/a0000701c0ffee 0123456789abcdef");
             assert!(has_fired(&job, time(due)) && !has_fired(&job, time(due - 1)), "{job}");
-            assert!(has_fired(&job.replace("/a0", "/=0"), time(0)), "it ran before");
+            assert!(has_fired(&job.replace("/a0", "/=0"), time(0)), "a job that is marked as running has fired");
         }
-        assert!(has_fired("/var/spool/cron/atspool/a0000701c0ffee 0123456789abcdef", time(0)), "its output");
+        assert!(
+            has_fired("/var/spool/cron/atspool/a0000701c0ffee 0123456789abcdef", time(0)),
+            "a job that has output has fired"
+        );
         for other in ["/var/spool/cron/crontabs/a0000701c0ffee x", "/var/spool/at/a x", "/var/spool/at may not be read"]
         {
             assert!(!has_fired(other, time(due)), "{other}");

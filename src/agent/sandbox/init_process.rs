@@ -233,7 +233,7 @@ mod tests {
             let pid = spawn(Command::new("sh").args(["-c", script])).unwrap();
             passes(None, wait_and_check_sigkill(pid))
         };
-        assert!(silent("kill -9 $$"), "as for want of memory");
+        assert!(silent("kill -9 $$"), "a SIGKILL must be treated like an OOM kill");
         assert!(!silent("exit 1") && !silent("kill -15 $$"));
     }
 }

@@ -239,11 +239,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let chosen =
             || Launcher::find_sibling_supervisor(directory.path().join("remuda")).map(|launcher| launcher.program);
-        assert!(chosen().is_none(), "there is none");
+        assert!(chosen().is_none(), "the helper does not exist");
         let supervisor = directory.path().join("remuda-supervisor");
         copy_program("/bin/false", &supervisor);
-        assert!(chosen().is_none(), "another build");
+        assert!(chosen().is_none(), "a helper from another build must be ignored");
         copy_program("/bin/true", &supervisor);
-        assert!(matches!(chosen(), Some(HelperProgram::Open(_))), "the same build");
+        assert!(matches!(chosen(), Some(HelperProgram::Open(_))), "a helper from the same build must be used");
     }
 }

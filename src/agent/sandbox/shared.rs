@@ -216,7 +216,7 @@ mod tests {
             SharedNamespaces::open(&file).unwrap().read().unwrap()
         };
         let other = Id { start: own.start + 1, ..own };
-        assert_eq!(left(other), Some(other), "who comes next can still join those");
+        assert_eq!(left(other), Some(other), "the record of other namespaces must be kept");
         // This is how the process appears from outside the namespace, with a different pid.
         assert_eq!(left(Id { pid: own.pid + 1, ..own }), None);
     }

@@ -96,7 +96,7 @@ async fn job_has_private_processes_and_temp_directories() {
     assert!(count.parse::<u32>().unwrap() < 8 && pid.parse::<u32>().unwrap() < 8, "{printed}");
     assert_eq!(Path::new(work), bench.roots.lease(7).short_paths().work);
     for place in ["/tmp", "/var/tmp", "/dev/shm"] {
-        assert!(!Path::new(place).join(&name).exists(), "{place} is the host's");
+        assert!(!Path::new(place).join(&name).exists(), "the job wrote to the host's {place}");
     }
     let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
@@ -188,7 +188,7 @@ async fn a_job_cannot_reach_the_agents_own_files() {
         assert!(!printed.contains("epoch") && !printed.contains("instance"), "{printed}");
         if capabilities(&bench).namespaces {
             let shown = format!("{0}/..:\nstate\n\n{0}/workers:\nci.w-1\n", state.display());
-            assert_eq!(printed, shown, "only the way to its own folders");
+            assert_eq!(printed, shown, "the job must see only the paths to its own directories");
         }
         assert!(lease.work().is_dir() && !directory.join("stranger").exists());
         assert!(!state.join("stranger").exists());
@@ -220,7 +220,7 @@ async fn job_can_write_to_its_extra_directories() {
             assert_eq!(
                 fs::read_dir(directory).unwrap().count(),
                 0,
-                "emptied, and not taken for what the job left in /tmp"
+                "the directory must be emptied, but not deleted as a leftover in /tmp"
             );
         }
     }
@@ -341,7 +341,10 @@ async fn a_job_that_is_root_cannot_mount_into_the_host() {
         let lease =
             bench.start(7, "mkdir m && mount -t tmpfs x m && echo x > m/f && echo on; read x; sleep 1000").await;
         wait_until("its mount", || output(&lease) == "on\n").await;
-        assert!(crate::os::mounts::below(&[bench.roots.folder()]).unwrap().is_empty(), "seen from the host");
+        assert!(
+            crate::os::mounts::below(&[bench.roots.folder()]).unwrap().is_empty(),
+            "the job's mounts are visible on the host"
+        );
         assert!(!lease.work().join("m/f").exists());
         let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
@@ -402,7 +405,7 @@ async fn cleans_up_leftovers_from_before_namespaces_were_enabled() {
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     assert!(!Path::new(&left).exists(), "{receipt:#?}");
     let marks = || fs::read_dir(again.kept()).unwrap().count();
-    assert_eq!(marks(), 0, "the next one need not look");
+    assert_eq!(marks(), 0, "cleaning must remove the marker");
 }
 
 #[tokio::test]
@@ -547,7 +550,7 @@ async fn unreachable_state_directory_disables_dedicated_users() {
     drop(bench);
     let Some(_) = contained() else { return };
     let bench = TestHost::within(place.path(), &[]);
-    assert!(bench.roots.uid().is_some(), "with them there is");
+    assert!(bench.roots.uid().is_some(), "a contained worker must have its own user");
     assert_eq!(
         job_output(&bench, 7, "pwd").await.trim(),
         bench.roots.lease(7).short_paths().work.display().to_string()

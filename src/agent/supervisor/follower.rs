@@ -156,9 +156,9 @@ mod tests {
         let mut next = 1;
         let mut seen = [slow.next(1).unwrap().unwrap().data, Vec::new()];
         for _ in 0..5 {
-            assert!(fill(&mut writer, &mut next) > 0, "all was read");
+            assert!(fill(&mut writer, &mut next) > 0, "reading everything must free capacity");
             seen[1].extend(follow(&mut fast));
-            assert_eq!(writer.available_capacity(), 0, "the slower one counts");
+            assert_eq!(writer.available_capacity(), 0, "the slower follower must limit the writer");
             seen[0].extend(follow(&mut slow));
         }
         let all: Vec<u8> = (0..next).collect();
@@ -205,6 +205,6 @@ mod tests {
         assert_eq!(fill(&mut writer, &mut next), 30);
         let mut back = StreamFollower::new(stream, 5);
         assert_eq!(follow(&mut back), (5..30).collect::<Vec<u8>>());
-        assert!(writer.available_capacity() > 0, "it has got on");
+        assert!(writer.available_capacity() > 0, "the follower's progress must free capacity");
     }
 }

@@ -39,6 +39,6 @@ mod tests {
         let path = format!("{}:{reachable}", closed.display());
         assert_eq!(accessible_search_path(&path, &[]), reachable);
         assert_eq!(accessible_search_path(&path, &[closed]), path);
-        assert_eq!(accessible_search_path(&path, &[closed_parent]), reachable, "the mount itself is closed");
+        assert_eq!(accessible_search_path(&path, &[closed_parent]), reachable, "the mount itself is inaccessible");
     }
 }

@@ -80,7 +80,7 @@ mod tests {
             let mut offset = 0;
             let mut found = Vec::new();
             while let Some(chunk) = spool::read(stream, offset, 1 << 16).unwrap() {
-                assert_eq!(chunk.offset, offset, "nothing is missing");
+                assert_eq!(chunk.offset, offset, "the output has a gap");
                 offset += chunk.data.len() as u64;
                 found.extend(chunk.data);
             }

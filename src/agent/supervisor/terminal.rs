@@ -130,7 +130,7 @@ mod tests {
     fn unknown_terminal_falls_back_to_a_compatible_one() {
         let temp_dir = tempfile::tempdir().unwrap();
         let directories = ["system", "own"].map(|name| temp_dir.path().join(name));
-        assert_eq!(fallback_term_in("xterm-kitty", &directories, Path::exists), None, "nothing is described");
+        assert_eq!(fallback_term_in("xterm-kitty", &directories, Path::exists), None, "there are no terminfo entries");
         for described in ["system/x/xterm", "system/x/xterm-256color", "system/s/screen", "own/f/foot"] {
             let file = temp_dir.path().join(described);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();

@@ -10,7 +10,7 @@ use crate::worker::start_job;
 fn output(lease: &LeasePaths, stream: Stream) -> String {
     let mut text = Vec::new();
     while let Some(chunk) = read_output(lease, stream, text.len() as u64, 5).unwrap() {
-        assert_eq!(chunk.offset, text.len() as u64, "nothing was dropped");
+        assert_eq!(chunk.offset, text.len() as u64, "the output has a gap");
         text.extend(chunk.data);
     }
     String::from_utf8(text).unwrap()
@@ -47,7 +47,7 @@ async fn concurrent_starts_run_the_job_once() {
     assert_eq!(fs::read_to_string(lease.work().join("ran")).unwrap(), "once\n");
     assert!(
         matches!(execution_state(&lease).unwrap(), ExecutionState::Ended(Exit { signal: 15, .. })),
-        "the end is on record"
+        "the exit must be recorded"
     );
 }
 
@@ -103,7 +103,7 @@ async fn input_is_deduplicated_and_ends_at_eof() {
     assert_eq!(write_input(&lease, 0, b"hello wor", false).unwrap(), 9, "repeated bytes are dropped");
     assert_eq!(write_input(&lease, 20, b"gap", false).unwrap(), 9, "bytes beyond a gap are refused");
     assert_eq!(write_input(&lease, 9, b"ld", true).unwrap(), 11);
-    assert_eq!(write_input(&lease, 11, b"late", false).unwrap(), 11, "nothing follows the end");
+    assert_eq!(write_input(&lease, 11, b"late", false).unwrap(), 11, "bytes after the end of the input are refused");
     assert_eq!(wait_for_exit(&lease).await.code, 0);
     assert_eq!(output(&lease, Stream::Stdout), "hello world");
 }
@@ -164,7 +164,7 @@ async fn a_large_input_arrives_whole_however_it_is_read() {
         assert_eq!((exit.code, exit.stdin_bytes), (0, Some(data.len() as u64)));
         assert!(fs::read(lease.work().join("got")).unwrap() == data, "{reader}");
         let left = spool::offset_range(&lease.records().join("in")).unwrap();
-        assert!(left.end - left.start <= 300_000, "what was read is removed");
+        assert!(left.end - left.start <= 300_000, "data that was read must be removed");
     }
 }
 
@@ -256,19 +256,27 @@ async fn recovers_the_state_from_records_damaged_by_a_power_cut() {
     fs::rename(exit, &slot).unwrap();
     let cut = |record: &std::path::PathBuf| fs::write(record, &fs::read(record).unwrap()[..9]).unwrap();
     cut(&begun);
-    assert_eq!(execution_state(&lease).unwrap(), ExecutionState::Ended(known.clone()), "the end is in its slot");
+    assert_eq!(
+        execution_state(&lease).unwrap(),
+        ExecutionState::Ended(known.clone()),
+        "the exit status must be read from its slot"
+    );
     let is_lost =
         || matches!(execution_state(&lease).unwrap(), ExecutionState::Lost { why } if why.contains("restarted"));
     fs::write(&slot, [b' '; 4096]).unwrap();
-    assert!(is_lost(), "a part of who took it on");
+    assert!(is_lost(), "a truncated start record must mark the execution as lost");
     fs::remove_file(&begun).unwrap();
-    assert_eq!(execution_state(&lease).unwrap(), ExecutionState::None, "no power cut: it has not begun yet");
+    assert_eq!(
+        execution_state(&lease).unwrap(),
+        ExecutionState::None,
+        "without a start record, the execution has not begun"
+    );
     cut(&spec);
-    assert!(is_lost(), "a part of the order");
+    assert!(is_lost(), "a truncated spec must mark the execution as lost");
     fs::write(&spec, "").unwrap();
     assert_eq!(execution_state(&lease).unwrap(), ExecutionState::None);
     fs::write(&slot, serde_json::to_vec(&known).unwrap()).unwrap();
-    assert_eq!(execution_state(&lease).unwrap(), ExecutionState::Ended(known), "nothing but the end");
+    assert_eq!(execution_state(&lease).unwrap(), ExecutionState::Ended(known), "the exit status alone must be enough");
 }
 
 #[tokio::test]
@@ -323,7 +331,7 @@ async fn a_job_that_fills_the_disk_has_its_status_recorded_and_can_be_cleaned() 
         assert_eq!(wait_for_exit(&lease).await.code, 3, "{fill}");
         // Fill the disk again, since replacing a record may have freed space after the job filled it.
         let more = |number: u32| fs::write(temp_dir.path().join(format!("more-{number}")), vec![0; 64 << 10]);
-        assert!((0..1000).any(|number| more(number).is_err()), "the disk is full: {fill}");
+        assert!((0..1000).any(|number| more(number).is_err()), "expected the disk to fill up: {fill}");
         assert!(stop_lease(&lease, Duration::from_secs(5), &Default::default()).await.unwrap(), "{fill}");
         assert!(matches!(start_job(&lease, &JobSpec::default()).await, Ok(StartOutcome::Existing)));
         let receipt = crate::cleanup::clean_for_test(&bench.roots, 8).await;
@@ -344,8 +352,8 @@ async fn input_resumes_after_a_partial_write_to_a_full_disk() {
     let data = vec![b'x'; 2 << 20];
     let all = data.len() as u64;
     let mut accepted = write_input(&lease, 0, &data, true).unwrap();
-    assert!(accepted < all, "the disk is smaller");
-    assert!(!input_has_ended(&lease).unwrap(), "the job would take {accepted} bytes for the whole");
+    assert!(accepted < all, "the input must not fit on the disk");
+    assert!(!input_has_ended(&lease).unwrap(), "the input was closed after only {accepted} bytes");
     wait_until("the rest is accepted", || {
         let rest = &data[usize::try_from(accepted).unwrap()..];
         accepted = write_input(&lease, accepted, rest, true).unwrap();
@@ -374,9 +382,9 @@ fn a_supervisor_is_not_woken_by_input_that_there_is_no_room_for() {
         control.read_to_end(&mut bytes).unwrap()
     };
     let behind = limits::MAX_UNREAD_INPUT_BYTES;
-    assert_eq!(wakes(0, &vec![b'x'; usize::try_from(behind).unwrap()]), 1, "there is something to read");
+    assert_eq!(wakes(0, &vec![b'x'; usize::try_from(behind).unwrap()]), 1, "new input must wake the supervisor");
     assert_eq!((wakes(behind, b"more"), wakes(behind + 1, b"later")), (0, 0));
-    assert_eq!(wakes(0, b""), 1, "whether the job has read anything is asked");
+    assert_eq!(wakes(0, b""), 1, "an empty write must wake the supervisor to check the job's progress");
 }
 
 #[tokio::test]

@@ -269,7 +269,7 @@ fn free_form_keys_reject_their_invalid_values() {
 fn reports_exactly_the_missing_required_key() {
     for daemon in [&SERVER, &AGENT] {
         let (_, found) = problems(daemon, &SettingsFile::with_changes(daemon, &[]));
-        assert!(found.is_empty(), "the good file is wrong: {found:?}");
+        assert!(found.is_empty(), "the valid file was rejected: {found:?}");
         for key in daemon.schema.keys {
             let needed = key.unset == Unset::Refused;
             // `replica_id` is optional, but the valid file needs it because `cluster` does not list this replica's

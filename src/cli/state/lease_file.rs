@@ -402,7 +402,7 @@ mod tests {
         };
         let count = || fs::read_dir(directory.path()).unwrap().count();
         let path = store(&here);
-        assert_eq!(path, store(&there), "the newest has the path that scripts know");
+        assert_eq!(path, store(&there), "the newest lease must use the path that scripts expect");
         assert_eq!((read_for_worker(&path, None).unwrap(), count()), (there.clone(), 2));
         remove_or_archive(&path, &here);
         assert_eq!((read_for_worker(&path, None).unwrap(), count()), (there, 1));

@@ -15,7 +15,7 @@ async fn ignores_a_hint_from_an_older_term() {
     set.hint("http://c:1", 4);
     assert_eq!(set.leader().as_deref(), Some("http://b:1"));
     set.hint("c:1", 5);
-    assert_eq!(set.leader().as_deref(), Some("http://c:1"), "one of the same term is newer knowledge");
+    assert_eq!(set.leader().as_deref(), Some("http://c:1"), "a later hint of the same term must win");
     set.hint("", 9);
     assert_eq!(set.leader().as_deref(), Some("http://c:1"), "a replica that knows no leader gives no hint");
 }
@@ -38,7 +38,7 @@ async fn the_leader_is_chosen_until_it_fails() {
     assert_eq!(set.leader(), None);
     set.hint("b:1", 5);
     let other = set.choose(&[]).map(|c| c.url);
-    assert_ne!(other.as_deref(), Some("http://b:1"), "a follower that still believes in the dead leader");
+    assert_ne!(other.as_deref(), Some("http://b:1"), "a stale hint must not lead back to the dead leader");
     let later = set.choose_at(Purpose::Lease, &[], Instant::now() + limits::FAILED_ENDPOINT_COOLDOWN * 2);
     assert_eq!(later.map(|(c, _)| c.url).as_deref(), Some("http://b:1"));
     set.hint("d:1", 4);

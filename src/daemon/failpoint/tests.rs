@@ -28,8 +28,8 @@ fn lists_match_the_failpoints_in_the_code() {
         let mut found = Vec::new();
         names_in(&PathBuf::from(&package).with_file_name(directory), &mut found);
         found.sort();
-        assert_eq!(found, names, "left: in the code of {directory}; right: its list");
-        assert!(names.is_sorted_by(|a, b| a < b), "sorted and unique");
+        assert_eq!(found, names, "the failpoints in the code of {directory} (left) differ from its list (right)");
+        assert!(names.is_sorted_by(|a, b| a < b), "the names must be sorted and unique");
         assert!(names.iter().all(|name| name.starts_with("agent.") == (directory == "agent")), "{directory}");
     }
 }
@@ -55,5 +55,5 @@ fn gate_file_opens_all_failpoints_and_gate_directory_opens_each() {
     std::fs::create_dir(&directory).unwrap();
     std::fs::write(directory.join("log.sync"), "").unwrap();
     assert!(is_gate_open(&directory, "log.sync") && !is_gate_open(&directory, "log.write"));
-    assert!(is_gate_open(&directory.join("log.sync"), "log.write"), "a file");
+    assert!(is_gate_open(&directory.join("log.sync"), "log.write"), "a regular file must open every gate");
 }

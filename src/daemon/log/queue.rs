@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(line("plain \t ümlaut\n"), "plain \t ümlaut");
         assert_eq!(line("a\r\n2026 ERROR forged\x1b[2J\n"), r"a\r\n2026 ERROR forged\u001b[2J");
         assert_eq!(line("a\u{9b}2J\u{202e}b"), r"a\u009b2J\u202eb", "Unicode control characters are escaped too");
-        assert_eq!(line("{\"reason\":\"a\x7fb\"}\n"), r#"{"reason":"a\u007fb"}"#, "it is still JSON");
+        assert_eq!(line("{\"reason\":\"a\x7fb\"}\n"), r#"{"reason":"a\u007fb"}"#, "the line must remain valid JSON");
     }
 
     #[test]
@@ -167,7 +167,7 @@ mod tests {
             queue.push(line.as_bytes());
         }
         assert_eq!(queue.counts(), LineCounts { taken: 3, settled: 0, lost: 1 });
-        assert!(!queue.wait_until_written(Duration::from_millis(1)), "they are not written yet");
+        assert!(!queue.wait_until_written(Duration::from_millis(1)), "the lines have not been written yet");
         let mut batch = b"old".to_vec();
         let taken = queue.take_batch(&mut batch);
         assert_eq!((batch.as_slice(), taken.dropped), (&b"one\ntwo\nx\n"[..], 1));

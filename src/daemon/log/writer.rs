@@ -116,16 +116,24 @@ mod tests {
         let mut writer = LogWriter::new(&queue, Disk { text: Vec::new(), capacity: 6 });
         ["one", "two", "three"].iter().for_each(|line| queue.push(line.as_bytes()));
         writer.write(report);
-        assert_eq!((queue.counts().lost, queue.counts().settled), (2, 3), "the second was cut off");
+        assert_eq!(
+            (queue.counts().lost, queue.counts().settled),
+            (2, 3),
+            "the truncated second line must count as lost"
+        );
         queue.push(b"four");
         writer.write(report);
-        assert_eq!((queue.counts().lost, queue.counts().taken), (3, 4), "no report while nothing gets through");
+        assert_eq!(
+            (queue.counts().lost, queue.counts().taken),
+            (3, 4),
+            "losses must not be reported while writes fail"
+        );
         writer.out.capacity = 1000;
         queue.push(b"five");
         writer.write(report);
         writer.write(report);
         assert_eq!(String::from_utf8_lossy(&writer.out.text), "one\ntw\nfive\n3 lost\n");
-        assert_eq!(queue.counts().settled, queue.counts().taken, "it is reported once");
+        assert_eq!(queue.counts().settled, queue.counts().taken, "the loss must be reported only once");
     }
 
     #[test]
@@ -139,8 +147,8 @@ mod tests {
         ["one", "two", "too long"].iter().for_each(|line| queue.push(line.as_bytes()));
         writer.write(report);
         // Check this first, because the writer would block on an empty queue.
-        assert!(queue.counts().taken > queue.counts().settled, "it is not reported");
-        writer.write(|_| panic!("nothing more was lost"));
+        assert!(queue.counts().taken > queue.counts().settled, "the loss was not reported");
+        writer.write(|_| panic!("unexpected second report of lost lines"));
         assert_eq!(String::from_utf8_lossy(&writer.out), "one\ntwo\nothers\n1 lost\n");
     }
 }

@@ -135,7 +135,7 @@ fn reports_syntax_errors_and_missing_files() {
 fn validation_errors_point_to_the_origin_of_their_key() {
     let settings = read("id = 1\n[[rows]]\nname = 'ab'\n[[rows]]\nname = 'cd'\n", &[], &[("mode", "fast")]).unwrap();
     let found = ["id", "mode", "rows[1].name", "rows[1].size", "net.open"].map(|key| (key, "!".to_owned()));
-    let Err(ConfigError::Problems(problems)) = settings.judge(found) else { panic!("they are problems") };
+    let Err(ConfigError::Problems(problems)) = settings.judge(found) else { panic!("expected validation problems") };
     let places: Vec<String> = problems.iter().map(|problem| problem.origin.to_string()).collect();
     let ends = ["trial.toml:1", "flag", "trial.toml:5", "trial.toml:4", "trial.toml"];
     assert!(places.iter().zip(ends).all(|(place, end)| place.ends_with(end)), "{places:?}");

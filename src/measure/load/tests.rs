@@ -81,7 +81,7 @@ async fn counts_calls_that_could_not_start() {
     let work = |_| async { tokio::time::sleep(Duration::from_millis(50)).await };
     let result = load(1, Arrival::Open(1_000.0), 100, None).run(work).await;
     assert_eq!(result.made + result.not_begun, 100);
-    assert!(result.not_begun >= 90, "one caller makes four of these in the time that there is: {result:?}");
+    assert!(result.not_begun >= 90, "one caller has time for only four calls: {result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -334,7 +334,7 @@ mod tests {
         let name = std::sync::Arc::from("fit");
         let failed = Verdict::Unhealthy(MaintenanceReason::ProbeFailed { name: std::sync::Arc::clone(&name) });
         let unknown = Verdict::Unhealthy(MaintenanceReason::ProbeUnknown { name: std::sync::Arc::clone(&name) });
-        assert_eq!(verdict(&receipt, 1, &spec, None), failed, "it is not in the receipt");
+        assert_eq!(verdict(&receipt, 1, &spec, None), failed, "a probe that is missing from the receipt must fail");
 
         for (outcome, expected) in [
             (CheckOutcome::Passed, Verdict::Clean),
@@ -361,7 +361,7 @@ mod tests {
                 )
                 .verdict,
                 Verdict::Clean,
-                "it is suspended"
+                "a suspended probe must be ignored"
             );
         }
     }
@@ -382,7 +382,10 @@ mod tests {
         };
         assert_eq!(evaluate(1, Cause::Returned), Verdict::Clean);
         assert!(matches!(evaluate(2, Cause::Returned), Verdict::Unclean(_)));
-        assert!(matches!(evaluate(1, Cause::Retry), Verdict::Unclean(_)), "a retry does everything at once");
+        assert!(
+            matches!(evaluate(1, Cause::Retry), Verdict::Unclean(_)),
+            "a retry must run all steps on its first attempt"
+        );
     }
 
     #[test]

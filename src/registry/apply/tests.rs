@@ -178,7 +178,7 @@ impl Group {
             }
             self.apply(pending.into_iter().map(Request::unmarked).collect());
         }
-        panic!("there is always something due: {:?}", crate::due(&self.state));
+        panic!("commands never stop being due: {:?}", crate::due(&self.state));
     }
 
     /// Advances log time by `duration` and applies all commands that become due.

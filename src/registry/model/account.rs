@@ -145,7 +145,7 @@ mod tests {
         assert!(covers("ci") && covers("gpu-a100") && covers("gpu-"));
         assert!(!covers("ci2") && !covers("c") && !covers("gpu") && !covers("") && !scope.is_all());
         assert!(Scope::all().covers(&PoolId::from("any")) && Scope::all().is_all());
-        assert!(!Scope::default().covers(&PoolId::from("any")), "no pattern is no pool");
+        assert!(!Scope::default().covers(&PoolId::from("any")), "an empty scope must not cover any pool");
     }
 
     #[test]

@@ -125,9 +125,9 @@ mod tests {
         for (cause, at) in [("a", 0), ("b", 10), ("a", 20)] {
             strikes.add_strike(cause, LogTime(at), window);
         }
-        assert_eq!(strikes.causes(), ["b", "a"], "each once, the newest last");
+        assert_eq!(strikes.causes(), ["b", "a"], "expected each cause once, with the newest last");
         strikes.add_strike("c", LogTime(111), window);
-        assert_eq!(strikes.causes(), ["a", "c"], "what is older than the window is gone");
+        assert_eq!(strikes.causes(), ["a", "c"], "causes older than the window must be dropped");
         assert!(strikes.has_reached(2) && !strikes.has_reached(3) && !strikes.has_reached(0));
         let mut strikes = Strikes::new();
         for number in 0..100 {

@@ -442,7 +442,11 @@ mod tests {
             .map(|(number, label)| waiter(number, label, 0))
             .into();
         let ahead = |skip, take| standings(&queue, &fitting, skip, take).iter().map(|at| at.ahead).collect::<Vec<_>>();
-        assert_eq!(ahead(0, 10), [0, 0, 1, 3, 2, 0, 1], "what nobody has keeps back only its like");
+        assert_eq!(
+            ahead(0, 10),
+            [0, 0, 1, 3, 2, 0, 1],
+            "a waiter that matches no worker is ahead only of those with its selector"
+        );
         assert_eq!(ahead(3, 2), [3, 2], "a page begins where the one before ended");
         assert_eq!(standings(&queue, &fitting, 3, 1)[0].place, 4);
     }

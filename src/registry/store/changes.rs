@@ -204,7 +204,11 @@ mod tests {
         let room = empty.bytes.capacity();
         let many = write(empty, 10_000);
         assert_eq!(many.bytes.capacity(), room);
-        assert_eq!(write(many.emptied(), 1).emptied().bytes.capacity(), 0, "for one row");
+        assert_eq!(
+            write(many.emptied(), 1).emptied().bytes.capacity(),
+            0,
+            "a large buffer must be freed after holding only one row"
+        );
     }
 
     #[test]
@@ -214,7 +218,7 @@ mod tests {
             changes.put_row(Tag::Pool, |to| to.text(key), row, previous_hash)
         };
         let old = put(&mut changes, "b", "first", 7);
-        assert_eq!(put(&mut changes, "b", "first", old), old, "it is the same");
+        assert_eq!(put(&mut changes, "b", "first", old), old, "an unchanged row must keep its hash");
         assert_eq!(changes.len(), 1);
         put(&mut changes, "b", "second", old);
         put(&mut changes, "c", "came and went", 0);

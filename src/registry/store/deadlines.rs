@@ -181,18 +181,18 @@ mod tests {
         assert_eq!(order(&ends), ["thing-4"]);
 
         ends.set(4, row_key(4), LogTime::MAX, start);
-        assert!(order(&ends).is_empty() && !ends.is_empty(), "none is near");
+        assert!(order(&ends).is_empty() && !ends.is_empty(), "distant deadlines must not be indexed yet");
 
         ends.set(0, row_key(0), LogTime::MAX, start);
         ends.set(1, row_key(1), LogTime(200_000), start);
         ends.set(1, row_key(1), far, start);
         ends.index_deferred_deadlines(start + DEADLINE_INDEXING_DELAY, named);
-        assert_eq!(order(&ends), ["thing-1", "thing-2", "thing-3"], "each once");
+        assert_eq!(order(&ends), ["thing-1", "thing-2", "thing-3"], "each deadline must be indexed once");
         ends.check(start + DEADLINE_INDEXING_DELAY, |slot| (1..4).contains(&slot).then(|| row_key(slot)())).unwrap();
 
         ends.set(2, row_key(2), LogTime::MAX, start);
         assert_eq!(order(&ends), ["thing-1", "thing-3"]);
-        assert!(ends.check(start, named).is_ok(), "what has no end needs no place");
+        assert!(ends.check(start, named).is_ok(), "an infinite deadline needs no index entry");
         [1, 3].into_iter().for_each(|slot| ends.set(slot, row_key(slot), LogTime::MAX, start));
         assert!(ends.is_empty());
     }
@@ -210,12 +210,12 @@ mod tests {
         assert_eq!(
             enter(&mut ends, 0..3 * most, LogTime(0)),
             2 * MAX_DEFERRED_DEADLINES_PER_ENTRY,
-            "it orders the others itself"
+            "deadlines over the deferral limit must be indexed immediately"
         );
         assert_eq!(
             enter(&mut ends, 3 * most..4 * most, LogTime(1)),
             2 * MAX_DEFERRED_DEADLINES_PER_ENTRY,
-            "each may leave as many"
+            "the deferral limit must apply per entry"
         );
         assert_eq!(enter(&mut ends, 0..0, LogTime(0) + DEADLINE_INDEXING_DELAY), 3 * MAX_DEFERRED_DEADLINES_PER_ENTRY);
         ends.check(LogTime(0) + DEADLINE_INDEXING_DELAY, Some).unwrap();

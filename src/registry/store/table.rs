@@ -376,6 +376,6 @@ mod tests {
     fn swapping_row_values_changes_the_digest() {
         let sum = |first: &[u8], second: &[u8]| row_hash(b"a", first).wrapping_add(row_hash(b"b", second));
         assert_ne!(sum(b"1", b"2"), sum(b"2", b"1"));
-        assert_ne!(row_hash(b"", b""), 0, "zero stands for no row");
+        assert_ne!(row_hash(b"", b""), 0, "a hash of zero is reserved for missing rows");
     }
 }

@@ -153,7 +153,7 @@ mod tests {
         assert!(calls.len() > 40, "{calls:?}");
         for call in calls {
             let (service, method) = call.rsplit_once('.').expect("a method has a service");
-            assert!(rule_for_method(&format!("/{service}/{method}")).is_some(), "{call} has no rule: who may make it?");
+            assert!(rule_for_method(&format!("/{service}/{method}")).is_some(), "{call} has no access rule");
         }
         assert_eq!(rule_for_method("/remuda.v1.PoolService/Other"), None);
         assert_eq!(rule_for_method("/remuda.raft.v1.PeerService/Propose"), None);

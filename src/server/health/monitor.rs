@@ -301,11 +301,11 @@ mod tests {
         assert_eq!(
             missing_entry_count(Some(59_997), log(55_000, 60_000), &status(None, 50_000)),
             3,
-            "it has got on since it said so"
+            "the replica has advanced since its last status"
         );
         assert!(
             missing_entry_count(Some(0), log(0, 900), &status(None, 0)) > IN_STEP_ENTRIES,
-            "nothing has reached it yet"
+            "the replica has not received any entries yet"
         );
         assert!(missing_entry_count(Some(890), log(0, 900), &status(None, 0)) > IN_STEP_ENTRIES, "its disk was lost");
         assert!(
@@ -324,8 +324,8 @@ mod tests {
             (progress.in_step, progress.out_of_step_for.as_secs(), progress.stuck_for.as_secs())
         };
         assert_eq!(poll(5, true, Some(9)), (true, 0, 0));
-        assert_eq!(poll(10, false, None), (false, 5, 5), "it does not answer");
-        assert_eq!(poll(20, false, Some(12)), (false, 15, 0), "it is behind, and gets on");
+        assert_eq!(poll(10, false, None), (false, 5, 5), "the replica does not respond");
+        assert_eq!(poll(20, false, Some(12)), (false, 15, 0), "the replica is behind, but making progress");
         assert_eq!(poll(30, false, Some(12)), (false, 25, 10));
         assert_eq!(poll(40, true, Some(12)), (true, 0, 0));
     }

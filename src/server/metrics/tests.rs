@@ -25,7 +25,7 @@ fn names_are_unique_and_follow_prometheus_conventions() {
         assert!(name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_'), "{name}");
         assert!(name.starts_with("remuda_") || name.starts_with("grpc_server_"), "{name}");
         assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
-        assert!(!name.ends_with("_total") && !name.ends_with("_count"), "the encoder adds that: {name}");
+        assert!(!name.ends_with("_total") && !name.ends_with("_count"), "{name} has a suffix that the encoder adds");
         assert!(text.contains(&format!("# HELP {name} ")), "{name} has no help text");
         // A histogram measures either seconds or a count per item.
         assert!(kind != "histogram" || name.ends_with("_seconds") || name.contains("_per_"), "{name}");

@@ -453,7 +453,7 @@ mod tests {
             assert!(aside.join("log").exists());
         }
         stores.insert(data_dir.identity.store);
-        assert_eq!(stores.len(), 3, "each has a store of its own");
+        assert_eq!(stores.len(), 3, "each store ID must be unique");
         assert!(data_dir.was_removed());
         data_dir.delete_removed().unwrap();
         assert!(!aside.exists() && data_dir.log().exists() && !data_dir.was_removed());

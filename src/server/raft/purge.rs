@@ -161,7 +161,7 @@ mod tests {
         let purge_limit = |covered, last_log, matched: u64| {
             policy.last_given_up(covered, last_log, |id| (id == NEWCOMER).then_some(matched), now)
         };
-        assert_eq!(purge_limit(1_500, 1_510, 0), 700, "it is on its way");
+        assert_eq!(purge_limit(1_500, 1_510, 0), 700, "the snapshot is still being transferred");
         transfer.installed();
         assert_eq!(purge_limit(1_600, 1_650, 700), 700);
         assert_eq!(
@@ -170,7 +170,7 @@ mod tests {
             "the follower still lacks an entry from before the installation"
         );
         assert_eq!(purge_limit(1_700, 1_710, 1_510), 1_690);
-        assert_eq!(purge_limit(1_800, 1_810, 0), 1_790, "it is a follower like any other");
+        assert_eq!(purge_limit(1_800, 1_810, 0), 1_790, "the new replica must now be treated like any follower");
     }
 
     #[test]
@@ -193,12 +193,12 @@ mod tests {
         assert_eq!(purge_limit(&policy, began + FOLLOWER_LOG_RETENTION / 2), 700);
         assert_eq!(purge_limit(&policy, began + FOLLOWER_LOG_RETENTION), 1_490);
         late.installed();
-        assert_eq!(purge_limit(&policy, began), 1_490, "it is sent another snapshot");
+        assert_eq!(purge_limit(&policy, began), 1_490, "the follower will be sent another snapshot");
         let (policy, _transfer) = policy_with_transfer();
         policy.forget_followers();
         assert_eq!(purge_limit(&policy, began), 1_490, "the disk is low");
         let (policy, removed) = policy_with_transfer();
         removed.installed();
-        assert_eq!(policy.last_given_up(1_500, 1_510, |_| None, began), 1_490, "it is no follower any more");
+        assert_eq!(policy.last_given_up(1_500, 1_510, |_| None, began), 1_490, "the replica is no longer a follower");
     }
 }

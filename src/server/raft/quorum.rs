@@ -155,20 +155,20 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let answer = |follower, term, seconds| answers.record(follower, Sent { term, at: at(seconds) }, &Ok(None));
         let followed = |term, configs: &[&[ReplicaId]]| answers.followed_at(1, term, &members(configs));
-        assert!(followed(3, &[&[1]]) >= Some(start), "it is a quorum by itself");
+        assert!(followed(3, &[&[1]]) >= Some(start), "a single voter is a quorum");
         assert_eq!(followed(3, &[&[1, 2, 3]]), None);
         answer(2, 3, 100);
         assert_eq!(followed(3, &[&[1, 2, 3]]), Some(at(100)));
         assert_eq!(followed(3, &[&[1, 2, 3, 4]]), None, "three of four are needed");
         answer(3, 3, 90);
-        assert_eq!(followed(3, &[&[1, 2, 3]]), Some(at(100)), "the newest that a majority has");
+        assert_eq!(followed(3, &[&[1, 2, 3]]), Some(at(100)), "expected the latest time that a majority confirmed");
         assert_eq!(followed(3, &[&[1, 2, 3, 4]]), Some(at(90)));
         assert_eq!(followed(3, &[&[2, 3, 4]]), Some(at(90)), "a leader without a vote does not count");
         assert_eq!(followed(3, &[&[1, 2], &[3]]), Some(at(90)), "both majorities of a joint membership");
         assert_eq!(followed(4, &[&[1, 2, 3]]), None, "another term");
         assert!(answers.age(2, 3).is_some_and(|age| age >= Duration::from_secs(900)) && answers.age(2, 4).is_none());
         answer(2, 3, 80);
-        assert_eq!(followed(3, &[&[1, 2, 3]]), Some(at(100)), "answers over two connections may cross");
+        assert_eq!(followed(3, &[&[1, 2, 3]]), Some(at(100)), "responses on two connections may arrive out of order");
     }
 
     #[test]

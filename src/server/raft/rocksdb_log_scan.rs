@@ -139,7 +139,7 @@ mod tests {
         file.extend(record(6, 1));
         assert_eq!(scan(&file[..]).unwrap(), Some((end, 6)));
         let padded = [record(1, (BLOCK_BYTES - HEADER_BYTES - 6) as u16), vec![5; 6], record(1, 50)].concat();
-        assert_eq!(scan(&padded[..]).unwrap(), None, "padding is no record");
+        assert_eq!(scan(&padded[..]).unwrap(), None, "padding is not a record");
     }
 
     #[test]
@@ -149,7 +149,7 @@ mod tests {
             assert_eq!(scan(&file[..length]).unwrap(), None, "cut to {length}");
         }
         let damaged = [vec![0xaa; 60], record(6, 1)].concat();
-        assert_eq!(scan(&damaged[..]).unwrap(), None, "what follows may be anything");
+        assert_eq!(scan(&damaged[..]).unwrap(), None, "data after the damage must be ignored");
         let zeroed = [record(1, 300), vec![0; 100]].concat();
         assert_eq!(scan(&zeroed[..]).unwrap(), None);
     }

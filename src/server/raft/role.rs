@@ -284,7 +284,7 @@ mod tests {
     #[tokio::test]
     async fn finds_cluster_id_in_unapplied_log() {
         let (_guard, mut log, _machine, shared) = fresh();
-        assert_eq!(find_cluster_id(&log, &shared).await, "", "it is empty");
+        assert_eq!(find_cluster_id(&log, &shared).await, "", "an empty log has no cluster ID");
         let bootstrap = Bootstrap { cluster: "build-farm".into(), unix_ms: 1, voters: BTreeSet::new() };
         let requests = vec![Request::unmarked(Command::Bootstrap(bootstrap))];
         let frame = Frame { term: 1, stamp: LogTime::default(), wall_ms: 0, gap: false, requests };

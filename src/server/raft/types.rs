@@ -175,7 +175,7 @@ mod tests {
         let id = StoreId(0x0123_4567_89ab_cdef);
         assert_eq!(id.to_string().parse(), Ok(id));
         for wrong in ["", "12", "+0000000000000000123456789abcdef", "0000000000000000012345678_abcdef"] {
-            assert!(wrong.parse::<StoreId>().is_err(), "{wrong:?} is no store id");
+            assert!(wrong.parse::<StoreId>().is_err(), "{wrong:?} was accepted as a store ID");
         }
     }
 }

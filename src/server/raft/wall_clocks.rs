@@ -200,7 +200,7 @@ mod tests {
         }
         let voters = (1..).take(others.len() + 1).collect();
         let answered = asked + Duration::from_millis(4);
-        assert_eq!(clocks.now(DAY_MS + 104, answered), 0, "nobody was asked yet");
+        assert_eq!(clocks.now(DAY_MS + 104, answered), 0, "no peer has been queried yet");
         clocks.update_median(&voters, DAY_MS + 104, answered);
         clocks.mark_all_polled();
         (clocks, asked + Duration::from_millis(4))
@@ -228,18 +228,22 @@ mod tests {
         assert_eq!(offset_and_skew(&[]), (0, None));
         assert_eq!(offset_and_skew(&[Some(0), Some(1)]), (0, None));
         assert_eq!(offset_and_skew(&[Some(0), Some(300_000)]), (0, skewed_clocks(300_000, &[3])));
-        assert_eq!(offset_and_skew(&[Some(700), Some(-700)]), (0, None), "they differ by as much as clocks do");
+        assert_eq!(offset_and_skew(&[Some(700), Some(-700)]), (0, None), "small clock differences must be tolerated");
         let (ahead, found) = offset_and_skew(&[Some(-300_000), Some(-300_010)]);
         assert!((-300_003..=-299_997).contains(&ahead), "{ahead}");
-        assert_eq!(found, skewed_clocks(300_000, &[1]), "the one that is asked");
+        assert_eq!(found, skewed_clocks(300_000, &[1]), "this replica's own clock is skewed");
         assert_eq!(offset_and_skew(&[Some(0), Some(0), Some(9_000), Some(-9_000)]), (0, skewed_clocks(9_000, &[4, 5])));
     }
 
     #[test]
     fn reports_both_clocks_if_only_two_disagree() {
         assert_eq!(offset_and_skew(&[Some(5_000)]), (0, skewed_clocks(5_000, &[1, 2])));
-        assert_eq!(offset_and_skew(&[Some(5_000), None]), (0, skewed_clocks(5_000, &[1, 2])), "the third one is away");
-        assert_eq!(offset_and_skew(&[None, None]), (0, None), "no majority is heard");
+        assert_eq!(
+            offset_and_skew(&[Some(5_000), None]),
+            (0, skewed_clocks(5_000, &[1, 2])),
+            "the third replica is unreachable"
+        );
+        assert_eq!(offset_and_skew(&[None, None]), (0, None), "no majority has responded");
     }
 
     #[test]

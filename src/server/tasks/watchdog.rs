@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(progress.stalled_for(5, 5, start), Duration::ZERO);
         assert_eq!(progress.stalled_for(5, 5, after(60)), Duration::ZERO, "idle");
         assert_eq!(progress.stalled_for(5, 9, after(64)), Duration::from_secs(4));
-        assert_eq!(progress.stalled_for(6, 9, after(66)), Duration::ZERO, "slow is not stalled");
+        assert_eq!(progress.stalled_for(6, 9, after(66)), Duration::ZERO, "slow progress must not count as a stall");
         assert_eq!(progress.stalled_for(6, 9, after(71)), Duration::from_secs(5));
     }
 

@@ -52,10 +52,10 @@ mod tests {
     fn only_the_first_item_may_exceed_the_limit() {
         let item = |bytes: usize| "x".repeat(bytes);
         let mut portion = MessageBudget::with_capacity(100);
-        assert!(portion.try_reserve(&item(500)), "the first");
-        assert!(!portion.try_reserve(&item(0)), "it is full");
+        assert!(portion.try_reserve(&item(500)), "the first item must always fit");
+        assert!(!portion.try_reserve(&item(0)), "the budget is used up");
         let mut portion = MessageBudget::with_capacity(100);
         let taken = (0..10).filter(|_| portion.try_reserve(&item(30))).count();
-        assert_eq!(taken, 2, "of 38 bytes each");
+        assert_eq!(taken, 2, "two items of 38 bytes must fit");
     }
 }

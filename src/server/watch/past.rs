@@ -147,12 +147,12 @@ mod tests {
             found.try_prepend(&query, &Scope::all(), Revision(revision), &events(pools))
         };
         assert!(takes(&mut found, 9, third) && takes(&mut found, 8, 0) && takes(&mut found, 7, third));
-        assert!(!takes(&mut found, 6, 2 * third), "it does not fit");
+        assert!(!takes(&mut found, 6, 2 * third), "the revision must not fit");
         let order: Vec<_> = found.events.iter().map(|event| (event.revision, event.ordinal)).collect();
-        assert_eq!(order.len(), 2 * third, "nothing of it was taken");
-        assert!(order.is_sorted() && order[0] == (7, 0), "the oldest first");
+        assert_eq!(order.len(), 2 * third, "a revision must not be taken in part");
+        assert!(order.is_sorted() && order[0] == (7, 0), "the oldest event must come first");
         let mut found = PastEvents::default();
-        assert!(takes(&mut found, 6, 4 * third), "one alone is taken whole");
+        assert!(takes(&mut found, 6, 4 * third), "a single oversized revision must be taken whole");
         assert!(!takes(&mut found, 5, 1));
     }
 }

@@ -180,7 +180,11 @@ mod tests {
         let parts = [(Cleaning, 100, 110), (Busy, 110, 200), (Cleaning, 200, 0)];
         assert_eq!(history_intervals((Cleaning, 200), &returns), parts);
         let ended = history_intervals((Available, 230), &returns);
-        assert_eq!(ended[2..], [(Cleaning, 200, 230), (Available, 230, 0)], "its end was not read yet");
+        assert_eq!(
+            ended[2..],
+            [(Cleaning, 200, 230), (Available, 230, 0)],
+            "the end of the last period has not been read yet"
+        );
         assert_eq!(history_intervals((Available, 5), &[]), [(Available, 5, 0)]);
     }
 }

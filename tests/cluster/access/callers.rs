@@ -38,7 +38,7 @@ fn rows() -> Result<Vec<Row>> {
     let row = |line: &'static str| {
         let (call, rest) = line.split_once(' ').context("a call")?;
         let (expected, request) = rest.trim_start().split_once(' ').context("letters and a request")?;
-        ensure!(expected.len() == CALLERS, "{expected:?} has not {CALLERS} letters");
+        ensure!(expected.len() == CALLERS, "{expected:?} must have {CALLERS} characters");
         Ok(Row { call: format!("{PACKAGE}{call}"), expected, request: serde_json::from_str(request)? })
     };
     lines.map(|line| row(line).with_context(|| line.to_owned())).collect()
@@ -49,7 +49,7 @@ fn permission_table_covers_every_rpc() {
     let rows = rows().unwrap();
     let listed: BTreeSet<_> = rows.iter().map(|row| row.call.clone()).collect();
     let there: BTreeSet<_> = calls().unwrap().into_iter().filter(|call| call.starts_with(PACKAGE)).collect();
-    assert_eq!(listed, there, "who may make a new call? tests/cluster/access/calls.txt has to say so");
+    assert_eq!(listed, there, "tests/cluster/access/calls.txt must list every call and who may make it");
     assert_eq!(rows.len(), there.len(), "a call is listed twice");
 }
 
@@ -154,7 +154,7 @@ fn each_caller_has_exactly_the_permissions_in_the_table() {
                 }
             }
         }
-        ensure!(failures.is_empty(), "{} faults:\n{}", failures.len(), failures.join("\n"));
+        ensure!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
         Ok(())
     });
 }

@@ -38,7 +38,7 @@ async fn check_lists(client: &Client, expected: &[&str]) -> Result<()> {
         ("watched events", pools_in(&all_events(client).await?)),
         ("watched workers", pools_in(&watch.next().await.context("the watch has ended")??)),
     ] {
-        ensure!(shown == expected, "the {list} are those of {shown:?}");
+        ensure!(shown == expected, "unexpected {list} are visible: {shown:?}");
     }
     Ok(())
 }

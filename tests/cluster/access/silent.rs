@@ -44,13 +44,13 @@ fn authenticated_renewal_survives_an_unresponsive_leader() {
                 (Ok(one), Ok(other)) => {
                     for answered in [one, other] {
                         let result = answered.answer.results.first().context("a renewal has a result")?;
-                        ensure!(!result.refused.is_empty(), "nobody has this lease: {result:?}");
+                        ensure!(!result.refused.is_empty(), "renewing an unknown lease must be refused: {result:?}");
                     }
                     return Ok(());
                 }
                 (one, other) => last = one.err().or(other.err()),
             }
         }
-        bail!("none of {MAX_ATTEMPTS} silent leaders was replaced under a renewal: {last:?}")
+        bail!("none of {MAX_ATTEMPTS} silent leaders was replaced during a renewal: {last:?}")
     });
 }

@@ -141,7 +141,10 @@ fn enabling_tls_on_a_running_cluster_fails_no_calls() {
         ensure!(output.contains("not signed by a CA that is trusted here"), "{output}");
         // Check TLS with a third-party client as well.
         let services = third_party_clients::services(&cluster.endpoint(0), Some(&ca)).await?;
-        ensure!(services.is_none_or(|services| services.contains("remuda.v1.WorkerService")), "reflection over TLS");
+        ensure!(
+            services.is_none_or(|services| services.contains("remuda.v1.WorkerService")),
+            "reflection over TLS does not list WorkerService"
+        );
         Ok(())
     });
 }

@@ -163,7 +163,7 @@ fn guarantees_hold_when_the_leader_dies() {
         let report: Value = serde_json::from_str(&output.out)?;
         let succeeded = report["legs"][0]["figures"][0]["succeeded"].as_u64().context("a count")?;
         let slowest = report["legs"][0]["figures"][0]["latency"]["maxUs"].as_u64().context("a time")?;
-        ensure!(succeeded > 50 && slowest > 200_000, "no leader died in this: {report}");
+        ensure!(succeeded > 50 && slowest > 200_000, "the report shows no successful failover: {report}");
         Ok(())
     });
 }

@@ -32,12 +32,12 @@ fn health_check_fails_until_a_stopped_replica_has_caught_up() {
         cluster.replicas[away].kill()?;
         let output = terminal.run(&CHECK).await?;
         ensure!(output.status == 10 && output.err.contains("NO_SPARE"), "{output:?}");
-        ensure!(output.out.contains("systemctl start remuda-server"), "it does not say what helps: {output:?}");
+        ensure!(output.out.contains("systemctl start remuda-server"), "the output does not suggest a fix: {output:?}");
         until("the leader's metrics to say so", limits::WAIT, async || {
             Ok((severity(cluster, leader, "NO_SPARE")? > 1.0).then_some(()))
         })
         .await?;
-        ensure!(severity(cluster, leader, "DIVERGED")? == 0.0, "nothing else is wrong");
+        ensure!(severity(cluster, leader, "DIVERGED")? == 0.0, "unexpected DIVERGED finding");
 
         cluster.replicas[away].start("")?;
         until("the replica to be ready", limits::WAIT, async || {

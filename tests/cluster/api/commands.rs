@@ -42,7 +42,7 @@ fn run_propagates_the_exit_status_and_returns_the_worker() {
             let mut line = vec!["run", "--pool", "default", "--"];
             line.extend(args);
             let output = terminal.run(&line).await?;
-            ensure!(output.status == status, "{args:?} should have {status}: {output:?}");
+            ensure!(output.status == status, "{args:?} should exit with {status}: {output:?}");
             Ok(output)
         };
         let output = run(0, &["sh", "-c", "echo out; echo err >&2; cat"]).await?;

@@ -100,7 +100,7 @@ pub(crate) fn read_event(
             _ => {}
         }
     }
-    bail!("the stream ended without the {kind} that was wanted")
+    bail!("the stream ended without the expected {kind}")
 }
 
 /// Returns `true` if `list` contains an item whose `field` equals `text`.
@@ -207,7 +207,7 @@ async fn check_live_stream(cluster: &Cluster) -> Result<()> {
     terminal.ok(&["worker", "cordon", "w-1", "--reason", "to look"]).await?;
     let cordoned = |data: &Value| data["workers"][0]["cordon"]["reason"] == "to look";
     let (data, _) = read_event(&mut stream, "workers", cordoned)?;
-    ensure!(data["workers"][0].get("capabilities").is_none(), "more than lists show: {data}");
+    ensure!(data["workers"][0].get("capabilities").is_none(), "listed workers must not include capabilities: {data}");
     let (_, token) =
         read_event(&mut stream, "events", |data| contains_item(&data["events"], "kind", "WORKER_CORDONED"))?;
     drop(stream);

@@ -42,7 +42,7 @@ fn api_reports_accurate_worker_and_pool_details() {
         });
         let create = v1::CreatePoolRequest { pool_id: "shown".into(), spec: Some(spec), ..Default::default() };
         let made = client.write(create).await?.pool.context("a pool")?;
-        ensure!(made == pool(&client).await?, "it was made as {made:?}");
+        ensure!(made == pool(&client).await?, "the pool differs from the one that was created: {made:?}");
         let own = v1::SessionWorker {
             name: WORKER.into(),
             labels: HashMap::from([("rack".into(), "7".into())]),
@@ -95,10 +95,10 @@ async fn check_session_responses(fake_agent: &FakeAgent) -> Result<()> {
     let beat = fake_agent.client().request(v1::HeartbeatRequest { agent_id, session, ..Default::default() }).await?;
     ensure!(time(beat.held)? <= began.elapsed(), "{beat:?}");
     let wall = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-    ensure!(wall.abs_diff(beat.leader_wall_ms.into()) < 60_000, "it is {wall}: {beat:?}");
+    ensure!(wall.abs_diff(beat.leader_wall_ms.into()) < 60_000, "the leader's clock is far from {wall}: {beat:?}");
     for interval in [opened.heartbeat_interval, beat.heartbeat_interval] {
         let interval = time(interval)?;
-        ensure!(!interval.is_zero() && interval < limits::WAIT, "a heartbeat each {interval:?}");
+        ensure!(!interval.is_zero() && interval < limits::WAIT, "unexpected heartbeat interval {interval:?}");
     }
     Ok(())
 }
@@ -292,7 +292,10 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     });
     fake_agent.clean(WORKER).await?;
     let returned = returned.await??.answer.ret.context("the return")?;
-    ensure!(returned.result() == v1::r#return::Result::Accepted, "it was not waited for: {returned:?}");
+    ensure!(
+        returned.result() == v1::r#return::Result::Accepted,
+        "GetReturn did not wait for the return to be accepted: {returned:?}"
+    );
     let answer = waiting.await??.answer;
     let told = answer.lease.context("a lease")?;
     ensure!(answer.waited && told.unclaimed && time(told.renew_after)?.is_zero(), "{told:?}");
@@ -313,7 +316,7 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     let again = time(renewed.renew_after)?;
     ensure!(granted > longer / 2 && granted <= longer, "{renewed:?}");
     ensure!(!again.is_zero() && again <= granted / 2, "{renewed:?}");
-    ensure!(!lease(client).await?.unclaimed, "it was claimed");
+    ensure!(!lease(client).await?.unclaimed, "the lease is still unclaimed");
     let acquire_request_id = id.into();
     let acquire_not_after_ms = now + TTL_MS;
     let cancel = v1::CancelAcquireRequest { acquire_request_id, acquire_not_after_ms, request: None };
@@ -365,7 +368,7 @@ async fn check_failed_return(cluster: &Cluster, fake_agent: &FakeAgent, held: He
         ..Default::default()
     };
     ensure!(stats == expected, "{stats:?}\nis not {expected:?}");
-    ensure!(pool(client).await?.workers == expected.workers, "the pool counts others");
+    ensure!(pool(client).await?.workers == expected.workers, "the pool's worker counts differ");
     Ok(())
 }
 
@@ -444,7 +447,7 @@ async fn check_probe_suspension(cluster: &Cluster, fake_agent: &FakeAgent) -> Re
     let found = pool(client).await?.suspended_probes;
     ensure!(found == [expected], "{found:?} {noted:?}");
     client.write(v1::ResumeProbeRequest { pool: POOL.into(), probe: "db".into(), ..Default::default() }).await?;
-    ensure!(pool(client).await?.suspended_probes.is_empty(), "it was resumed");
+    ensure!(pool(client).await?.suspended_probes.is_empty(), "the probe is still suspended");
     Ok(())
 }
 

@@ -43,7 +43,7 @@ fn start(directory: &Path, extra_args: &[&str]) -> Result<Dev> {
 pub(crate) fn stop(dev: Dev, directory: &Path) -> Result<()> {
     dev.stop_with(Signal::TERM)?;
     ensure!(leftovers(directory).is_empty(), "left behind: {:?}", leftovers(directory));
-    ensure!(children(directory)?.is_empty(), "dev.json names processes");
+    ensure!(children(directory)?.is_empty(), "dev.json still lists processes");
     Ok(())
 }
 
@@ -88,7 +88,7 @@ async fn check_no_process_survives_a_kill(mut dev: Dev, directory: &Path) -> Res
     // The holder's command line also contains the marker, so wait for a second match.
     until("the job", limits::WAIT, async || Ok((processes_with(&word).len() > 1).then_some(()))).await?;
     holder.kill().await?;
-    ensure!(!processes_with(&word).is_empty(), "the job went with its holder");
+    ensure!(!processes_with(&word).is_empty(), "the job ended together with its holder");
     dev.process.kill()?;
     dev.process.wait()?;
     until("everything to end", limits::WAIT, async || {

@@ -58,7 +58,7 @@ fn paginated_list_shows_one_revision_or_expires() {
         let third = page(&mut replica, &second.next_page_token).await.map_err(anyhow::Error::msg)?;
         ensure!(third.workers[0].name.ends_with("/w-3"), "{third:?}");
         let fresh = page(&mut replica, "").await.map_err(anyhow::Error::msg)?;
-        ensure!(revision(&fresh) > revision(&first), "the list begins in the past");
+        ensure!(revision(&fresh) > revision(&first), "a new listing must use a newer revision");
         cluster.client.write(v1::UncordonWorkerRequest { name: name.into(), ..Default::default() }).await?;
 
         // A token can be reused on the same replica, but not on another one, and not after newer listings have evicted
@@ -165,7 +165,7 @@ async fn check_large_page(cluster: &Cluster) -> Result<()> {
     let listed = cluster.client.list(request).await?.returns;
     let receipts = listed.iter().filter_map(|ret| ret.receipt.as_ref());
     let bytes: usize = receipts.flat_map(|receipt| &receipt.probes).map(|probe| probe.detail.len()).sum();
-    ensure!(bytes > 4 << 20, "{bytes} bytes prove nothing");
+    ensure!(bytes > 4 << 20, "{bytes} bytes are too few to exceed the message limit");
     let mut names: Vec<_> = listed.iter().map(|ret| ret.worker.clone()).collect();
     names.sort_unstable();
     names.dedup();

@@ -43,11 +43,14 @@ impl Metrics {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
                 let (name, kind) = rest.split_once(' ').with_context(|| line.to_owned())?;
                 let before = kinds.insert(name.to_owned(), kind.to_owned());
-                ensure!(before.is_none(), "{name} stands twice");
+                ensure!(before.is_none(), "{name} appears twice");
             } else if let Some(rest) = line.strip_prefix("# HELP ") {
                 let (name, help) = rest.split_once(' ').with_context(|| line.to_owned())?;
                 let alone = name.starts_with("remuda_raft_");
-                ensure!(alone || help.contains("aggregate by"), "how to put replicas together is not said: {line}");
+                ensure!(
+                    alone || help.contains("aggregate by"),
+                    "the help text does not say how to aggregate replicas: {line}"
+                );
                 documented.insert(name.to_owned());
             } else if line == "# EOF" {
                 ended = true;
@@ -55,10 +58,10 @@ impl Metrics {
                 let (name, value) = line.rsplit_once(' ').with_context(|| line.to_owned())?;
                 let value = value.parse().with_context(|| line.to_owned())?;
                 let before = samples.insert(name.to_owned(), value);
-                ensure!(before.is_none(), "{name} is there twice");
+                ensure!(before.is_none(), "{name} appears twice");
             }
         }
-        ensure!(ended, "no end");
+        ensure!(ended, "the metrics have no EOF marker");
         let unexplained: Vec<_> = kinds.keys().filter(|name| !documented.contains(*name)).collect();
         ensure!(unexplained.is_empty(), "{unexplained:?}");
         let metrics = Self { samples, kinds };
@@ -173,14 +176,17 @@ async fn check_metrics_increase(cluster: &Cluster) -> Result<bool> {
                 for name in INCREASING_METRICS {
                     let from = was(name);
                     let to = after.value(name)?;
-                    ensure!(to > from, "{name} stood still at {to}");
+                    ensure!(to > from, "{name} did not increase: {to}");
                 }
                 continue;
             }
             ensure!(after.value("remuda_raft_is_leader")? == 0.0, "replica {} leads too", replica + 1);
             let proposed = "remuda_raft_commit_seconds_count";
-            ensure!(after.value(proposed)? == was(proposed), "a follower proposes nothing");
-            ensure!(after.value("remuda_leases_total")? >= was("remuda_leases_total") + 3.0, "all apply every lease");
+            ensure!(after.value(proposed)? == was(proposed), "a follower must not propose commands");
+            ensure!(
+                after.value("remuda_leases_total")? >= was("remuda_leases_total") + 3.0,
+                "every replica must count every lease"
+            );
         }
         ensure!(answered >= 6.0, "three leases and three returns are six calls, and {answered} were counted");
         Ok(Some(true))
@@ -317,7 +323,10 @@ fn only_existing_pools_have_series_even_after_a_snapshot_install() {
         })
         .await?;
         let metrics = Metrics::of(cluster, leader).await?;
-        ensure!(metrics.sum_with_labels("remuda_acquires_total", &[("pool", "")]) == 2.0, "missing pools are labeled");
+        ensure!(
+            metrics.sum_with_labels("remuda_acquires_total", &[("pool", "")]) == 2.0,
+            "unknown pools must be counted under an empty label"
+        );
 
         // A healed link delivers what it held. The follower must learn of the deletion only from a snapshot, so the
         // leader first has to give up its connection, which takes 1.5 s, and then the entries that the follower lacks.

@@ -215,7 +215,7 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
         let (replies, others) = tokio::join!(asked, others);
         let (replies, _) = (replies?, others.context("the others have a quorum")?);
         ensure!(replies.unexpected.is_empty(), "the replica that was cut off said {:?}", replies.unexpected);
-        ensure!(replies.unavailable >= 8, "only {} answers", replies.unavailable);
+        ensure!(replies.unavailable >= 8, "only {} responses were UNAVAILABLE", replies.unavailable);
         let held = cluster.links()?.held();
         ensure!(held.keys().all(|(from, to)| *from == old || *to == old) && held.len() == 4, "{held:?}");
 
@@ -226,8 +226,8 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
         })
         .await?;
         let events = cluster.events().await?;
-        ensure!(!events.iter().any(|event| event.job_id == "nobody"), "an acquire that failed had its effect");
-        ensure!(cluster.events_of("WORKER_RETURNING", &kept).await?.is_empty(), "a return that failed had its effect");
+        ensure!(!events.iter().any(|event| event.job_id == "nobody"), "a failed acquire took effect");
+        ensure!(cluster.events_of("WORKER_RETURNING", &kept).await?.is_empty(), "a failed return took effect");
         cluster.return_and_wait(&kept).await?;
         Ok(())
     });
@@ -251,14 +251,14 @@ async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
     }
     ensure!(
         (shown - seconds * 1_000).abs() < TOLERANCE_MS,
-        "moved by {seconds} s, and it shows {shown} ms more than the time"
+        "the clock was moved by {seconds} s, but its offset is {shown} ms"
     );
     let expired = expired(cluster, &unrenewed).await?;
     let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
     let real = began.elapsed();
     ensure!(log >= TTL, "expired after {log:?} of log time");
     ensure!(log <= real + LOG_TIME_OVERRUN, "{log:?} of log time in {real:?}");
-    ensure!(real + TICK >= TTL, "it was gone after {real:?}");
+    ensure!(real + TICK >= TTL, "the lease expired after only {real:?}");
     cluster.wait_for_return(&expired.return_name).await?;
     Ok(true)
 }

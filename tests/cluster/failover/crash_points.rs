@@ -134,8 +134,8 @@ fn agent_crash_during_cleaning_restarts_the_same_attempt() {
                 let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
                 let replaced = single_event(cluster, "RUN_REPLACED", &key).await?;
                 ensure!(replaced.run > began.run && ended.run == replaced.run, "{began:?} {replaced:?} {ended:?}");
-                ensure!(replaced.attempt == 1, "a new session is no failed attempt: {replaced:?}");
-                ensure!(processes_with(&stray).is_empty(), "{failpoint}: a stray of the job is left");
+                ensure!(replaced.attempt == 1, "a new session must not count as a failed attempt: {replaced:?}");
+                ensure!(processes_with(&stray).is_empty(), "{failpoint}: a process of the job is still running");
                 let expected: Vec<_> = FAILPOINTS[..=at].iter().map(|failpoint| format!("{failpoint} abort")).collect();
                 ensure!(cluster.agents[0].marks() == expected, "{:?}", cluster.agents[0].marks());
                 cluster.all_available().await?;
@@ -195,7 +195,7 @@ fn crash_leader_during_report(failpoint: &'static str, failpoints: &'static str,
         let ended = single_event(cluster, "WORKER_CLEANED", &key).await?;
         ensure!((ended.run, ended.attempt) == (began.run, 1), "{began:?} {ended:?}");
         let fits = if committed { ended.term == began.term } else { ended.term > began.term };
-        ensure!(fits, "the report is of term {}, the return of {}", ended.term, began.term);
+        ensure!(fits, "the report is in term {}, and the return in term {}", ended.term, began.term);
         ensure!(marks(cluster) == [format!("{failpoint} abort")]);
         for survivor in (0..cluster.replicas.len()).filter(|replica| *replica != leader) {
             check_reports_counted_once(cluster, survivor).await?;
@@ -301,7 +301,7 @@ fn paused_agent_cleans_its_lost_worker_again() {
         cluster.agents[0].signal(Signal::CONT)?;
         let lost = lost?;
         let ended = cluster.wait_for_return(&answer.return_name).await;
-        ensure!(ended.is_err(), "the return is said to have ended well: {ended:?}");
+        ensure!(ended.is_err(), "the return was reported as successful: {ended:?}");
         cluster.all_available().await?;
 
         let returning = single_event(cluster, "WORKER_RETURNING", &key).await?;

@@ -95,7 +95,7 @@ fn watch_on_a_follower_survives_leader_failures() {
             let request = v1::WatchEventsRequest { send_initial: true, ..Default::default() };
             let mut watch =
                 EventServiceClient::new(direct_channel(cluster, watched)?).watch_events(request).await?.into_inner();
-            ensure!(watch.message().await?.is_some(), "the watch is open");
+            ensure!(watch.message().await?.is_some(), "the watch ended unexpectedly");
             cluster.replicas[leader].kill()?;
             cluster.leader(Some(leader)).await?;
             let lease = cluster.acquire().await?;

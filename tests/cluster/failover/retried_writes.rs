@@ -126,7 +126,7 @@ fn retries_return_the_original_revision_on_every_replica_and_leader() {
         cluster.replicas[leader].start("")?;
         ensure!(
             (acquired(cluster, leader, 4).await?, updated(cluster, leader, 4).await?) == first,
-            "the one that was killed"
+            "the restarted replica gives different responses"
         );
         let events = cluster.events().await?;
         let by: Vec<_> = events.iter().filter(|event| event.kind == "POOL_UPDATED").map(|event| &event.actor).collect();
@@ -176,7 +176,7 @@ fn check_log(log: &[Value], key: &remuda_client::LeaseKey) -> Result<()> {
     ensure!(events == ["WORKER_RETURNING"], "{entry}");
     let refused = commands.iter().find(|(_, command)| command["result"]["refused"] == "POOL_EXISTS");
     let (entry, _) = refused.context("the refused command")?;
-    ensure!(entry["events"].is_null(), "a refusal has no events: {entry}");
+    ensure!(entry["events"].is_null(), "a refusal must have no events: {entry}");
     let report = commands.iter().find(|(_, command)| command["kind"] == "COMPLETE_CLEANING");
     let (_, report) = report.context("a report")?;
     ensure!(report["receipt"]["steps"].as_array().is_some_and(|steps| !steps.is_empty()), "{report}");
@@ -250,7 +250,7 @@ fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
         let next = cluster.acquire().await?;
         let after = reaches(cluster, next.granted_revision).await?;
         let revisions: Vec<u64> = after.iter().map(|entry| number(&entry["revision"])).collect();
-        ensure!(revisions.is_sorted_by(|a, b| a < b), "a revision comes twice: {revisions:?}");
+        ensure!(revisions.is_sorted_by(|a, b| a < b), "revisions must strictly increase: {revisions:?}");
         for entry in &before {
             let again = after.iter().find(|other| other["revision"] == entry["revision"]);
             let unknown = again.is_none_or(|again| again["commandsUnknown"] == true);
@@ -265,7 +265,7 @@ fn restarted_replica_serves_the_same_log_or_marks_commands_unknown() {
         }
         let known =
             after.iter().position(|entry| entry["commandsUnknown"] != true).context("what it applied itself")?;
-        ensure!(after[known..].iter().all(|entry| entry["commandsUnknown"] != true), "a second gap");
+        ensure!(after[known..].iter().all(|entry| entry["commandsUnknown"] != true), "the log has a second gap");
         let granted = after.iter().find(|entry| number(&entry["revision"]) == next.granted_revision);
         ensure!(granted.is_some_and(|entry| entry["commands"][0]["kind"] == "ACQUIRE_WORKER"), "{granted:?}");
         cluster.return_and_wait(&next).await?;

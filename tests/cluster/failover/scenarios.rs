@@ -112,7 +112,7 @@ async fn while_leaders_die(cluster: &mut Cluster, with_python: bool) -> Result<(
         failed = kill_leaders(cluster, &mut deaths) => failed?,
         played = played => { played?; }
     }
-    ensure!(deaths > 1, "{deaths} leaders died meanwhile");
+    ensure!(deaths > 1, "only {deaths} leaders were killed during the test");
     for replica in cluster.replicas.iter_mut().filter(|replica| replica.pid().is_none()) {
         replica.start("")?;
     }

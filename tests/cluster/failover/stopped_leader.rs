@@ -185,7 +185,7 @@ fn terminated_leader_hands_over_without_failing_calls() {
         let request = v1::WatchEventsRequest { start_revision: 1, ..Default::default() };
         let mut watch =
             EventServiceClient::new(direct_channel(cluster, leader)?).watch_events(request).await?.into_inner();
-        ensure!(watch.message().await?.is_some(), "the watch is open");
+        ensure!(watch.message().await?.is_some(), "the watch ended unexpectedly");
 
         let mut process = cluster.replicas.remove(leader);
         // Removing the leader shifted the indices in `cluster.replicas`, so only endpoints are used from here on.

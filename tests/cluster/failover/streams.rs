@@ -94,7 +94,7 @@ async fn check_leases_match_log(cluster: &Cluster, granted: &[Granted]) -> Resul
     let events = cluster.events().await?;
     let leased: Vec<_> =
         events.iter().filter(|event| event.kind == "WORKER_LEASED" && event.worker.starts_with(POOL)).collect();
-    ensure!(leased.len() == granted.len(), "{} leases for {} answers", leased.len(), granted.len());
+    ensure!(leased.len() == granted.len(), "{} leases for {} responses", leased.len(), granted.len());
     let by_job: BTreeMap<_, _> = leased.iter().map(|event| (&event.job_id, event)).collect();
     let now = cluster.client.request(v1::ListPoolsRequest::default()).await?;
     let term = now.header.context("every answer has a header")?.term;
@@ -105,7 +105,7 @@ async fn check_leases_match_log(cluster: &Cluster, granted: &[Granted]) -> Resul
         ensure!(event_says == (&lease.worker, lease.epoch, *revision), "{event:?} {lease:?} at {revision}");
         kept += usize::from(*retried && event.term < term);
     }
-    ensure!(kept > 0, "nothing that the dead leader committed was asked for again");
+    ensure!(kept > 0, "no request that the dead leader committed was retried");
     Ok(())
 }
 

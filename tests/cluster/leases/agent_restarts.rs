@@ -34,7 +34,7 @@ async fn check_agent_upgrade(cluster: &mut Cluster) -> Result<()> {
          read -r line; echo \"after $line\"; sleep {marker}"
     );
     let execution = cluster.client.execution(&key)?;
-    ensure!(!start_script(&execution, &script).await?, "the job was there already");
+    ensure!(!start_script(&execution, &script).await?, "the job had already been started");
     let mut attachment = execution.attach();
     ensure!(next_line(&mut attachment).await? == "before");
     let job = until("all of the job", limits::WAIT, async || {
@@ -73,7 +73,7 @@ async fn check_agent_upgrade(cluster: &mut Cluster) -> Result<()> {
     let receipt = ended.receipt.context("a receipt")?;
     let removed: u64 = receipt.steps.iter().take(2).map(|step| step.removed).sum();
     ensure!(removed >= 2, "the new agent ended {removed} processes: {receipt:?}");
-    ensure!(processes_with(&marker).is_empty(), "something of the job is left");
+    ensure!(processes_with(&marker).is_empty(), "a process of the job is still running");
     Ok(())
 }
 
@@ -117,7 +117,7 @@ async fn check_reboot(cluster: &mut Cluster) -> Result<()> {
     ensure!(interrupted.epoch == key.epoch, "{interrupted:?}");
     return_and_wait(cluster, &key).await?;
     let leases = std::fs::read_dir(state.join("workers/default.w-1/leases"))?.count();
-    ensure!(leases == 0, "{leases} leases have a folder still");
+    ensure!(leases == 0, "{leases} lease directories remain");
     Ok(())
 }
 

@@ -57,7 +57,7 @@ impl Jobs {
     fn only_cache(&self) -> Result<Option<PathBuf>> {
         let caches = std::fs::read_dir(Path::new(&self.state).join("workers/default.w-1/kept/caches"));
         let cache = caches.into_iter().flatten().flatten().find(|entry| entry.file_name() != "trash");
-        ensure!(cache.is_some() || std::env::var_os("CI").is_none(), "nothing was kept");
+        ensure!(cache.is_some() || std::env::var_os("CI").is_none(), "no cache was kept");
         Ok(cache.map(|entry| entry.path()))
     }
 
@@ -234,7 +234,10 @@ fn only_synced_caches_survive_a_reboot() {
             }
             record["boot_id"] = "an earlier one".into();
             std::fs::write(cache.join("record.json"), record.to_string())?;
-            ensure!(jobs.count_files(OWNER).await? == expected, "had reached the disk: {had_reached_it}");
+            ensure!(
+                jobs.count_files(OWNER).await? == expected,
+                "wrong number of cached files after a reboot (synced: {had_reached_it})"
+            );
         }
         Ok(())
     });

@@ -109,13 +109,16 @@ fn worker_is_unavailable_only_while_its_idle_check_runs() {
             let admitted = next(cluster, "WORKER_ADMITTED", began.revision).await?;
             ensure!(
                 cleaned.revision == admitted.revision,
-                "on offer in the entry of its report: {cleaned:?} {admitted:?}"
+                "the worker must become available in the same entry as its report: {cleaned:?} {admitted:?}"
             );
             let read = v1::GetReturnRequest { name: began.return_name.clone(), ..Default::default() };
             let receipt = cluster.client.request(read).await?.ret.and_then(|ret| ret.receipt).context("a receipt")?;
             let took = Duration::try_from(receipt.took.context("its time")?)?;
             let away = Duration::from_millis(wall_ms(&admitted)?.saturating_sub(wall_ms(&began)?));
-            ensure!(took >= PROBE_DURATION && away < took + MAX_OVERHEAD, "away for {away:?}, checked for {took:?}");
+            ensure!(
+                took >= PROBE_DURATION && away < took + MAX_OVERHEAD,
+                "the worker was unavailable for {away:?}, but its check took {took:?}"
+            );
 
             std::fs::remove_file(health_file(cluster.directory()))?;
             let found = maintenance(cluster).await?;
@@ -160,10 +163,10 @@ fn clock_skew_is_measured_against_the_majority_of_replicas() {
             cluster.client.request(v1::GetClusterStatusRequest {}).await?.header.context("a header")?.revision;
         for _ in 0..3 {
             let admitted = next(cluster, "WORKER_CLEANED", revision).await?;
-            ensure!(admitted.cause != "CLOCK_SKEW", "one wrong clock takes workers out of use: {admitted:?}");
+            ensure!(admitted.cause != "CLOCK_SKEW", "a single wrong clock took workers out of service: {admitted:?}");
             revision = admitted.revision;
         }
-        ensure!(cluster.all_available().await?[0].falls.is_empty(), "it was in Maintenance meanwhile");
+        ensure!(cluster.all_available().await?[0].falls.is_empty(), "the worker entered Maintenance");
         cluster.clocks.iter().try_for_each(|clock| clock.jump(3_600))?;
         let found = maintenance(cluster).await?;
         ensure!(

@@ -63,7 +63,10 @@ async fn check_drain(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     let name = |id: &str| format!("pools/default/workers/{id}");
     terminal.ok(&["worker", "drain", "w-1", "--deadline", "2s", "--reason", "new disk", "--actor", "me"]).await?;
     let renewed = terminal.json(&["renew", "--worker", "w-1"]).await?;
-    ensure!(renewed["results"][0]["draining"]["actor"] == "me", "the holder does not learn by whom: {renewed}");
+    ensure!(
+        renewed["results"][0]["draining"]["actor"] == "me",
+        "the renewal does not say who drained the worker: {renewed}"
+    );
     let ready = wait_for_state(&cluster.client, &name("w-1"), State::Ready).await?;
     ensure!(ready.cordon.is_some(), "{ready:?}");
     ensure!(cause(cluster, &name("w-1")).await? == "DRAINED");

@@ -51,7 +51,10 @@ fn ambiguous_leftovers_are_attributed_to_the_last_worker_returned() {
             v1::ResumeWorkerRequest { name: last.worker.to_string(), actor: "test".into(), ..Default::default() };
         cluster.client.write(request).await?;
         cluster.all_available().await?;
-        ensure!(!worker(cluster, &last.worker.to_string()).await?.suspected, "it was cleaned");
+        ensure!(
+            !worker(cluster, &last.worker.to_string()).await?.suspected,
+            "the worker is still suspected after cleaning"
+        );
         Ok(())
     });
 }

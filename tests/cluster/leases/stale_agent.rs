@@ -258,10 +258,10 @@ fn second_agent_on_the_same_directory_exits_without_disturbing_the_job() {
             let status = second.ended(limits::STOP).await?;
             let text = second.log();
             ensure!(!status.success(), "a second agent ended with {status}");
-            ensure!(text.contains("agent-1"), "it does not name its folder: {text}");
+            ensure!(text.contains("agent-1"), "the error does not name the agent's directory: {text}");
             check_job_untouched(&job)?;
             let after = cluster.events().await?;
-            ensure!(after.len() == before, "the second agent was heard: {:?}", &after[before..]);
+            ensure!(after.len() == before, "the second agent caused events: {:?}", &after[before..]);
             cluster.return_and_wait(&key).await?;
             ensure!(!job.0.exists() && processes_with(&job.1).is_empty(), "the first agent has cleaned nothing");
             Ok(())

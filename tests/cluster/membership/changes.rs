@@ -151,7 +151,10 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         ensure!(output.status == 0, "{output:?}");
         let added = output.out;
         wait_for_voters(&cluster.client, 5).await?;
-        ensure!(terminal.ok(&["cluster", "add", &more[0], &more[1]]).await? == added, "repeated, it changes nothing");
+        ensure!(
+            terminal.ok(&["cluster", "add", &more[0], &more[1]]).await? == added,
+            "repeating the command must give the same result"
+        );
         for index in [3, 4] {
             let id = id_of(cluster, index).await?.to_string();
             terminal.ok(&["cluster", "remove", &id]).await?;
@@ -228,7 +231,7 @@ fn removed_member_discards_its_old_data_when_it_rejoins() {
         cluster.acquire_and_return().await?;
         cluster.replicas[away].start("")?;
         until("its data to be set aside", limits::WAIT, async || Ok(aside.exists().then_some(()))).await?;
-        ensure!(members(&cluster.client).await?.len() == 2, "it came back by itself");
+        ensure!(members(&cluster.client).await?.len() == 2, "the removed replica rejoined by itself");
         terminal.ok(&["cluster", "add", &peer(cluster, away)]).await?;
         ensure!(id_of(cluster, away).await? > AUTO_ID_BASE);
         until("its old data to be deleted", limits::WAIT, async || Ok((!aside.exists()).then_some(()))).await
@@ -281,7 +284,7 @@ fn duplicate_of_a_running_replica_refuses_to_run() {
             wait_for_voters(&cluster.client, 3).await?;
             cluster.replicas[second].start("")?;
             let status = cluster.replicas[second].ended(limits::WAIT).await?;
-            ensure!(status.code() == Some(9), "it ended with {status}");
+            ensure!(status.code() == Some(9), "the replica ended with {status}");
             ensure!(cluster.replicas[second].tail().contains("REPLICA_DUPLICATED"));
         }
         cluster.acquire_and_return().await

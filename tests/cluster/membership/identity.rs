@@ -22,7 +22,7 @@ fn replica_refuses_to_start_with_a_missing_database() {
             fs::rename(directory.join(part), &aside)?;
             cluster.replicas[broken].start("")?;
             let status = cluster.replicas[broken].ended(limits::WAIT).await?;
-            ensure!(!status.success(), "without {part} it ended with {status}");
+            ensure!(!status.success(), "without {part}, the replica ended with {status}");
             let output = cluster.replicas[broken].tail();
             ensure!(output.lines().next_back().is_some_and(|line| line.contains(part)), "{part}: {output}");
             fs::rename(aside, directory.join(part))?;
@@ -43,7 +43,7 @@ fn replica_cannot_take_another_replicas_id() {
         cluster.replicas[other].settings(&[&format!("replica_id={}", third + 1)]);
         cluster.replicas[other].start("")?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
-        ensure!(!status.success(), "it ended with {status}");
+        ensure!(!status.success(), "the replica ended with {status}");
         // With an empty data directory and an ID that is taken, the replica must wait, because the membership lists a
         // different store for that ID.
         let elsewhere = cluster.directory().join("elsewhere");
@@ -91,10 +91,10 @@ fn replicas_of_different_clusters_reject_each_other() {
             tokio::time::sleep(limits::POLL_INTERVAL).await;
         }
         let metrics = Metrics::of(cluster, leader).await?;
-        ensure!(metrics.value("remuda_raft_term")? == before, "the stranger has moved the term");
+        ensure!(metrics.value("remuda_raft_term")? == before, "the foreign replica changed the term");
         let own = Metrics::of(cluster, other).await;
         let leases = own.map(|metrics| metrics.value("remuda_leases_total").unwrap_or(0.0)).unwrap_or(0.0);
-        ensure!(leases == 0.0, "the stranger was given entries of a cluster that it is no part of");
+        ensure!(leases == 0.0, "the foreign replica received this cluster's entries");
         cluster.replicas[other].kill()?;
         cluster.replicas[other].settings(&[]);
         cluster.replicas[other].start("")?;

@@ -44,7 +44,7 @@ async fn next_lease(watch: &mut WatchStream) -> Result<v1::Event> {
         let events = match part.context("the watch ended")?.context("the watch")? {
             WatchItem::Events { events, .. } => events,
             WatchItem::Bookmark { .. } => continue,
-            WatchItem::Workers { .. } => bail!("workers were not asked for"),
+            WatchItem::Workers { .. } => bail!("the watch sent workers, which were not requested"),
         };
         if let Some(leased) = events.into_iter().find(|event| event.kind == "WORKER_LEASED") {
             return Ok(leased);
@@ -92,11 +92,11 @@ impl SlowWatcher {
         let last: u64 = error.fact("last_revision").context("the error does not say where it was")?.parse()?;
         let first = self.seen.first().context("it has seen something")?.revision;
         let (rest, _) = events_from(client, WatchStart::Revision(last + 1)).await?;
-        ensure!(rest.len() > 32, "it was ended for being {} events behind", rest.len());
+        ensure!(rest.len() > 32, "the watch was ended although it was only {} events behind", rest.len());
         self.seen.extend(rest);
         // Compare only a prefix, since more events may have happened in the meantime.
         let (all, _) = events_from(client, WatchStart::Revision(first)).await?;
-        ensure!(all.starts_with(&self.seen), "what it saw and what came after {last} is not all there is");
+        ensure!(all.starts_with(&self.seen), "resuming the watch after {last} lost or changed events");
         Ok(())
     }
 }
@@ -138,7 +138,7 @@ fn compacted_events_are_rejected_and_later_events_are_not_missed() {
             })
             .await?;
         }
-        ensure!(kept > last.revision, "the hour passed for revision {} too, {kept} is kept", last.revision);
+        ensure!(kept > last.revision, "revision {} should have been trimmed, but {kept} is kept", last.revision);
 
         // The watch continues where it was, even though every replica has been restarted.
         let name = cluster.client.begin_return(&leapt, v1::JobOutcome::Success).await?;

@@ -81,7 +81,7 @@ async fn move_data_to_tmpfs(cluster: &mut Cluster, size_mib: u64, settings: &[&s
 /// Returns `true` if the test may mount file systems. Panics if it may not and `CI` is set.
 fn may_mount() -> bool {
     let may = has_private_mount_namespace();
-    assert!(may || std::env::var_os("CI").is_none(), "CI runs this as root in a mount namespace of its own");
+    assert!(may || std::env::var_os("CI").is_none(), "CI must run this test as root in its own mount namespace");
     if !may {
         eprintln!("skipped: not root in a mount namespace of its own");
     }
@@ -277,7 +277,7 @@ async fn work_until_refused(cluster: &Cluster) -> Result<()> {
     const CALL_TIMEOUT: Duration = Duration::from_secs(4);
     let begun = Instant::now();
     for number in 0_u32.. {
-        ensure!(begun.elapsed() < limits::WAIT, "a full disk takes no end of writes");
+        ensure!(begun.elapsed() < limits::WAIT, "writes still succeed on a full disk");
         let asked = cluster.call_start();
         let mut acquire = Acquire::new(POOL, format!("filling-{number}").parse()?);
         acquire.ttl = Some(CALL_TIMEOUT);

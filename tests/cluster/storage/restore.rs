@@ -53,7 +53,7 @@ fn restores_a_cluster_from_backup_after_losing_all_disks() {
         cluster.all_available().await?;
         check_log(cluster)?;
         let renewed = cluster.client.renew(&returned, None).await?;
-        ensure!(!renewed.refused.is_empty(), "its job had ended: {renewed:?}");
+        ensure!(!renewed.refused.is_empty(), "renewing a returned lease must be refused: {renewed:?}");
         check_scheduled(&terminal, &backups).await?;
         recover(cluster, &terminal).await?;
         cluster.all_available().await?;
@@ -87,7 +87,10 @@ async fn check_invalid_backup_commands(cluster: &Cluster, terminal: &Terminal, b
     let mut unread = terminal.begin(&["backup", "save", "-"])?;
     drop(unread.stdout.take());
     let output = terminal.end(unread).await?;
-    ensure!(output.status == 1 && output.err.contains("is incomplete"), "it passes for a backup: {output:?}");
+    ensure!(
+        output.status == 1 && output.err.contains("is incomplete"),
+        "the incomplete backup was not rejected: {output:?}"
+    );
     let good = fs::read(backup)?;
     let bad = path(cluster, "bad.tar");
     let mut damaged = good.clone();

@@ -41,12 +41,12 @@ fn check_stalled_leader_aborts(failpoint: &'static str, failpoints: &'static str
             let took = begun.elapsed();
             ensure!(
                 took > documented::STALL_TIMEOUT - Duration::from_secs(1),
-                "it ended after {took:?}, which may be a slow disk"
+                "the replica exited after {took:?}, before the stall timeout"
             );
             ensure!(cluster.replicas[leader].marks() == [format!("{failpoint} pause")]);
             let log = cluster.replicas[leader].log();
             let output = log.lines().find(|line| line.contains("no progress with work queued"));
-            ensure!(output.is_some_and(|line| line.contains(part)), "it does not say what stalled: {output:?}");
+            ensure!(output.is_some_and(|line| line.contains(part)), "the log does not say what stalled: {output:?}");
             cluster.wait_for_return(&answer.return_name).await?;
             ensure!(cluster.leader(Some(leader)).await? != leader);
             cluster.replicas[leader].start("")?;
@@ -81,9 +81,9 @@ fn replicas_survive_when_all_disks_stall_together() {
         for replica in &mut cluster.replicas {
             replica.wait_for_failpoints(1, limits::WAIT).await?;
         }
-        ensure!(begun.elapsed() > documented::STALL_TIMEOUT, "the disks did not stand still: {:?}", begun.elapsed());
+        ensure!(begun.elapsed() > documented::STALL_TIMEOUT, "the disks stalled for only {:?}", begun.elapsed());
         let caught_up = cluster.wait_for_convergence().await;
-        ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "one has ended");
+        ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "a replica has exited");
         caught_up?;
         cluster.return_and_wait(&key).await.map(drop)
     });
@@ -103,7 +103,10 @@ fn leader_aborts_if_only_its_disk_stays_stalled() {
             cluster.replicas[leader].open_gate_of("log.append.after_write")?;
             let key = cluster.acquire().await?;
             cluster.replicas[leader].wait_for_abort(limits::WAIT).await?;
-            ensure!(cluster.replicas[leader].log().contains("the other replicas lack a quorum"), "it has not waited");
+            ensure!(
+                cluster.replicas[leader].log().contains("the other replicas lack a quorum"),
+                "the leader did not wait for the other replicas"
+            );
             cluster.replicas[leader].start("")?;
             cluster.return_and_wait(&key).await.map(drop)
         },
@@ -236,7 +239,7 @@ fn leader_reconnects_to_a_follower_that_never_acknowledges() {
             let leader = cluster.leader(None).await?;
             let follower = (leader + 1) % 3;
             let stalls = async || Metrics::of(cluster, leader).await?.value("remuda_raft_append_stalls_total");
-            ensure!(stalls().await? == 0.0, "nothing has stalled yet");
+            ensure!(stalls().await? == 0.0, "a stall was counted too early");
             cluster.replicas[follower].open_gate()?;
             let begun = Instant::now();
             while begun.elapsed() < documented::APPEND_TIMEOUT * 3 {
@@ -318,7 +321,7 @@ fn stalled_follower_is_detected_and_does_not_delay_commits() {
         let write_until_stall_detected = async || write_until_stall_detected(cluster, follower, &before).await;
         let StallObservation { slowest, lag_entries } =
             until("a leader to notice", limits::WAIT, write_until_stall_detected).await?;
-        ensure!(lag_entries > 0.0, "the leader does not tell what the follower lacks");
+        ensure!(lag_entries > 0.0, "the leader does not report the follower's lag");
         ensure!(slowest < documented::APPEND_TIMEOUT, "a commit waited {slowest:?} for a follower that is not needed");
         cluster.replicas[follower].signal(Signal::CONT)?;
         Ok(())
@@ -344,13 +347,16 @@ fn diverged_replica_stops_while_the_majority_continues() {
         cluster.replicas[other].wait_for_failpoints(1, limits::WAIT).await?;
         trigger_digest_comparison(cluster, leader)?;
         let status = cluster.replicas[other].ended(limits::WAIT).await?;
-        ensure!(!status.success(), "it ended with {status}");
+        ensure!(!status.success(), "the replica ended with {status}");
         let log = cluster.replicas[other].log();
-        ensure!(log.contains("this replica's state differs from the majority's"), "it does not say why");
+        ensure!(
+            log.contains("this replica's state differs from the majority's"),
+            "the log does not report the divergence"
+        );
         // The remaining majority keeps working and agrees on the digest.
         cluster.acquire_and_return().await?;
         let agreed = cluster.events().await?.into_iter().filter(|event| event.kind == "DIGEST_AGREED").count();
-        ensure!(agreed > 0, "the majority has settled the mark");
+        ensure!(agreed > 0, "the majority did not agree on a mark");
         Ok(())
     });
 }
@@ -378,7 +384,7 @@ fn writes_are_rejected_when_no_digest_has_a_majority() {
         // The outcome is unknown because the request was retried, and an earlier attempt might have taken effect.
         ensure!(refused.outcome() == remuda_client::Outcome::Unknown, "{refused:?}");
         for replica in &mut cluster.replicas {
-            ensure!(replica.is_alive(), "without a majority no replica stops: {}", replica.name);
+            ensure!(replica.is_alive(), "no replica may stop without a majority: {}", replica.name);
         }
         // Acknowledged writes can still be read.
         let request = v1::GetReturnRequest { name: returned, ..Default::default() };

@@ -96,7 +96,11 @@ async fn check_old_release_exits(cluster: &mut Cluster, replica: usize, earlier:
     process.start("")?;
     let status = process.ended(limits::WAIT).await?;
     let too_old = format!("feature level {FEATURE_LEVEL} is unknown");
-    ensure!(!status.success() && process.tail().contains(&too_old), "it ended with {status}: {}", process.tail());
+    ensure!(
+        !status.success() && process.tail().contains(&too_old),
+        "the replica ended with {status}: {}",
+        process.tail()
+    );
     process.program = program::path().to_owned();
     process.start("")
 }
@@ -113,7 +117,7 @@ fn finished_rolling_upgrade_prevents_downgrades() {
         ensure!(output.contains(&format!("replica {} runs an earlier release", leader + 1)), "{output}");
         replace(cluster, leader, program::path(), earlier).await?;
         let status = async || cluster.client.request(v1::GetClusterStatusRequest {}).await;
-        ensure!(status().await?.feature_level == 1, "nothing has raised it yet");
+        ensure!(status().await?.feature_level == 1, "the feature level was raised too early");
         for _ in 0..2 {
             terminal.ok(&["cluster", "finish-upgrade"]).await?;
         }
@@ -258,7 +262,7 @@ fn old_follower_installs_a_snapshot_from_an_upgraded_leader() {
         let log = cluster.replicas[behind].log();
         ensure!(
             log.contains("installed a snapshot"),
-            "it was caught up from the log: {}",
+            "the replica did not install a snapshot: {}",
             cluster.replicas[behind].tail()
         );
         Ok(())
@@ -289,7 +293,7 @@ fn job_survives_an_agent_upgrade_with_old_replicas() {
                     other => bail!("{other:?}"),
                 }
             }
-            bail!("the output ended without an exit")
+            bail!("the output ended without an exit status")
         };
         let (code, text) = tokio::time::timeout(Duration::from_secs(30), ending).await.context("the job's end")??;
         ensure!((code, text.as_slice()) == (0, b"done\n".as_slice()), "{code} {text:?}");

@@ -68,7 +68,7 @@ fn higher_priority_goes_first_without_starvation() {
     };
     assert_eq!(granted("high", 0), [""; 0]);
     assert_found(&granted("low", 0), "goes first");
-    assert_eq!(granted("low", 40), [""; 0], "it had waited for half a minute longer");
+    assert_eq!(granted("low", 40), [""; 0], "the job had waited half a minute longer");
 }
 
 #[test]

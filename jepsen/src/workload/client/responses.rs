@@ -127,7 +127,11 @@ mod tests {
             decided_at(|name| facts.iter().find(|(known, _)| *known == name).map(|(_, revision)| *revision))
         };
         assert_eq!(at(&[("revision", 7), ("decided_revision", 7)]), Some(7));
-        assert_eq!(at(&[("revision", 5), ("first_revision", 5), ("decided_revision", 9)]), Some(5), "it is repeated");
+        assert_eq!(
+            at(&[("revision", 5), ("first_revision", 5), ("decided_revision", 9)]),
+            Some(5),
+            "a repeated response"
+        );
         assert_eq!(at(&[("revision", 9), ("first_revision", 5), ("decided_revision", 9)]), Some(9), "LEASE_ENDED");
         assert_eq!(at(&[("revision", 9)]), None, "a replica has refused it");
     }

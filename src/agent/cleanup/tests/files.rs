@@ -45,7 +45,7 @@ fn guarded(bench: &TestHost) -> PathBuf {
 fn assert_untouched(guarded: &Path) {
     assert_eq!(fs::read_to_string(guarded.join("inner/file")).unwrap(), "precious");
     let entries = |directory: &Path| fs::read_dir(directory).unwrap().count();
-    assert_eq!((entries(guarded), entries(&guarded.join("inner"))), (1, 1), "nothing was put there");
+    assert_eq!((entries(guarded), entries(&guarded.join("inner"))), (1, 1), "the guarded directory must not change");
 }
 
 fn open(path: &Path) -> OwnedFd {
@@ -150,7 +150,7 @@ async fn does_not_follow_symlinks_swapped_in_during_the_walk() {
         }
         done.store(true, Ordering::Relaxed);
 
-        assert!(swapper.join().unwrap() > 10, "there was a race");
+        assert!(swapper.join().unwrap() > 10, "too few swaps to exercise the race");
         assert_untouched(&guarded);
         assert_removed(&bench).await;
         assert_untouched(&guarded);
@@ -334,7 +334,7 @@ async fn does_not_empty_a_job_mount_over_an_extra_directory() {
     let receipt = clean(&bench, 9, &plan).await;
     assert_clean(&bench, &receipt);
     assert_eq!(step(&receipt, "mounts").removed, 1, "{receipt:#?}");
-    assert_eq!(fs::read_dir(&cache).unwrap().count(), 0, "what the mount hid is gone");
+    assert_eq!(fs::read_dir(&cache).unwrap().count(), 0, "files hidden by the mount must be deleted");
     assert_untouched(&guarded);
 }
 
@@ -361,7 +361,7 @@ async fn mount_over_the_worker_directory_does_not_hide_leftovers() {
         );
         assert!(
             !crate::host::fixtures::is_alive(daemon),
-            "{target}: a stop that saw only the cover would have missed it"
+            "{target}: the stop step missed a process hidden by the mount"
         );
 
         let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;

@@ -182,7 +182,7 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         assert_eq!(
             snapshot(&guarded),
             before,
-            "seed {round_seed}, openat2 {openat2}: what is outside was touched: {evidence}"
+            "seed {round_seed}, openat2 {openat2}: files outside the tree changed: {evidence}"
         );
 
         drop(tree);
@@ -190,7 +190,7 @@ fn rounds(seed: u64, mut enough: impl FnMut(u64) -> bool) -> (u64, u64) {
         round += 1;
     }
 
-    assert_eq!(fs::metadata(guarded.join("file")).unwrap().nlink(), 1, "all links are gone");
+    assert_eq!(fs::metadata(guarded.join("file")).unwrap().nlink(), 1, "a hard link was left behind");
     (round, changes.load(Ordering::Relaxed))
 }
 
@@ -201,7 +201,7 @@ fn seed() -> u64 {
 #[test]
 fn walks_survive_concurrent_modification() {
     let (rounds, changes) = rounds(seed(), |round| round >= limits::SAMPLE_TREES);
-    assert!(changes > 10 * rounds, "{changes} changes in {rounds} walks: the opponents did too little");
+    assert!(changes > 10 * rounds, "only {changes} concurrent changes in {rounds} walks");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn walks_by_what_they_reach() {
         }
         let (left, evidence) = walk_once(&top, orders.len() % 2 == 0);
         assert_eq!(left, 0, "{evidence}");
-        assert_eq!(snapshot(&guarded), before, "what is outside was touched: {evidence}");
+        assert_eq!(snapshot(&guarded), before, "files outside the tree changed: {evidence}");
         // This fails if anything is left in the tree.
         fs::remove_dir(&top).unwrap();
     });

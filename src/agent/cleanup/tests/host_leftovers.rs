@@ -126,17 +126,17 @@ async fn guarded_paths_are_compared_with_the_clean_baseline() {
         let last = step(&receipt, "baseline").clone();
         (last.outcome(), last.left, last.evidence)
     };
-    assert_eq!(outcome(1).await, (Outcome::Done, 0, String::new()), "what it was before is unknown");
+    assert_eq!(outcome(1).await, (Outcome::Done, 0, String::new()), "there is no baseline to compare with");
     fs::write(&guarded, "precioua").unwrap();
     for run in [2, 3] {
         let (found, left, evidence) = outcome(run).await;
-        assert_eq!((found, left), (Outcome::Failed, 1), "run {run}, it is not forgotten: {evidence}");
+        assert_eq!((found, left), (Outcome::Failed, 1), "run {run} must still report the change: {evidence}");
         assert!(evidence.starts_with(&format!("guarded=1 [{}", guarded.display())), "{evidence}");
     }
     fs::write(&guarded, "precious").unwrap();
-    assert_eq!(outcome(4).await.0, Outcome::Done, "put right, it is as it was");
+    assert_eq!(outcome(4).await.0, Outcome::Done, "the step must pass once the change is undone");
     fs::remove_file(&guarded).unwrap();
-    assert_eq!(outcome(5).await.0, Outcome::Failed, "gone is changed");
+    assert_eq!(outcome(5).await.0, Outcome::Failed, "a deletion must count as a change");
     fs::write(&guarded, "precious").unwrap();
     assert_eq!(outcome(6).await.0, Outcome::Done);
 }
@@ -208,7 +208,7 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
         assert!(baseline.outcome() == Outcome::Failed && baseline.left == 2, "run {run}: {receipt:#?}");
         for path in &left.0 {
             assert!(baseline.evidence.contains(&path.display().to_string()), "{receipt:#?}");
-            assert!(path.exists(), "what no worker owns is not removed");
+            assert!(path.exists(), "a file that no worker owns must not be removed");
         }
         assert!(!receipt.shared_residue, "there is no other worker");
     }
@@ -218,7 +218,7 @@ async fn uncontained_leftovers_fail_cleaning_until_an_operator_accepts_them() {
     assert!(noted());
     baseline::add_reported_leftovers_to_baseline(&bench.roots).unwrap();
     assert_clean(&bench, &clean(&bench, 10, &default_plan("left")).await);
-    assert!(!noted(), "what others order from here on is no job's");
+    assert!(!noted(), "the activity record must be removed after a clean run");
 
     // The accepted files must not be blamed on the next job.
     bench.start(11, "true").await;

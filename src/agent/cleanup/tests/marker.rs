@@ -50,7 +50,11 @@ async fn declaration_persists_until_a_later_job_or_a_resume() {
     // Clean twice, as if the agent had crashed before it reported the first run.
     assert_eq!(declaration_after(&bench, 1, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
     assert_eq!(clean(&bench, 3, &plan(&BASIC_STEPS)).await.declared(), Declaration::Broken);
-    assert_eq!(declaration_after(&bench, 5, "true").await, Declaration::Unspecified, "a later job says nothing");
+    assert_eq!(
+        declaration_after(&bench, 5, "true").await,
+        Declaration::Unspecified,
+        "a later job must not inherit the declaration"
+    );
     assert_eq!(declaration_after(&bench, 7, "echo broken > $REMUDA_OUTCOME").await, Declaration::Broken);
     crate::cleanup::marker::discard_unfit_declarations(&bench.roots);
     assert_eq!(clean(&bench, 9, &plan(&BASIC_STEPS)).await.declared(), Declaration::Unspecified);
@@ -68,7 +72,7 @@ async fn old_marker_file_is_ignored_after_a_resume() {
     assert_eq!(
         declaration_after(&bench, 4, "echo broken > $REMUDA_OUTCOME").await,
         Declaration::Broken,
-        "a later job is heard"
+        "a later job's declaration must be read"
     );
 }
 
@@ -91,5 +95,5 @@ async fn marker_must_be_a_short_regular_file() {
     ]) {
         assert_eq!(declaration_after(&bench, number * 2, script).await, Declaration::Unspecified, "{script}");
     }
-    assert_eq!(fs::read_to_string(&secret).unwrap(), "broken", "what a link led to is untouched");
+    assert_eq!(fs::read_to_string(&secret).unwrap(), "broken", "the link's target must not change");
 }

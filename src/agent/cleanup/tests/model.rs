@@ -240,7 +240,11 @@ fn walker_matches_the_reference_implementation() {
             assert_eq!(fs::read_to_string(guarded.join("file")).unwrap(), "precious", "seed {seed}");
 
             drop((ours, theirs));
-            assert_eq!(fs::metadata(guarded.join("file")).unwrap().nlink(), 1, "seed {seed}: all links are gone");
+            assert_eq!(
+                fs::metadata(guarded.join("file")).unwrap().nlink(),
+                1,
+                "seed {seed}: a hard link was left behind"
+            );
             for name in ["ours", "theirs"] {
                 fs::remove_dir_all(directory.join(name)).unwrap();
             }
@@ -296,6 +300,6 @@ fn walker_outlasts_a_process_that_refills_a_directory() {
 
     assert!(
         filled >= MIN_ROUNDS_AND_REFILLS.1,
-        "the folder was filled under a walk only {filled} times in {round} rounds"
+        "the directory was refilled during a walk only {filled} times in {round} rounds"
     );
 }

@@ -88,7 +88,7 @@ async fn a_hook_that_hangs_is_killed_with_its_daemons() {
         let begun = Instant::now();
         let receipt = clean(&bench, 1, &plan).await;
         assert_eq!(receipt.steps[0].outcome(), Outcome::TimedOut, "{receipt:#?}");
-        assert!(begun.elapsed() < TEST_TIMEOUT, "its time was kept");
+        assert!(begun.elapsed() < TEST_TIMEOUT, "the timeout was not enforced");
         assert!(!is_alive(wait_for_pid_file(&pid).await));
         assert!(bench.roots.groups().unwrap().is_empty());
     }
@@ -152,7 +152,7 @@ async fn cancelled_deletion_stops_and_the_next_run_finishes_it() {
         let entries = |directory: PathBuf| fs::read_dir(directory).unwrap().count();
         let before = entries(bench.roots.aside());
         std::thread::yield_now();
-        assert_eq!(entries(bench.roots.aside()), before, "no walk goes on");
+        assert_eq!(entries(bench.roots.aside()), before, "a directory walk is still running");
     }
 
     // The next cleaning run deletes the remaining files.

@@ -13,12 +13,12 @@ async fn kills_a_double_forked_daemon() {
         let lease = bench.start(7, script).await;
         let daemon = wait_for_sleeping_pid(&lease.work().join("daemon")).await;
         wait_for_exit(&lease).await;
-        assert!(is_alive(daemon), "it outlived the job");
+        assert!(is_alive(daemon), "the daemon must outlive the job");
         let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
         assert_clean(&bench, &receipt);
         assert!(!is_alive(daemon));
         assert_eq!(step(&receipt, "stop").removed, 1, "{receipt:#?}");
-        assert_eq!(step(&receipt, "strays").removed, 0, "nothing was left for it");
+        assert_eq!(step(&receipt, "strays").removed, 0, "no process must be left for the strays step");
     }
 }
 
@@ -46,7 +46,10 @@ async fn job_that_ignores_sigterm_is_killed_after_the_grace_period() {
         assert!(!is_alive(job));
         let stop = step(&receipt, "stop");
         assert!(stop.evidence.contains("killed="), "{stop:?}");
-        assert!(Duration::try_from(stop.took.unwrap()).unwrap() >= Duration::from_millis(200), "the grace was given");
+        assert!(
+            Duration::try_from(stop.took.unwrap()).unwrap() >= Duration::from_millis(200),
+            "the stop step must wait for the grace period"
+        );
     }
 }
 
@@ -146,7 +149,11 @@ async fn unmarked_stray_is_found_by_its_working_directory() {
     assert!(!is_alive(daemon));
     let strays = step(&receipt, "strays");
     assert!(strays.evidence.contains("stray-by-cwd=1"), "{receipt:#?}");
-    assert_eq!((strays.outcome(), strays.left), (Outcome::Failed, 1), "there may be others: {strays:#?}");
+    assert_eq!(
+        (strays.outcome(), strays.left),
+        (Outcome::Failed, 1),
+        "the step must fail, since other strays may exist: {strays:#?}"
+    );
 }
 
 /// Scans skip processes whose environment they have already read. This must not hide the processes of a later job.
@@ -191,7 +198,7 @@ async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
         assert_eq!((strays.outcome(), strays.left), (Outcome::Failed, 1), "{receipt:#?}");
         let named = format!("killed-supervisor-left-unknown-processes=1 [{} of lease 7]", record.supervisor.pid);
         assert!(strays.evidence.contains(&named), "{strays:#?}");
-        assert!(is_alive(orphan), "else this shows nothing");
+        assert!(is_alive(orphan), "the test needs the orphan to be alive");
     }
 
     process::kill_pid(orphan);
@@ -321,7 +328,7 @@ async fn fork_chain_is_killed_or_reported() {
     wait_until("some time", || std::time::Instant::now() > later).await;
     let grew = count() > before;
     std::fs::write(bench.outside.join("end"), "").unwrap();
-    assert!(!(ended && grew), "said to be clean while the chain went on: {receipt:#?}");
+    assert!(!(ended && grew), "reported as clean while the process chain kept growing: {receipt:#?}");
 }
 
 #[tokio::test]

@@ -25,7 +25,11 @@ fn residue_counts_only_if_a_plan_step_covers_it() {
     assert_eq!(count(&[Kind::Strays, Kind::Mounts, Kind::Files, Kind::Temp, Kind::Hook]), 3);
     let mut given = before.clone();
     given.mounted.insert("/cache/warm/nfs".to_owned(), 1);
-    assert_eq!(now.beyond(&given, PlanCoverage::by(&plan(&[Kind::Temp]))).count, 0, "on the way to a mount");
+    assert_eq!(
+        now.beyond(&given, PlanCoverage::by(&plan(&[Kind::Temp]))).count,
+        0,
+        "the parent directories of a mount must not count"
+    );
     assert_eq!(now.beyond(&now, PlanCoverage::by(&plan(&[Kind::Strays, Kind::Files]))), Residue::default());
 }
 

@@ -22,7 +22,7 @@ fn existing_items_are_residue_only_for_a_dedicated_user() {
     assert_eq!(
         lines(&now.differences_from(Some(&before), false, &wanted)),
         ["a", "c"],
-        "the second of one counts, too"
+        "a duplicate must count as a difference"
     );
     assert_eq!(lines(&now.differences_from(Some(&before), true, &wanted)), ["a", "c"]);
     assert_eq!(lines(&before.differences_from(Some(&before), true, &wanted)), ["a", "b"]);
@@ -74,7 +74,7 @@ fn allowed_items_match_by_prefix() {
     let mut guarded = before.clone();
     guarded.guarded.insert("/g".to_owned(), "one".to_owned());
     now.guarded.insert("/g".to_owned(), "two".to_owned());
-    assert_eq!(left(&now, &["sockets"]), 0, "what it was is unknown");
+    assert_eq!(left(&now, &["sockets"]), 0, "there is no baseline to compare with");
     let found = now.differences_from(Some(&guarded), false, &allowed(&["sockets"]));
     assert_eq!(lines(&found), ["/g is two; was one"]);
 }
@@ -118,7 +118,7 @@ fn expired_timers_are_not_reported_as_gone() {
     assert_eq!(
         differences(&enabled, &snapshot_with(SYSTEMD_UNIT_FILES_CATEGORY, &[])).len(),
         1,
-        "the host would start without it"
+        "a removed unit file must count as a difference"
     );
 }
 

@@ -84,7 +84,7 @@ fn snapshot_includes_system_files_but_no_secrets_or_data() {
         (fake.files_containing("ELF").as_str(), fake.files_containing("^root:.:19000").as_str()),
         ("usr/bin/sudo", "etc/shadow")
     );
-    assert_eq!(fs::metadata(fake.host("usr/bin/tool")).unwrap().nlink(), 2, "a package's file takes no room");
+    assert_eq!(fs::metadata(fake.host("usr/bin/tool")).unwrap().nlink(), 2, "a package's file must be hard-linked");
 }
 
 #[test]

@@ -33,7 +33,7 @@ async fn joined_command_dies_with_its_own_supervisor() {
     wait_until("the end of one", || sleepers() == 1).await;
     assert!(
         matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Running { .. }),
-        "the other goes on"
+        "the other command must keep running"
     );
 }
 
@@ -55,7 +55,11 @@ async fn other_commands_survive_when_the_first_supervisor_is_killed() {
     wait_until("the end of the first, whole", || running(&lease, b"sleep") == 0).await;
     assert!(matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Lost { .. }));
     let later = start(&lease, "later", "cat /proc/[0-9]*/comm | grep -cx tail").await;
-    assert_eq!((wait_for_exit(&later).await.code, output(&later).as_str()), (0, "1\n"), "it sees the other");
+    assert_eq!(
+        (wait_for_exit(&later).await.code, output(&later).as_str()),
+        (0, "1\n"),
+        "the later command must see the other one"
+    );
     assert!(matches!(supervisor::execution_state(&additional).unwrap(), ExecutionState::Running { .. }));
     assert!(supervisor::signal(&additional, 15).unwrap());
     assert_eq!(wait_for_exit(&additional).await.signal, 15);
@@ -70,14 +74,18 @@ async fn the_output_of_the_first_command_can_be_removed_while_others_run() {
     wait_until("its output", || output(&first) == "out\n").await;
     let additional = start(&lease, "further", "exec tail -f /dev/null").await;
     wait_until("both", || running(&lease, b"tail") == 1).await;
-    assert!(!supervisor::remove_output(&first).unwrap(), "it may go on writing");
+    assert!(!supervisor::remove_output(&first).unwrap(), "a running command's output must not be removed");
     fs::write(lease.work().join("go"), "").unwrap();
     assert_eq!(wait_for_exit(&first).await.code, 0);
     wait_until("its removal", || supervisor::remove_output(&first).unwrap()).await;
     assert_eq!(output(&first), "");
     assert!(matches!(supervisor::execution_state(&additional).unwrap(), ExecutionState::Running { .. }));
     let later = start(&lease, "later", "cat /proc/[0-9]*/comm | grep -cx tail").await;
-    assert_eq!((wait_for_exit(&later).await.code, output(&later).as_str()), (0, "1\n"), "it sees the other");
+    assert_eq!(
+        (wait_for_exit(&later).await.code, output(&later).as_str()),
+        (0, "1\n"),
+        "the later command must see the other one"
+    );
 }
 
 #[tokio::test]

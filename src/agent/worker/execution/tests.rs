@@ -52,12 +52,12 @@ async fn read_to_exit(client: &mut Client, request: AttachExecutionRequest) -> (
             Part::Stdout(chunk) => stdout.extend(chunk.data),
             Part::Stderr(chunk) => stderr.extend(chunk.data),
             Part::Exit(exit) => {
-                assert!(stream.message().await.unwrap().is_none(), "nothing follows the end");
+                assert!(stream.message().await.unwrap().is_none(), "the stream must end after the exit status");
                 return (String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap(), exit);
             }
         }
     }
-    panic!("an attachment ends with the exit status");
+    panic!("expected the attachment to end with an exit status");
 }
 
 /// Starts an agent with one leased worker. Returns the rig, the agent, a client and the lease's epoch.
@@ -118,7 +118,7 @@ async fn waiting_job_is_not_started_after_shutdown_begins() {
 
         let gate = worker.gate().await;
         let mut starting = pin!(service.start(shell(epoch, "true")));
-        assert!(starting.as_mut().now_or_never().is_none(), "another one is being started");
+        assert!(starting.as_mut().now_or_never().is_none(), "the call must wait while another execution starts");
         closing.cancel();
         drop(gate);
         assert_eq!(reason(&starting.await.unwrap_err()), "SHUTTING_DOWN");
@@ -144,7 +144,7 @@ async fn retained_output_is_limited_by_job_output_bytes() {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(state.stdout_bytes, 1_000_004, "what was dropped counts");
+    assert_eq!(state.stdout_bytes, 1_000_004, "dropped bytes must be counted");
     agent.stop().await;
 }
 
@@ -163,7 +163,7 @@ async fn job_waits_for_a_slow_reader_and_loses_no_output() {
     let exit = loop {
         match stream.message().await.unwrap().unwrap().part.unwrap() {
             Part::Stdout(chunk) => {
-                assert_eq!(chunk.offset, out, "nothing is missing");
+                assert_eq!(chunk.offset, out, "the output has a gap");
                 out += chunk.data.len() as u64;
             }
             Part::Stderr(chunk) => errors.extend(chunk.data),
@@ -209,7 +209,7 @@ async fn closing_stdout_sends_sigpipe_only_to_writers() {
     }
     assert!(
         errors.starts_with(b"141\n"),
-        "only who writes there gets the signal: {}",
+        "only the process that writes to the closed stream must get SIGPIPE: {}",
         String::from_utf8_lossy(&errors)
     );
 
@@ -345,7 +345,7 @@ async fn request_waits_for_the_watch_to_deliver_the_lease() {
     let waiting = tokio::spawn(async move { client.execute(request).await });
     // Let the call arrive while the watch lags.
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(!waiting.is_finished(), "neither refused nor believed");
+    assert!(!waiting.is_finished(), "the call must wait for the watch to catch up");
     rig.lag(false);
     assert!(!waiting.await.unwrap().unwrap().into_inner().attached);
     agent.stop().await;
@@ -406,7 +406,9 @@ async fn a_signal_reaches_the_job_and_a_bad_one_is_refused() {
         .signal_execution(SignalExecutionRequest { lease: proof(epoch), signal: 15, ..Default::default() })
         .await
         .unwrap();
-    let Some(Part::Exit(exit)) = stream.message().await.unwrap().unwrap().part else { panic!("the end") };
+    let Some(Part::Exit(exit)) = stream.message().await.unwrap().unwrap().part else {
+        panic!("expected the exit status")
+    };
     assert_eq!(exit.signal, 15);
     agent.stop().await;
 }

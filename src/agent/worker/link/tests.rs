@@ -22,7 +22,10 @@ fn only_final_errors_from_the_cluster_are_refusals() {
     for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::ResourceExhausted] {
         assert!(!is_refusal(&status(code, "remuda")), "{code:?}");
     }
-    assert!(!Error::from_status(&Status::unavailable("SESSION_ENDED")).is("SESSION_ENDED"), "words decide nothing");
+    assert!(
+        !Error::from_status(&Status::unavailable("SESSION_ENDED")).is("SESSION_ENDED"),
+        "the message text must not be treated as a reason"
+    );
 }
 
 #[tokio::test]
@@ -96,8 +99,11 @@ async fn backs_off_while_all_replicas_fail() {
     let link = Link::new(&replicas.each_ref().map(|replica| replica.endpoint.clone())).unwrap();
     let open = v1::OpenSessionRequest::default();
     let opening = tokio::time::timeout(Duration::from_secs(1), link.ask(&open));
-    assert!(opening.await.is_err(), "no answer arrives");
-    assert!(replicas.iter().all(|replica| replica.faults.served.load(Ordering::SeqCst) > 0), "each was called");
+    assert!(opening.await.is_err(), "expected no response");
+    assert!(
+        replicas.iter().all(|replica| replica.faults.served.load(Ordering::SeqCst) > 0),
+        "every replica must be called"
+    );
     let opens = registry.memory.lock().opens.len();
     assert!(opens <= 16, "{opens} calls in a second");
 }

@@ -113,7 +113,7 @@ async fn ended_session_is_reopened_and_its_runs_restart() {
     let memory = rig.registry.memory.lock();
     let incarnations: Vec<_> = memory.opens.iter().map(|open| open.incarnation).collect();
     assert_eq!(incarnations, [1, 2]);
-    assert!(memory.reports.iter().all(|report| report.run == old + 1), "nothing is reported of the old run");
+    assert!(memory.reports.iter().all(|report| report.run == old + 1), "the old run must not be reported");
     assert!(!rig.cleaner.overlapped());
 }
 
@@ -149,7 +149,7 @@ async fn agent_switches_away_from_a_silent_replica() {
         rig.replicas[silent].faults.silent.store(false, Ordering::SeqCst);
     }
     assert!(rig.replicas.iter().all(|replica| replica.faults.served.load(Ordering::SeqCst) > 1));
-    assert_eq!(rig.registry.memory.lock().opens.len(), 1, "the session went on");
+    assert_eq!(rig.registry.memory.lock().opens.len(), 1, "the session must not be reopened");
     agent.stop().await;
 }
 
@@ -248,7 +248,7 @@ async fn restarted_agent_ignores_a_stale_assignment() {
             passed && memory.heartbeats.len() > beats + 3
         })
         .await;
-    assert_eq!(rig.cleaner.finished(), [(W1.to_owned(), run)], "carried out once, before the restart");
+    assert_eq!(rig.cleaner.finished(), [(W1.to_owned(), run)], "the run must execute once, before the restart");
     agent.stop().await;
 }
 
@@ -270,7 +270,7 @@ async fn shutdown_waits_for_runs_and_restart_uses_a_higher_incarnation() {
     let run = rig.registry.assign(W1);
     eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
     agent.stop().await;
-    assert_eq!(rig.cleaner.in_progress(), [], "cancelled and joined");
+    assert_eq!(rig.cleaner.in_progress(), [], "the run must be cancelled and joined");
     rig.cleaner.hold(false);
     let agent = rig.start(&["w-1"], 1);
     rig.registry.until("the replaced run", |memory| memory.accepted == [run + 1]).await;
@@ -356,7 +356,7 @@ async fn cleaning_starts_on_a_full_disk() {
     eventually("started", || rig.cleaner.in_progress() == [(W1.to_owned(), run)]).await;
     rig.cleaner.hold(false);
     eventually("ended", || rig.cleaner.finished() == [(W1.to_owned(), run)]).await;
-    assert!(rig.registry.memory.lock().reports.is_empty(), "a lease could follow before the run is on record");
+    assert!(rig.registry.memory.lock().reports.is_empty(), "the run must be saved before it is reported");
     std::fs::remove_file(full).unwrap();
     rig.registry.until("accepted", |memory| memory.accepted == [run]).await;
     let state_dir = Arc::clone(&agent.workers.context().folder);

@@ -76,7 +76,7 @@ fn request_job_with_digest(machine: &mut WorkerStateMachine, epoch: u64, digest:
     let input = Input::JobRequested { epoch, boot_id: "boot".into(), digest: digest.into() };
     match machine.step(0, input).pop() {
         Some(Action::Job { epoch: answered, verdict }) if answered == epoch => verdict,
-        other => panic!("the answer comes last: {other:?}"),
+        other => panic!("expected the response last, got {other:?}"),
     }
 }
 
@@ -170,7 +170,7 @@ fn a_newer_run_waits_until_the_older_one_has_ended() {
     let mut machine = machine_with_session();
     start(&mut machine, 10);
     assert_eq!(clean(&mut machine, 12), [Action::Persist(Facts { seen: 12, ..seen(12) }), Action::Cancel { run: 10 }]);
-    assert_eq!(machine.progress(), None, "the new one is neither queued nor started");
+    assert_eq!(machine.progress(), None, "the new run must be neither queued nor started");
     // The cancelled run ends with a receipt, which must not be reported.
     assert_eq!(run_ended(&mut machine, 10, true), [Action::Queue { run: 12 }]);
     assert_eq!(machine.facts().finished, 0);
@@ -344,7 +344,7 @@ fn named_executions_are_persisted_once_and_interrupted_by_a_reboot() {
     assert_eq!(machine.step(0, request("boot")), [Action::Persist(facts), verdict(JobVerdict::Admitted)]);
     assert_eq!(machine.step(0, request("boot")), [verdict(JobVerdict::Begun)]);
     assert_eq!(machine.step(0, request("next")), [verdict(JobVerdict::Interrupted)]);
-    assert_eq!(request_job(&mut machine, 10), JobVerdict::Admitted, "the lease's own command is another matter");
+    assert_eq!(request_job(&mut machine, 10), JobVerdict::Admitted, "the lease's own command must still be admitted");
     clean(&mut machine, 11);
     assert_eq!(machine.step(0, request("boot")), [verdict(JobVerdict::Stale { seen: 11 })]);
     assert_eq!(machine.facts().executions, None);
@@ -357,7 +357,7 @@ fn stale_verdict_includes_the_newer_token() {
     assert_eq!(clean(&mut machine, 11)[1..], [Action::CloseLease { epoch: 10 }, Action::Queue { run: 11 }]);
     assert_eq!(request_job(&mut machine, 10), JobVerdict::Stale { seen: 11 });
     assert_eq!(request_job(&mut machine, 12), JobVerdict::NotYet);
-    assert_eq!(serve(&mut machine, 10), [], "the lease does not come back");
+    assert_eq!(serve(&mut machine, 10), [], "an ended lease must not be restored");
     assert_eq!((machine.facts().epoch, &machine.facts().job), (0, &None));
 }
 
@@ -368,7 +368,7 @@ fn interrupted_lease_stays_interrupted() {
     let gone = AssignedLease { interrupted: true, ..lease(10) };
     let actions = deliver(&mut machine, OPENED_AT + 5, 10, AssignmentKind::Serve(gone.clone()));
     assert_eq!(actions, [Action::OpenLease(gone)]);
-    assert_eq!(serve(&mut machine, 10), [], "a lagging replica does not heal it");
+    assert_eq!(serve(&mut machine, 10), [], "an update from a lagging replica must have no effect");
     assert_eq!(request_job(&mut machine, 10), JobVerdict::Interrupted);
 }
 
@@ -412,7 +412,7 @@ fn incomplete_or_unrecognized_messages_convert_to_unknown() {
     };
 
     let AssignmentKind::Clean(cleaning_run) = read(State::Cleaning.into(), Some(run.clone()), None) else {
-        panic!("a run")
+        panic!("expected a cleaning run")
     };
     assert_eq!(
         (cleaning_run.run, cleaning_run.begin_after, cleaning_run.epoch, cleaning_run.reported),

@@ -77,7 +77,11 @@ fn worker_records_round_trip() {
     assert_eq!(state_dir.worker("w-1").unwrap(), Some(WorkerRecord::new("ci", facts(8))));
     let names: Vec<_> = fs::read_dir(home.path().join("facts")).unwrap().map(|e| e.unwrap().file_name()).collect();
     let names: std::collections::BTreeSet<_> = names.into_iter().collect();
-    assert_eq!(Vec::from_iter(names), ["w-1.json", "w-1.json.new"], "what was replaced waits for the next content");
+    assert_eq!(
+        Vec::from_iter(names),
+        ["w-1.json", "w-1.json.new"],
+        "the replaced file must be kept for the next write"
+    );
 }
 
 #[test]
@@ -162,13 +166,16 @@ fn copied_state_directory_gets_a_different_machine_name() {
     copy("agent.json");
     let copied = StateFolder::open(&new).unwrap();
     let other = copied.machine("m").unwrap();
-    assert!(other.starts_with("m+") && other.len() < 256, "of a folder that was never taken on: {other}");
+    assert!(
+        other.starts_with("m+") && other.len() < 256,
+        "a copied state directory must get a new machine ID: {other}"
+    );
 
     state_dir.save_machine("m").unwrap();
     copy("place.json");
     assert_eq!((state_dir.machine("m").unwrap(), copied.machine("m").unwrap()), ("m".to_owned(), other.clone()));
 
     copied.save_machine(&other).unwrap();
-    assert_eq!(copied.machine("m").unwrap(), other, "it stays what it is known as");
+    assert_eq!(copied.machine("m").unwrap(), other, "a saved machine ID must not change");
     assert_ne!(copied.machine("another").unwrap(), other);
 }

@@ -118,8 +118,8 @@ mod tests {
         let used = before.usage_until(&reading(2, [11, 26, 33], 7)).unwrap();
         let expected = [(used.leader_us, 6e3), (used.followers_us, 4e3), (used.clients_us, 2e3)];
         assert!(expected.iter().all(|(found, expected)| (found - expected).abs() < 0.1), "{used:?}");
-        assert_eq!(before.usage_until(&reading(1, [11, 26, 33], 7)), None, "another leads");
-        assert_eq!(before.usage_until(&reading(2, [1, 26, 33], 7)), None, "one was started again");
+        assert_eq!(before.usage_until(&reading(1, [11, 26, 33], 7)), None, "the leader changed");
+        assert_eq!(before.usage_until(&reading(2, [1, 26, 33], 7)), None, "a replica restarted");
     }
 
     #[test]

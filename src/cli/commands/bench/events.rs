@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(read, 13);
         let failed =
             run_with_periodic_read(std::future::pending::<()>(), moment, async || Err(Failure::other("gone"))).await;
-        assert!(failed.is_err(), "what cannot be read ends the run");
+        assert!(failed.is_err(), "a read error must end the run");
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(kind(State::Available, State::Busy), Some(EventKind::Begun));
         assert_eq!(kind(State::Ready, State::Busy), Some(EventKind::Begun));
         assert_eq!(kind(State::Busy, State::Cleaning), Some(EventKind::Ended));
-        assert_eq!(kind(State::Busy, State::Unspecified), None, "a note about a leased worker moves nothing");
+        assert_eq!(kind(State::Busy, State::Unspecified), None, "a note about a leased worker is not a transition");
         assert_eq!(kind(State::Cleaning, State::Ready), Some(EventKind::Cleaned));
         assert_eq!(kind(State::Cleaning, State::Cleaning), None);
         assert_eq!(kind(State::Ready, State::Available), None);

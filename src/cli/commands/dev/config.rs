@@ -180,6 +180,10 @@ mod tests {
         let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("the settings are valid");
         assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));
         assert_eq!((config.listen.port(), config.ca.as_ref()), (7501, Some(&certificates.ca)));
-        assert_eq!(super::create_certificates(directory.path()).unwrap().ca, certificates.ca, "clients know the CA");
+        assert_eq!(
+            super::create_certificates(directory.path()).unwrap().ca,
+            certificates.ca,
+            "the CA must be reused, since clients trust it"
+        );
     }
 }

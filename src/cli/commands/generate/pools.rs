@@ -369,7 +369,7 @@ mod tests {
             {
                 assert!(
                     matches_value(stated, value),
-                    "{}: {stated:?} is stated, {} is filled in",
+                    "{}: the comment says {stated:?}, but the default is {}",
                     field.full_name(),
                     format_default(value)
                 );

@@ -44,7 +44,7 @@ async fn waiting_acquires_do_not_block_renewals_returns_or_cancels() {
     assert_eq!(
         renewed.await.expect("the operation finishes in time").unwrap().epoch,
         7,
-        "a stream is opened past them as well"
+        "unread watches must not block a new call stream"
     );
     assert!(a.scripts.cancel.seen().is_empty());
     waiting.abort_all();
@@ -88,5 +88,5 @@ async fn unread_watches_do_not_block_other_calls() {
         let part = tokio::time::timeout(short, changes.next()).await.expect("another watch continues");
         assert!(matches!(part, Some(Ok(WatchItem::Bookmark { revision, .. })) if revision == expected));
     }
-    assert_eq!(a.scripts.watch.seen().len(), unread.len() + 1, "none had to be opened again");
+    assert_eq!(a.scripts.watch.seen().len(), unread.len() + 1, "no watch must be reopened");
 }

@@ -184,7 +184,7 @@ async fn dropped_bytes_are_reported_before_later_output() {
     let (seen, _) = collect_output(vec![vec![out(10, "late"), exit(0)]]).await;
     assert_eq!(seen[..2], [Output::Dropped(10), Output::Stdout(b"late".to_vec())]);
     let (seen, _) = collect_output(vec![vec![out(0, "early"), out(9, ""), exit(0)]]).await;
-    assert_eq!((&seen[1], seen.len()), (&Output::Dropped(4), 3), "nothing follows");
+    assert_eq!((&seen[1], seen.len()), (&Output::Dropped(4), 3), "expected no further output");
 }
 
 #[tokio::test]
@@ -217,7 +217,11 @@ async fn input_arrives_once_despite_partial_writes() {
     let execution = client.execution(&key).unwrap();
     assert_eq!(execution.write(0, b"hello, world", false).await.unwrap(), 12);
     assert_eq!(execution.write(12, b"", true).await.unwrap(), 12);
-    assert_eq!(client.execution(&key).unwrap().written().await.unwrap(), 12, "another process goes on there");
+    assert_eq!(
+        client.execution(&key).unwrap().written().await.unwrap(),
+        12,
+        "another handle must see the same input offset"
+    );
     assert_eq!(fake.0.lock().unwrap().input, b"hello, world");
 }
 

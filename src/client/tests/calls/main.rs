@@ -34,7 +34,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(5), wait).await.unwrap_or_else(|_| panic!("waited for {what}"));
+    tokio::time::timeout(Duration::from_secs(5), wait).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 fn granted(seconds: i64) -> v1::RenewalResult {
@@ -90,14 +90,14 @@ async fn retry_tries_other_replicas_with_the_same_request_id() {
     assert_eq!((failed.reason(), failed.outcome()), ("NO_LEADER", Outcome::Absent));
     let at_a = a.scripts.return_worker.seen();
     let at_b = b.scripts.return_worker.seen();
-    assert!(!at_a.is_empty() && !at_b.is_empty(), "both were tried");
+    assert!(!at_a.is_empty() && !at_b.is_empty(), "both replicas must be tried");
     let mut options: Vec<_> = at_a.into_iter().chain(at_b).map(|r| r.request.unwrap()).collect();
     options.sort_by_key(|o| o.attempt);
     assert!(
         options.iter().all(|o| (&o.request_id, o.not_after_ms) == (&options[0].request_id, options[0].not_after_ms))
     );
     assert_eq!(options.iter().map(|o| o.attempt).collect::<Vec<_>>(), (1..=options.len() as u32).collect::<Vec<_>>());
-    assert!(options[0].not_after_ms >= 1_060_000, "log time and the window");
+    assert!(options[0].not_after_ms >= 1_060_000, "the deadline must be log time plus the retry window");
 }
 
 #[tokio::test]
@@ -140,7 +140,10 @@ async fn unknown_method_is_retried_at_a_newer_replica() {
     client.write_with(first.clone(), return_request()).await.unwrap();
     assert_eq!(old.scripts.return_worker.seen().len(), 1);
     new.scripts.return_worker.set(|_, _| Err(error(Code::Unimplemented, "UNKNOWN_METHOD", "absent")));
-    assert!(client.write_with(first, return_request()).await.unwrap_err().is("UNKNOWN_METHOD"), "no replica knows it");
+    assert!(
+        client.write_with(first, return_request()).await.unwrap_err().is("UNKNOWN_METHOD"),
+        "no replica knows the method"
+    );
 }
 
 #[tokio::test]
@@ -292,7 +295,7 @@ async fn a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed() {
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(Duration::from_secs(20));
     let lease = client.acquire(&asked).await.unwrap();
     assert_eq!(lease.epoch(), 9);
-    assert!(lease.status().held_until.is_some(), "claimed before it was given out");
+    assert!(lease.status().held_until.is_some(), "the lease must be claimed before the caller receives it");
     let ids: Vec<_> = a.scripts.acquire.seen().into_iter().map(|r| r.request.unwrap().request_id).collect();
     assert_eq!(ids.len(), 2);
     assert_ne!(ids[0], ids[1]);

@@ -154,7 +154,7 @@ async fn a_worker_whose_agent_is_dead_is_returned_and_another_is_taken() {
     let returned: Vec<_> =
         a.scripts.return_worker.seen().into_iter().map(|request| (request.worker, request.epoch)).collect();
     assert_eq!(returned, [("pools/ci/workers/w-0".to_owned(), 7)]);
-    assert_eq!(agent.started.load(Ordering::SeqCst), 0, "the agent was only asked");
+    assert_eq!(agent.started.load(Ordering::SeqCst), 0, "checking reachability must not start a command");
 }
 
 #[tokio::test]
@@ -205,7 +205,7 @@ async fn acquire_answering_prefers_a_worker_with_a_reachable_agent() {
     let (kept, given_up, returns) = acquire_any(&a, &client, "pools/ci").await;
     assert_eq!((kept, given_up), (vec!["w-1".to_owned()], vec!["w-0".to_owned()]));
     assert_eq!(returns, [(W0.to_owned(), v1::JobOutcome::Failure as i32)]);
-    assert!(!a.scripts.renew.seen().is_empty(), "it was kept meanwhile");
+    assert!(!a.scripts.renew.seen().is_empty(), "the lease must be renewed in the meantime");
 }
 
 #[tokio::test]
@@ -265,7 +265,7 @@ async fn a_lease_that_ends_while_its_agent_is_waited_for_is_not_handed_out() {
     let ended = client.acquire_preferring_reachable(&asked, 2, |_| {}).await.expect_err("one has ended");
     assert_eq!((ended.reason(), ended.outcome()), ("LEASE_ENDED", Outcome::Absent));
     let returned: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|request| request.worker).collect();
-    assert_eq!(returned, [W1], "the other is not left behind");
+    assert_eq!(returned, [W1], "the other worker must be returned");
 }
 
 #[tokio::test]
@@ -278,5 +278,5 @@ async fn renews_leases_while_checking_many_agents() {
     let asked = Acquire::new("pools/ci", "j".parse().unwrap());
     let held = client.acquire_preferring_reachable(&asked, 6, |_| {}).await.unwrap();
     assert_eq!(held.len(), 6);
-    assert!(a.scripts.renew.seen().len() > 1, "not only at the end");
+    assert!(a.scripts.renew.seen().len() > 1, "leases must be renewed while the agents are checked");
 }

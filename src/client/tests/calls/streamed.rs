@@ -165,7 +165,7 @@ async fn a_call_whose_caller_has_given_up_is_not_sent() {
     // The test has one thread and does not yield here, so the call is queued but the transport has not taken it yet.
     let mut given_up = Box::pin(returning("pools/ci/workers/given-up"));
     let waits = poll_fn(|context| Poll::Ready(given_up.as_mut().poll(context).is_pending())).await;
-    assert!(waits, "it was answered");
+    assert!(waits, "expected the call to keep waiting");
     drop(given_up);
     returning("pools/ci/workers/last").await.expect("the call succeeds");
     let seen: Vec<_> = a.scripts.return_worker.seen().into_iter().map(|request| request.worker).collect();

@@ -62,7 +62,7 @@ async fn broken_stream_resumes_at_another_replica_with_the_last_token() {
     assert_eq!(changes.token(), Some("t9"));
     let at_a = a.scripts.watch.seen();
     let at_b = b.scripts.watch.seen();
-    assert_eq!((at_a.len(), at_b.len()), (1, 1), "the one that broke off was left");
+    assert_eq!((at_a.len(), at_b.len()), (1, 1), "the watch must move away from the replica that failed");
     let (first, second) = if at_a[0].resume_token.is_empty() { (&at_a[0], &at_b[0]) } else { (&at_b[0], &at_a[0]) };
     assert_eq!((first.start_revision, second.start_revision, second.min_revision), (5, 0, 6));
 }
@@ -75,7 +75,7 @@ async fn compacted_revision_ends_the_watch_with_an_error() {
     let mut changes = client.watch(options(WatchStart::Revision(1), false));
     let failed = next(&mut changes).await.unwrap().expect_err("an error");
     assert!(failed.is("REVISION_COMPACTED"));
-    assert!(next(&mut changes).await.is_none(), "and nothing follows");
+    assert!(next(&mut changes).await.is_none(), "expected the stream to end");
 }
 
 #[tokio::test]

@@ -24,7 +24,9 @@ fn full_outcome_table_allows_only_returns_and_cancellations() {
     group.open(&[("w1", Labels::new())]);
     group.report("w1");
     let mark = named(&group, "held", 0);
-    let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else { panic!("w1 is free") };
+    let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else {
+        panic!("expected a grant, since w1 is free")
+    };
     let mark = named(&group, "waiting", 0);
     group.marked(mark.clone(), acquire("j2", Millis::mins(30))).expect("the request is queued");
     group.checked = false;
@@ -59,7 +61,7 @@ fn full_outcome_table_allows_only_returns_and_cancellations() {
     assert!(group.state.outcome(&mark.id).is_none(), "there was no room for its row");
     match group.marked(mark, back) {
         Err(Refusal::LeaseEnded { end: Some(end), .. }) => assert_eq!(end.return_id, return_id),
-        other => panic!("its retry gets the return, not {other:?}"),
+        other => panic!("expected the retry to report the return, got {other:?}"),
     }
 }
 
@@ -102,8 +104,12 @@ fn class_limit_refuses_new_workers_and_keeps_old_labels() {
         .events
         .iter()
         .filter(|event| matches!(&event.fact, EventKind::WorkerNoted { note: Note::LabelsKept, .. }));
-    assert_eq!(kept.count(), 0, "moving between classes that exist needs no room");
-    assert_eq!(group.state.worker(&worker(&names[limits::CLASSES_PER_POOL_MAX])), None, "one too many was refused");
+    assert_eq!(kept.count(), 0, "moving between existing classes must not hit the class limit");
+    assert_eq!(
+        group.state.worker(&worker(&names[limits::CLASSES_PER_POOL_MAX])),
+        None,
+        "the worker over the limit must be refused"
+    );
 
     all.truncate(limits::CLASSES_PER_POOL_MAX);
     all.extend([("w0-twin", labels(0))]);
@@ -162,7 +168,7 @@ fn idle_checks_are_limited_to_five_percent_of_pool() {
     let first = names.iter().find(|name| group.kind(name) == StateKind::Cleaning).unwrap();
     group.report(first);
     group.settle();
-    assert_eq!(cleaning(&group), 2, "the next one's turn");
+    assert_eq!(cleaning(&group), 2, "the next worker must start cleaning");
 }
 
 #[test]
@@ -206,7 +212,11 @@ fn all_trims_of_an_entry_together_remove_a_bounded_number_of_rows() {
     assert!((min as u64..=max as u64).contains(&trimmed), "one entry trimmed {trimmed} rows");
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), min / limits::TRIM_ROWS_MAX);
     let pending = crate::due(&group.state);
-    assert!(pending.len() <= min / limits::TRIM_ROWS_MAX, "more would be refused: {}", pending.len());
+    assert!(
+        pending.len() <= min / limits::TRIM_ROWS_MAX,
+        "{} trims are due, more than one entry accepts",
+        pending.len()
+    );
     group.settle();
     assert_eq!(group.state.events_count(), 0);
 }
@@ -247,18 +257,18 @@ fn deleted_pool_is_emptied_in_bounded_batches() {
     let mut endings = Vec::new();
     group.ok(Command::DeletePool { pool: pool.clone(), etag: None, actor: "op".into() });
     endings.push(ended(&group));
-    assert!(group.state.pool(&pool).is_none(), "it is gone for all who ask");
+    assert!(group.state.pool(&pool).is_none(), "the deleted pool must not be visible");
 
     assert_eq!(code(group.run(acquire("late", Millis::secs(1)))), RefusalCode::PoolDeleted);
     let spec = Box::new(PoolSpec::default());
     let again = Command::CreatePool { pool: pool.clone(), spec, actor: "op".into() };
-    assert_eq!(code(group.run(again.clone())), RefusalCode::PoolExists, "until it is empty");
+    assert_eq!(code(group.run(again.clone())), RefusalCode::PoolExists, "the name is taken until the pool is empty");
 
     while crate::due(&group.state).contains(&Command::EmptyPool { pool: pool.clone() }) {
         group.ok(Command::EmptyPool { pool: pool.clone() });
         endings.push(ended(&group));
     }
-    assert_eq!(endings, [max, max, max / 2], "each within its bound");
+    assert_eq!(endings, [max, max, max / 2], "each entry must stay within the limit");
     assert_eq!(group.events.last().map(|event| event.fact.name()), Some("PoolDeleted"));
 
     assert_eq!(code(group.run(Command::EmptyPool { pool })), RefusalCode::NothingOwed);

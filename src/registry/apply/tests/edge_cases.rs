@@ -61,7 +61,7 @@ fn a_held_worker_that_was_lost_keeps_its_evidence() {
     assert_eq!(reason(&group), Some(&MaintenanceReason::Held));
     group.wait(Millis::hours(5));
     assert_eq!(group.row("w1").cleaning().map(|cleaning| cleaning.cause), Some(Cause::Retry), "hold.max_age is over");
-    assert_eq!(group.row("w1").retries, 0, "a hold is no retry");
+    assert_eq!(group.row("w1").retries, 0, "a hold must not count as a retry");
 }
 
 #[test]
@@ -103,19 +103,23 @@ fn cancelled_grant_does_not_shorten_probation() {
     let was = group.ok(Command::CancelAcquire { request: mark.id, not_after: mark.not_after });
     assert_eq!(was, Outcome::AcquireCancelled { was: PriorState::Unclaimed { worker: worker("w1") } });
     group.report("w1");
-    assert_eq!((group.row("w1").retries, group.row("w1").failures().probation), (1, 3), "it was not leased");
+    assert_eq!(
+        (group.row("w1").retries, group.row("w1").failures().probation),
+        (1, 3),
+        "a cancelled lease must not count toward probation"
+    );
     for left in [2, 1, 0] {
         let (id, epoch) = group.acquire("j2");
         group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
         assert_eq!(
             (group.row("w1").retries, group.row("w1").failures().probation),
             (1, left + 1),
-            "it was not checked yet"
+            "a lease must not count until its health check passes"
         );
         group.report("w1");
         assert_eq!(group.row("w1").failures().probation, left);
     }
-    assert_eq!(group.row("w1").retries, 0, "all of its probation ended well");
+    assert_eq!(group.row("w1").retries, 0, "completing probation must reset the retries");
 }
 
 #[test]
@@ -167,7 +171,7 @@ fn later_mark_resolves_dispute_after_lost_report() {
     assert_eq!(group.state.newest_mark(), Some(mark), "a refused report makes no mark");
     // Log time is frozen, but ticks still create marks.
     group.ok(Command::Tick);
-    assert!(group.state.newest_mark() > Some(mark), "the next opportunity to agree");
+    assert!(group.state.newest_mark() > Some(mark), "a tick must create a new mark");
     report(&mut group, 1, 7);
     report(&mut group, 2, 7);
     group.acquire("j");
@@ -188,7 +192,7 @@ fn resume_clears_the_recovery_margin() {
     assert_eq!(group.kind("w1"), StateKind::Maintenance);
     group.operate("w1", Operation::Resume);
     with_free(&mut group, bound);
-    assert_eq!(group.kind("w1"), StateKind::Available, "the host may have no more than that");
+    assert_eq!(group.kind("w1"), StateKind::Available, "a resumed worker must not need the recovery margin");
 }
 
 #[test]
@@ -199,7 +203,7 @@ fn agent_is_removed_once_it_has_no_workers_or_session() {
     group.ok(Command::AcknowledgeRetired { worker: worker("w1"), session });
     group.wait(Millis::hours(2));
     assert_eq!(group.state.worker(&worker("w1")), None);
-    assert!(group.state.agent(&"a".into()).is_some(), "it is present");
+    assert!(group.state.agent(&"a".into()).is_some(), "a connected agent must be kept");
     group.ok(Command::EndSession { session });
     assert!(group.state.agent(&"a".into()).is_none());
     group.open(&[("w2", Labels::new())]);
@@ -234,7 +238,11 @@ fn a_run_keeps_the_settings_with_which_it_began() {
     let update = Command::UpdatePool { pool: "ci".into(), spec: Box::new(spec), etag: Some(1), actor: "test".into() };
     group.ok(update);
     group.report("w1");
-    assert_eq!(group.kind("w1"), StateKind::Available, "the new threshold asks for what the old plan did not measure");
+    assert_eq!(
+        group.kind("w1"),
+        StateKind::Available,
+        "a new threshold must not apply to a run that did not measure it"
+    );
     let (id, epoch) = group.acquire("j");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
@@ -287,7 +295,9 @@ fn cancellation_result_does_not_depend_on_trimming() {
         let mark = named(&group, "claimed", 0);
         let request = mark.id.clone();
         let not_after = mark.not_after;
-        let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else { panic!("w1 is free") };
+        let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else {
+            panic!("expected a grant, since w1 is free")
+        };
         for _ in 0..9 {
             let worker = grant.worker.clone();
             let epoch = grant.epoch;
@@ -317,11 +327,11 @@ fn retired_worker_is_removed_if_its_agent_never_returns() {
         } else {
             group.operate("w1", Operation::Retire { now: false });
             group.wait(Millis::hours(48));
-            assert_eq!(group.kind("w1"), StateKind::Retired, "its agent is present and is to know of it");
+            assert_eq!(group.kind("w1"), StateKind::Retired, "the row must stay until the connected agent is informed");
             group.ok(Command::EndSession { session });
         }
         group.wait(Millis(lost.0 - 1_000));
-        assert_eq!(group.kind("w1"), StateKind::Retired, "its agent may come back and hear of it");
+        assert_eq!(group.kind("w1"), StateKind::Retired, "the row must stay, since the agent may reconnect");
         group.wait(Millis::secs(10));
         assert_eq!(group.state.worker(&worker("w1")), None);
         // An agent that reconnects after the removal registers the worker as a new one, through Cleaning.
@@ -346,11 +356,11 @@ fn events_match_selectors_by_labels_at_event_time() {
     spec.retention.retired = Millis::secs(1);
     let mut group = Group::new(spec);
     group.open(&[("w1", label("linux"))]);
-    assert_eq!(named(&group, "linux"), ["WorkerRegistered"], "the first event of a row too");
+    assert_eq!(named(&group, "linux"), ["WorkerRegistered"], "a worker's first event must match its labels");
 
     group.open(&[("w1", label("plan9"))]);
-    assert_eq!(named(&group, "linux"), ["LabelsChanged"], "it left");
-    assert_eq!(named(&group, "plan9"), ["LabelsChanged", "RunReplaced"], "it came");
+    assert_eq!(named(&group, "linux"), ["LabelsChanged"], "the old label must match the change");
+    assert_eq!(named(&group, "plan9"), ["LabelsChanged", "RunReplaced"], "the new label must match the change");
     group.report("w1");
     assert_eq!(named(&group, "plan9"), ["WorkerCleaned", "ReturnEnded", "WorkerAdmitted"]);
 
@@ -361,7 +371,11 @@ fn events_match_selectors_by_labels_at_event_time() {
     group.ok(Command::Tick);
     let removal = crate::due(&group.state).remove(0);
     group.ok(removal);
-    assert_eq!((named(&group, "plan9"), named(&group, "linux")), (vec!["WorkerRemoved"], vec![]), "and the last");
+    assert_eq!(
+        (named(&group, "plan9"), named(&group, "linux")),
+        (vec!["WorkerRemoved"], vec![]),
+        "the removal must match only the last labels"
+    );
 }
 
 #[test]
@@ -373,7 +387,7 @@ fn reconnected_agent_can_acknowledge_retirement() {
     group.wait(Millis::hours(20));
     let session = group.open(&[("w1", Labels::new())]);
     group.wait(Millis::hours(20));
-    assert_eq!(group.kind("w1"), StateKind::Retired, "it is present and has not acknowledged");
+    assert_eq!(group.kind("w1"), StateKind::Retired, "the connected agent has not acknowledged the retirement");
     group.ok(Command::AcknowledgeRetired { worker: worker("w1"), session });
     group.wait(PoolSpec::default().retention.retired);
     group.wait(Millis::secs(10));
@@ -392,9 +406,9 @@ fn stamp_from_another_term_does_not_advance_log_time() {
         crate::apply::apply(&mut group.state, revision, term, &frame);
         group.state.log_time()
     };
-    assert_eq!(apply(2, 1, 9_000_000), LogTime(5_000), "an earlier leader's");
-    assert_eq!(apply(2, 3, 9_000_000), LogTime(5_000), "a later leader's");
-    assert_eq!(apply(2, 2, 6_000), LogTime(6_000), "its own");
+    assert_eq!(apply(2, 1, 9_000_000), LogTime(5_000), "an earlier leader's stamp must be ignored");
+    assert_eq!(apply(2, 3, 9_000_000), LogTime(5_000), "a later leader's stamp must be ignored");
+    assert_eq!(apply(2, 2, 6_000), LogTime(6_000), "a stamp of the entry's own term must apply");
 }
 
 #[test]
@@ -492,26 +506,32 @@ fn loading_runs_out_of_key_order_fails() {
     assert!(rows[first..first + 2].iter().all(|(key, _)| key[0] == runs), "each worker was cleaned once");
     assert_eq!(load(&rows).expect("the complete set of rows loads").digest(), group.state.digest());
     rows.swap(first, first + 1);
-    assert!(matches!(load(&rows), Err(LoadError::Malformed { table, .. }) if table == runs), "behind that of another");
+    assert!(
+        matches!(load(&rows), Err(LoadError::Malformed { table, .. }) if table == runs),
+        "runs that are out of order must be rejected"
+    );
     rows.reverse();
-    assert!(matches!(load(&rows), Err(LoadError::Malformed { table, .. }) if table == runs), "before its return");
+    assert!(
+        matches!(load(&rows), Err(LoadError::Malformed { table, .. }) if table == runs),
+        "a run that precedes its return must be rejected"
+    );
 }
 
 #[test]
 fn has_deadline_while_there_is_a_waiter_or_lease() {
     let mut group = with_worker();
-    assert!(!crate::has_deadline(&group.state), "nothing waits for the time");
+    assert!(!crate::has_deadline(&group.state), "expected no deadline");
     let (id, epoch) = group.acquire("j1");
     assert!(
         group.state.deadlines.sorted_deadlines().is_empty() && crate::has_deadline(&group.state),
-        "the lease's end is far"
+        "a distant lease deadline must count before it is indexed"
     );
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");
     assert!(!crate::has_deadline(&group.state));
     group.operate("w1", Operation::Cordon);
     group.ok(acquire("j2", Millis::secs(9)));
-    assert!(crate::has_deadline(&group.state), "a waiter's");
+    assert!(crate::has_deadline(&group.state), "a waiter's deadline must count");
 }
 
 #[test]
@@ -538,7 +558,7 @@ fn operator_action_in_maintenance_keeps_evidence() {
     group.operate("w1", Operation::Hold { now: false });
     assert!(seen(&group));
     group.operate("w1", Operation::Resume);
-    assert!(!seen(&group), "that was of before");
+    assert!(!seen(&group), "resuming must clear the old evidence");
 }
 
 #[test]

@@ -41,10 +41,10 @@ fn job_keys_per_pool_are_limited_and_expire() {
         dirty_worker(&mut group, &format!("k{number}"));
     }
     assert_eq!(group.state.job_keys_of(&pool), limits::JOB_KEYS_PER_POOL_MAX);
-    assert!(group.state.job_key(&(pool.clone(), "k0".into())).is_some(), "those that are known go on counting");
+    assert!(group.state.job_key(&(pool.clone(), "k0".into())).is_some(), "known job keys must still be tracked");
     group.wait(Millis::hours(1));
     group.wait(limits::TRIM_SLACK.plus(Millis::secs(1)));
-    assert_eq!(group.state.job_keys_of(&pool), 0, "log time trims them");
+    assert_eq!(group.state.job_keys_of(&pool), 0, "expired job keys must be trimmed");
     assert_eq!(group.run(Command::Trim { table: TrimTable::JobKeys }), Err(Refusal::NothingOwed));
     dirty_worker(&mut group, "late");
     assert_eq!(group.state.job_keys_of(&pool), 1);
@@ -82,9 +82,9 @@ fn waiters_with_a_blocked_key_end_in_bounded_entries() {
     let waits = |group: &Group| group.state.waiters().count();
     let before = waits(&group);
     group.report("w2");
-    assert_eq!(before - waits(&group), limits::GRANTS_PER_ENTRY_MAX, "one entry ends so many");
+    assert_eq!(before - waits(&group), limits::GRANTS_PER_ENTRY_MAX, "one entry must end waits only up to its limit");
     group.ok(Command::GrantOwed { pool: PoolId::from("ci") });
-    assert_eq!(before - waits(&group), 2 * limits::GRANTS_PER_ENTRY_MAX, "and the next as many");
+    assert_eq!(before - waits(&group), 2 * limits::GRANTS_PER_ENTRY_MAX, "the next entry must end as many waits");
     assert_eq!(group.kind("w2"), StateKind::Available);
 
     group.settle();
@@ -117,7 +117,7 @@ fn deleted_pools_share_one_removal_budget_per_entry() {
     let results = group.apply(["ci", "other"].map(|pool| Request::unmarked(delete(pool))).into());
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     let ended = group.events.iter().filter(|event| matches!(event.fact, EventKind::WaiterEnded { .. })).count();
-    assert_eq!(ended, limits::POOL_ENDINGS_PER_ENTRY_MAX - 2, "one row and one job key went before");
+    assert_eq!(ended, limits::POOL_ENDINGS_PER_ENTRY_MAX - 2, "one row and one job key also count toward the limit");
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn ended_jobs_are_recorded_from_jobs_level_and_kept_for_a_day() {
     group.report("w");
     assert_eq!(group.kind("w"), StateKind::Available, "the worker stays in use");
     group.acquire("expired");
-    assert!(group.run(stop(stopped)).is_err(), "a late copy does not meet the next job");
+    assert!(group.run(stop(stopped)).is_err(), "a late duplicate must not stop the next job");
     group.wait(Millis::secs(40));
     let ends: Vec<_> = ended(&group).into_iter().map(|job| (job.job.to_string(), job.end)).collect();
     let by_bob = JobEnd::Stopped { actor: "bob".into(), reason: "hangs".into() };
@@ -238,7 +238,7 @@ fn visits_expire_and_read_only_visits_are_evicted_first() {
 
     group.ok(create("bob", Role::Client));
     visit(&mut group, 5, true);
-    assert_eq!(valid_visits(&group, 7), [5], "an account of the same name is another");
+    assert_eq!(valid_visits(&group, 7), [5], "a recreated account must not inherit visits");
 
     group.wait(limits::VISIT);
     assert_eq!(valid_visits(&group, 7), []);

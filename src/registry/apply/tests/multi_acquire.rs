@@ -47,7 +47,7 @@ fn dropping_multi_acquire_serves_next_waiter_in_same_entry() {
     group.acquire("first");
     let pair = enqueue(&mut group, acquire_many("pair", 2));
     enqueue(&mut group, acquire("next", LONG_WAIT));
-    assert!(is_refused_without_waiting(&mut group) && group.kind("w2") == StateKind::Available, "it is kept");
+    assert!(is_refused_without_waiting(&mut group) && group.kind("w2") == StateKind::Available, "w2 must be reserved");
     group.ok(Command::DropWaiter { waiter: pair });
     assert_eq!(group.row("w2").lease().map(|lease| lease.job.clone()), Some("next".into()));
 }
@@ -70,12 +70,12 @@ fn dropping_multi_acquire_frees_reserved_workers() {
 fn unsatisfiable_multi_acquire_reserves_nothing() {
     let mut group = Group::with_workers();
     enqueue(&mut group, acquire_many("trio", 3));
-    assert_eq!(group.acquire("first").0, worker("w1"), "there are two workers");
-    assert_eq!(crate::due(&group.state), [], "and it is no less in use than before");
+    assert_eq!(group.acquire("first").0, worker("w1"), "two workers cannot satisfy a request for three");
+    assert_eq!(crate::due(&group.state), [], "a lease must not change what is reserved");
     // With a third worker the acquire can be satisfied, so it starts reserving workers.
     group.open(&[("w1", Labels::new()), ("w2", Labels::new()), ("w3", Labels::new())]);
     enqueue(&mut group, acquire("next", LONG_WAIT));
-    assert!(is_refused_without_waiting(&mut group) && group.kind("w2") == StateKind::Available, "it is kept");
+    assert!(is_refused_without_waiting(&mut group) && group.kind("w2") == StateKind::Available, "w2 must be reserved");
     // Without the third worker it cannot be satisfied, so its reservations are released.
     group.operate("w3", Operation::Cordon);
     group.report("w3");
@@ -91,7 +91,7 @@ fn relabeling_a_needed_worker_releases_reservations() {
     group.acquire("first");
     enqueue(&mut group, acquire_many_with_gpu("pair", 2));
     enqueue(&mut group, acquire("next", LONG_WAIT));
-    assert_eq!(group.kind("w2"), StateKind::Available, "it is kept");
+    assert_eq!(group.kind("w2"), StateKind::Available, "w2 must be reserved");
     group.open(&[("w2", gpu()), ("w1", Labels::new())]);
     group.settle();
     assert_eq!(group.row("w2").lease().map(|lease| lease.job.clone()), Some("next".into()));
@@ -119,11 +119,11 @@ fn no_grant_is_pending_where_no_worker_is_free() {
     group.acquire("second");
     enqueue(&mut group, acquire_many_with_gpu("pair", 2));
     group.open(&[("w1", Labels::new()), ("w2", gpu())]);
-    assert_eq!(crate::due(&group.state), [], "one that was needed has other labels");
+    assert_eq!(crate::due(&group.state), [], "a needed worker has different labels now");
     group.open(&[("w1", Labels::new()), ("w2", gpu()), ("w3", gpu())]);
     group.operate("w3", Operation::Cordon);
     group.report("w3");
-    assert_eq!(crate::due(&group.state), [], "one that was needed is out of use");
+    assert_eq!(crate::due(&group.state), [], "a needed worker is out of service");
 }
 
 #[test]
@@ -139,10 +139,18 @@ fn pending_grants_are_made_by_grant_owed() {
     group.operate("w3", Operation::Cordon);
     group.report("w3");
     group.ok(Command::DropWaiter { waiter: gone });
-    assert_eq!(group.kind("w2"), StateKind::Available, "nothing was kept for one who wanted one");
+    assert_eq!(
+        group.kind("w2"),
+        StateKind::Available,
+        "dropping a waiter for one worker must not release a reservation"
+    );
     group.report("w4");
     let job = |group: &Group, name: &str| group.row(name).lease().map(|lease| lease.job.clone());
-    assert_eq!((job(&group, "w2"), job(&group, "w4")), (None, Some("next".into())), "it is lent itself");
+    assert_eq!(
+        (job(&group, "w2"), job(&group, "w4")),
+        (None, Some("next".into())),
+        "the newly cleaned worker must be the one that is leased"
+    );
     let granted = group.ok(Command::GrantOwed { pool: PoolId::from("ci") });
     assert_eq!(granted, Outcome::GrantsMade { granted: 1, more: false });
     assert_eq!(job(&group, "w2"), Some("last".into()));
@@ -155,7 +163,9 @@ fn multi_acquire_gets_exactly_its_count_across_classes() {
     group.open(&[("w1", odd()), ("w2", Labels::new()), ("w3", odd()), ("w4", Labels::new())]);
     group.report("w3");
     group.report("w4");
-    let Outcome::GrantedAll(grants) = group.ok(acquire_many("pair", 2)) else { panic!("four are free") };
+    let Outcome::GrantedAll(grants) = group.ok(acquire_many("pair", 2)) else {
+        panic!("expected a grant, since four workers are free")
+    };
     let workers: Vec<_> = grants.into_iter().map(|grant| grant.worker).collect();
     assert_eq!(workers, [worker("w1"), worker("w2")]);
 }

@@ -47,12 +47,12 @@ fn acquire_for_too_many_or_unknown_workers_is_unsatisfiable() {
     };
     let (first, epoch) = group.acquire("j1");
     group.run(wanting("pair", 2)).expect("the request is queued");
-    assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)], "the free worker is kept for it");
+    assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)], "the free worker is reserved for the waiter");
     group.return_worker(&first, epoch, JobOutcome::Success).expect("the lease is still held");
     group.report(&first.name);
-    assert!(needs(&group).is_empty(), "it has both");
+    assert!(needs(&group).is_empty(), "the job has both workers");
     group.run(wanting("trio", 3)).expect("the request is queued");
-    assert_eq!(counted(&group), [(NeedKind::WaitsInVain, 1)], "there are two workers");
+    assert_eq!(counted(&group), [(NeedKind::WaitsInVain, 1)], "the pool has only two workers");
     assert!(matches!(&needs(&group)[0].detail, Detail::Wanted((None, _), 3)));
 
     for (name, found) in [("w1", 1), ("w9", 2)] {

@@ -56,7 +56,7 @@ impl Group {
         let renewal =
             crate::model::lease::Renewal { worker: worker.clone(), epoch, secret: SecretHash([1; 32]), ttl: None };
         let Outcome::Renewed { mut results } = self.ok(Command::RenewLeases { renewals: vec![renewal] }) else {
-            panic!("renewals are answered one by one")
+            panic!("expected one result per renewal")
         };
         results.remove(0).map(|renewed| renewed.granted).map_err(|refusal| refusal.code())
     }
@@ -88,7 +88,11 @@ fn lease_survives_restore_only_if_agent_reports_its_epoch() {
         assert_eq!((cleaning.cause, cleaning.epoch), (Cause::Reconnected, Some(epoch(name))), "{name}");
         assert_eq!(group.renew_lease(&worker(name), epoch(name)), Err(RefusalCode::LeaseEnded));
     }
-    assert_eq!(group.renew_lease(&worker("w3"), later), Err(RefusalCode::StaleLease), "its present holder");
+    assert_eq!(
+        group.renew_lease(&worker("w3"), later),
+        Err(RefusalCode::StaleLease),
+        "the current holder's lease must be stale too"
+    );
     assert_eq!(group.kind("w4"), StateKind::Lost, "the agent has no such worker any more");
 }
 
@@ -117,7 +121,7 @@ fn confirmed_lease_survives_the_end_of_the_session() {
     assert!(!group.state.awaits_agent(group.row("w1")));
     let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
-    assert!(!group.state.awaits_agent(group.row("w1")), "it is silent as any other");
+    assert!(!group.state.awaits_agent(group.row("w1")), "the agent must be treated like any other silent agent");
     assert!(group.renew_lease(&id, epoch).is_ok());
 }
 
@@ -186,7 +190,7 @@ fn two_restores_of_one_backup_share_no_token_revision_term_or_etag() {
 fn restore_preserves_remaining_account_lifetime() {
     let mut group = group(&["w1"]);
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
-    let Command::CreateAccount(new) = create("bot", Role::Client) else { panic!("it makes an account") };
+    let Command::CreateAccount(new) = create("bot", Role::Client) else { panic!("expected an account to be created") };
     group.ok(Command::CreateAccount(Box::new(NewAccount { lifetime: Some(Millis::mins(30)), ..*new })));
     let left = |group: &Group| {
         let account = group.state.account(&"bot".into()).unwrap();

@@ -143,7 +143,7 @@ fn a_lease_that_started_nothing_counts_neither_for_nor_against_the_worker() {
     group.jobs("w0", JobOutcome::Failure, 9);
     group.job("w1", JobOutcome::NotStarted);
     group.job("w0", JobOutcome::Failure);
-    assert!(!group.is_quarantined("w0"), "an unused lease on the neighbor is no success");
+    assert!(!group.is_quarantined("w0"), "an unused lease on the neighbor must not count as a success");
     group.job("w1", JobOutcome::Success);
     group.jobs("w0", JobOutcome::NotStarted, 20);
     assert_eq!((group.kind("w0"), group.row("w0").failures().failed_jobs.len()), (StateKind::Available, 10));

@@ -36,7 +36,7 @@ fn recovery_does_not_reset_backoff_of_repeatedly_dirty_worker() {
     group.wait(first);
     group.report("w1");
     let second = run_dirty_job(&mut group, "j2");
-    assert_ne!(second, Some(first), "it recovered and failed at once, and is treated as if it had never failed");
+    assert_ne!(second, Some(first), "a worker that fails right after recovering was treated as if it had never failed");
 }
 
 #[test]
@@ -136,6 +136,6 @@ fn workers_of_a_suspended_probe_are_retried_in_bounded_entries() {
     let kinds = group.state.workers().map(|worker| worker.state.kind());
     assert_eq!(kinds.filter(|kind| *kind == StateKind::Cleaning).count(), names.len());
     group.report("w0");
-    assert_eq!(group.kind("w0"), StateKind::Available, "it is judged without the probe");
-    assert_eq!(group.row("w0").retries, 0, "and has nothing to prove");
+    assert_eq!(group.kind("w0"), StateKind::Available, "the worker must be evaluated without the probe");
+    assert_eq!(group.row("w0").retries, 0, "the retry count must be zero");
 }

@@ -55,7 +55,7 @@ fn retry_reports_revision_of_original_response() {
     for (seq, command) in (0..).zip(commands) {
         let mark = retry(&numbered(&group, seq, 0));
         let answer = group.marked(mark.clone(), command.clone());
-        assert!(group.repeated.is_empty(), "nothing was asked before: {command:?}");
+        assert!(group.repeated.is_empty(), "a first attempt was marked as repeated: {command:?}");
         asked.push((mark, command, answer, group.state.revision()));
     }
 
@@ -85,7 +85,7 @@ fn retries_after_lease_end_report_original_revision() {
     group.report("w1");
     let request_mark = retry(&numbered(&group, 1, 0));
     let Ok(Outcome::Granted(grant)) = group.marked(request_mark.clone(), acquire("j1", Millis(0))) else {
-        panic!("it is free")
+        panic!("expected a grant, since the worker is free")
     };
     let granted = group.state.revision();
 
@@ -108,7 +108,7 @@ fn retries_after_lease_end_report_original_revision() {
     assert_eq!(group.repeated.get(&0), Some(&returned_at));
     let over = group.marked(request_mark, acquire("j1", Millis(0)));
     assert_eq!(over.expect_err("it was returned").code(), RefusalCode::LeaseEnded);
-    assert_eq!(group.repeated.get(&0), Some(&granted), "the first answer stands beside what followed");
+    assert_eq!(group.repeated.get(&0), Some(&granted), "the retry must still refer to the original grant");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn request_refused_during_divergence_executes_once_on_retry() {
     let asked = numbered(&group, 1, 0);
     for copy in [asked.clone(), retry(&asked)] {
         assert_eq!(group.marked(copy, acquire("j1", Millis(0))), Err(Refusal::Diverged { mark }));
-        assert_eq!((leases(&group), group.state.outcomes_count()), (0, 0), "it says that nothing happened");
+        assert_eq!((leases(&group), group.state.outcomes_count()), (0, 0), "expected no lease and no stored outcome");
     }
     report(&mut group, 3, 1);
     assert_executes_once(&mut group, &asked);
@@ -175,7 +175,7 @@ fn request_refused_before_bootstrap_is_not_recorded() {
     assert_eq!(group.marked(asked, acquire("j1", Millis(0))), Err(Refusal::NotBootstrapped));
     group.reload();
     assert_eq!(group.state.outcomes_count(), 0);
-    assert_ne!(group.state.digest(), digest, "time and term go on");
+    assert_ne!(group.state.digest(), digest, "log time and the term must still advance");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn request_refused_for_long_window_executes_once_on_retry() {
         let far = group.marked(copy, acquire("j1", Millis(0)));
         assert_eq!(far.expect_err("it is too far ahead").code(), RefusalCode::WindowTooLong);
     }
-    assert_eq!(group.state.outcomes_count(), 0, "its row would have to live as long");
+    assert_eq!(group.state.outcomes_count(), 0, "a request with too long a window must not store an outcome");
     group.now = Millis::mins(5).0;
     assert_executes_once(&mut group, &asked);
 }
@@ -237,7 +237,9 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
     let first = named(&group, "r", 0);
     let granted = group.marked(first.clone(), acquire("j1", Millis(0)));
     // Renew the lease, so that only the retry keeps the row alive.
-    let Ok(Outcome::Granted(Grant { worker, epoch, .. })) = granted else { panic!("a worker is free") };
+    let Ok(Outcome::Granted(Grant { worker, epoch, .. })) = granted else {
+        panic!("expected a grant, since a worker is free")
+    };
     group
         .ok(Command::RenewLeases { renewals: vec![Renewal { worker, epoch, secret: SecretHash([1; 32]), ttl: None }] });
     group.now += 30_000;

@@ -69,7 +69,9 @@ fn a_grant_that_was_cancelled_is_not_made_again_by_a_later_copy() {
 fn cancelling_a_renewed_grant_keeps_its_recorded_outcome() {
     let mut group = after_a_second();
     let mark = named(&group, "r", 0);
-    let Ok(Outcome::GrantedAll(grants)) = group.marked(mark.clone(), pair(Millis(0))) else { panic!("both are free") };
+    let Ok(Outcome::GrantedAll(grants)) = group.marked(mark.clone(), pair(Millis(0))) else {
+        panic!("expected a grant, since both workers are free")
+    };
     let worker = grants[0].worker.clone();
     let epoch = grants[0].epoch;
     let renewal = Renewal { worker: worker.clone(), epoch, secret: SecretHash([1; 32]), ttl: None };

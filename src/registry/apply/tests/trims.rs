@@ -52,7 +52,7 @@ fn only_expired_rows_are_trimmed_and_in_batches() {
         };
 
         advance_to(&mut group, slack_over);
-        assert_eq!(crate::due(&group.state), [], "{table:?}: it is not worth an entry yet");
+        assert_eq!(crate::due(&group.state), [], "{table:?}: a trim must not be due yet");
         advance_to(&mut group, slack_over + Millis(1));
         assert_eq!(crate::due(&group.state), [trim()], "{table:?}: the newest row has not ended");
 
@@ -60,7 +60,7 @@ fn only_expired_rows_are_trimmed_and_in_batches() {
         assert_eq!(group.ok(trim()), Outcome::Trimmed { rows: batch as u32 });
         add(&mut group.state, batch + 1, LogTime(group.now));
         assert_eq!(group.ok(trim()), Outcome::Trimmed { rows: 1 });
-        assert_eq!(group.run(trim()), Err(Refusal::NothingOwed), "{table:?}: a row lives to its last moment");
+        assert_eq!(group.run(trim()), Err(Refusal::NothingOwed), "{table:?}: a row must be kept until it has expired");
     }
 }
 

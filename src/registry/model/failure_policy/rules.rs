@@ -204,13 +204,13 @@ mod tests {
     #[test]
     fn breaker_needs_both_share_and_minimum_count() {
         let rules = BreakerRules { share_permille: 500, workers: 3, window: bounds::BREAKER_SLOT };
-        assert!(!rules.should_open_breaker(2, 2), "two may be an accident");
-        assert!(!rules.should_open_breaker(3, 6), "half is not more than half");
+        assert!(!rules.should_open_breaker(2, 2), "two failures must not open the breaker");
+        assert!(!rules.should_open_breaker(3, 6), "exactly half must not open the breaker");
         assert!(rules.should_open_breaker(3, 5) && rules.should_open_breaker(501, 1_000));
         assert!(!BreakerRules { share_permille: 0, ..rules }.should_open_breaker(9, 9));
         assert!(
             !BreakerRules { share_permille: 1_000, ..rules }.should_open_breaker(9, 9),
-            "there are not more than all"
+            "a share of 100 % can never be exceeded"
         );
     }
 }

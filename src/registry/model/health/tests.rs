@@ -116,10 +116,13 @@ fn all_misses_are_recorded_and_the_first_is_reported() {
     assert_eq!(
         Thresholds::default().assess_health(&unmeasured, second.missed).missed,
         second.missed,
-        "nothing new is known"
+        "a missing measurement must not change the result"
     );
     let unbound = Thresholds { disk_free_permille_min: None, ..Thresholds::default() };
-    assert!(unbound.assess_health(&edge, second.missed).missed.is_empty(), "it has no bound any more");
+    assert!(
+        unbound.assess_health(&edge, second.missed).missed.is_empty(),
+        "a removed threshold must not count as missed"
+    );
 }
 
 #[test]
@@ -146,7 +149,7 @@ fn a_stricter_bound_can_be_met() {
     assert_eq!(
         [least.apply_recovery_margin(2_000, 0), ThresholdKind::AtMost.apply_recovery_margin(7, 0)],
         [2_000, 7],
-        "no margin changes nothing"
+        "a zero margin must not change the threshold"
     );
 }
 
@@ -198,5 +201,5 @@ fn a_worker_at_the_edge_does_not_flap() {
         }
     }
 
-    assert!(flips_without_margin > 3 * flips, "{flips} turns with a margin, {flips_without_margin} without");
+    assert!(flips_without_margin > 3 * flips, "{flips} state changes with a margin, {flips_without_margin} without");
 }

@@ -200,7 +200,11 @@ mod tests {
         for one in [&made, &read] {
             assert_eq!((one.bytes(), one.decode()), (&encode(&receipt())[1..], receipt()));
             assert_eq!(encode(one), encode(&receipt()));
-            assert_eq!(one.digest().0, blake3::hash(&encode(&receipt())).as_bytes()[..16], "rows have this digest");
+            assert_eq!(
+                one.digest().0,
+                blake3::hash(&encode(&receipt())).as_bytes()[..16],
+                "the digest must match the one stored in rows"
+            );
         }
         assert_eq!(made, read);
     }

@@ -249,7 +249,9 @@ impl Cluster {
             match result.expect("no other command is refused") {
                 Outcome::Granted(grant) => self.held.push_back(grant),
                 Outcome::ReturnBegun { worker, return_id } => self.returned.push_back((worker, return_id)),
-                Outcome::CleaningCompleted { to, .. } => assert_eq!(to, StateKind::Ready, "all went well"),
+                Outcome::CleaningCompleted { to, .. } => {
+                    assert_eq!(to, StateKind::Ready, "expected the cleaning run to succeed")
+                }
                 _ => {}
             }
         }

@@ -178,7 +178,7 @@ impl Bench {
         let held_until = now.held_until;
         let ticked = ClusterState { log_time, wall_ms, term, held_until, ..before.clone() };
         assert_eq!(*now, ticked, "{refusals:?}, but the group's row changed: {frame:?}");
-        assert_eq!(applied.events, [], "{refusals:?}, but something happened: {frame:?}");
+        assert_eq!(applied.events, [], "{refusals:?}, but events were emitted: {frame:?}");
     }
 
     /// Writes the changed rows to durable storage and returns their table tags.

@@ -124,8 +124,11 @@ fn log_spanning_all_feature_levels_replays_to_its_digests() {
     let mut levels: Vec<_> = levels.collect();
     levels.dedup();
     assert_eq!(levels, (limits::FEATURE_LEVEL_FIRST..=limits::FEATURE_LEVEL).collect::<Vec<_>>());
-    assert!(log.iter().any(|(.., content)| matches!(content, Content::Membership(_))), "no membership is in it");
-    assert!(replay(&log).as_ref() == Ok(&text), "it replays to other digests");
+    assert!(
+        log.iter().any(|(.., content)| matches!(content, Content::Membership(_))),
+        "the log has no membership entry"
+    );
+    assert!(replay(&log).as_ref() == Ok(&text), "replaying the log gives different digests");
 }
 
 #[test]
@@ -133,7 +136,7 @@ fn every_release_s_log_replays_to_its_digests() {
     let own = golden_dir().join(format!("{}.log", env!("CARGO_PKG_VERSION")));
     if std::env::var_os(WRITE_ENV_VAR).is_some() {
         let version = env!("CARGO_PKG_VERSION");
-        assert!(!is_released(version), "{version} is released, and its log stays: raise the version first");
+        assert!(!is_released(version), "{version} is released, so its log must not change: raise the version first");
         fs::create_dir_all(golden_dir()).expect("the directory can be created");
         fs::write(&own, generate_log()).expect("the file can be written");
     }

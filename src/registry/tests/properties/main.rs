@@ -56,11 +56,11 @@ fn settle(chaos: &mut Chaos) {
 fn assert_restored(chaos: &Chaos, with_replay: bool) {
     let digest = chaos.bench.state.digest();
     let reloaded = chaos.bench.reloaded();
-    assert_eq!(reloaded.digest(), digest, "the state of the rows differs at {}", chaos.bench.revision);
-    assert_eq!(reloaded.check(), Ok(()), "the state of the rows is broken at {}", chaos.bench.revision);
-    assert_eq!(due(&reloaded), due(&chaos.bench.state), "what is due differs after a restart");
+    assert_eq!(reloaded.digest(), digest, "the state reloaded from rows differs at {}", chaos.bench.revision);
+    assert_eq!(reloaded.check(), Ok(()), "the state reloaded from rows is invalid at {}", chaos.bench.revision);
+    assert_eq!(due(&reloaded), due(&chaos.bench.state), "the due commands differ after a restart");
     if with_replay {
-        assert_eq!(chaos.bench.replayed().digest(), digest, "the state of the log differs");
+        assert_eq!(chaos.bench.replayed().digest(), digest, "the state replayed from the log differs");
     }
 }
 
@@ -185,6 +185,6 @@ fn many_grants_are_split_across_entries() {
     let mut chaos = Chaos::new(3);
     let granted = chaos.crowd(600);
     assert_eq!(granted.first().copied(), Some(256), "one entry grants at most 256");
-    assert_eq!(granted.iter().sum::<usize>(), 600, "and the rest is pending: {granted:?}");
+    assert_eq!(granted.iter().sum::<usize>(), 600, "later entries must grant the rest: {granted:?}");
     assert!(due(&chaos.bench.state).iter().all(|command| !matches!(command, Command::GrantOwed { .. })));
 }

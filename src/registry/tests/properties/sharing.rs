@@ -78,7 +78,10 @@ fn simulated_day_has_short_waits_and_accurate_estimates() {
     assert!(web < 15 * MIN && solo < 2 * MIN, "web's median is {web} s, the longest of one person {solo} s");
     let (all, well) =
         day::estimate_accuracy(&farm, |job| job.at > 8 * HOUR && !["bots", "nightly"].contains(&job.team()));
-    assert!(all > 300 && well * 10 >= all * 9, "{well} of {all} were told between half and twice their wait");
+    assert!(
+        all > 300 && well * 10 >= all * 9,
+        "only {well} of {all} estimates were within a factor of two of the real wait"
+    );
 }
 
 #[test]
@@ -251,7 +254,7 @@ fn any_lease_end_frees_limit_capacity_for_one_job() {
     assert_eq!(started(&farm, &next), 2);
 
     farm.set(spec(Sharing::default()));
-    assert_eq!(started(&farm, &next), 4, "without the limit all begin");
+    assert_eq!(started(&farm, &next), 4, "all jobs must start once the limit is removed");
 }
 
 #[test]
@@ -317,7 +320,7 @@ fn waiter_that_cannot_preempt_does_not_block_later_preemption() {
     farm.add(Job::of("data", 15, HOUR).on(&["gpu"]));
     farm.add(Job { count: 3, ..Job::of("data", 15, HOUR) });
     farm.run_until(100);
-    assert_eq!(stopped(&farm), [], "it would help neither");
+    assert_eq!(stopped(&farm), [], "preemption would help neither job");
     let later = farm.add(Job::of("web", 100, HOUR));
     farm.run_until(170);
     assert_eq!(started(&farm, &[later]), 1);

@@ -168,13 +168,13 @@ fn zero_plain_text_connections_are_reported_with_the_observation_period() {
             (Some(0), Some(connections));
         status(&mut facts, 1).runs_for = runs_for;
         let found = checks(&facts).into_iter().find(|check| check.name == "PLAIN_TEXT").unwrap();
-        let CheckResult::Warning(problem) = found.result else { panic!("it is a warning") };
+        let CheckResult::Warning(problem) = found.result else { panic!("expected a warning") };
         problem.rsplit_once(": ").unwrap().1.to_owned()
     };
     assert_eq!(message_suffix(2, Some(Duration::from_secs(12))), "2");
     assert_eq!(message_suffix(0, Some(Duration::from_secs(12))), "0, counted for 12 s", "since the last restart");
     assert_eq!(message_suffix(0, Some(DAY)), "0, counted for 1440 min");
-    assert_eq!(message_suffix(0, None), "0, counted for 1440 min", "an earlier release does not say it");
+    assert_eq!(message_suffix(0, None), "0, counted for 1440 min", "earlier releases do not report the period");
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn answers(given: impl IntoIterator<Item = (ReplicaId, peer::IdentifyResponse)>)
 fn wait_reason(decision: &Decision) -> (&str, &str) {
     match decision {
         Decision::Wait { reason, cluster } => (reason, cluster),
-        other => panic!("it must wait, not {other:?}"),
+        other => panic!("expected a decision to wait, got {other:?}"),
     }
 }
 
@@ -96,7 +96,10 @@ fn detects_another_process_with_a_copy_of_the_data() {
     for memory in [Some(&memory), None] {
         let decided = |answer| decide(&introduction(1), memory, &founders(Some(1), true), &answers([(3, answer)]));
         assert_eq!(decided(original.clone()), Decision::Duplicated("p3:1".to_owned()));
-        assert!(!matches!(decided(itself.clone()), Decision::Duplicated(_)), "its own answer under another name");
+        assert!(
+            !matches!(decided(itself.clone()), Decision::Duplicated(_)),
+            "a replica's own response under another name is not a duplicate"
+        );
     }
 }
 
@@ -113,13 +116,16 @@ fn an_empty_replica_joins_the_cluster_that_has_its_store() {
         answers([(2, peer::IdentifyResponse { members: admitted.clone(), ..leader })])
     };
     assert_eq!(decided(leads(0)), Decision::Join(1));
-    assert!(matches!(decided(leads(7)), Decision::StartAnew(_)), "it would vote without what it has acknowledged");
+    assert!(
+        matches!(decided(leads(7)), Decision::StartAnew(_)),
+        "the replica would vote without the entries that it acknowledged"
+    );
     // The membership has a different store id for this replica, so it has lost its disk.
     let lost = decided(answers([(2, member(2, &[(1, 99), (2, 22)])), (3, empty(3))]));
     let (reason, cluster) = wait_reason(&lost);
     assert!(reason.contains("cluster add p1:1") && cluster == CLUSTER, "{reason}");
     let starting = peer::IdentifyResponse { empty: false, ..empty(2) };
-    assert_eq!(wait_reason(&decided(answers([(2, starting)]))).1, "", "it does not know its cluster yet");
+    assert_eq!(wait_reason(&decided(answers([(2, starting)]))).1, "", "the peer does not know its cluster yet");
     let other = peer::IdentifyResponse { cluster_id: "other".to_owned(), ..member(3, &[(3, 33)]) };
     let torn = decided(answers([(2, member(2, &[(2, 22)])), (3, other)]));
     let (reason, cluster) = wait_reason(&torn);
@@ -134,7 +140,9 @@ fn only_the_first_of_three_empty_founders_initializes() {
 
     for own in [Some(1), None] {
         // Without a configured id, the replica recognizes itself by its own response.
-        let Decision::Initialize(1, found) = decided(1, own, true, all()) else { panic!("replica 1 is to initialize") };
+        let Decision::Initialize(1, found) = decided(1, own, true, all()) else {
+            panic!("expected replica 1 to initialize the cluster")
+        };
         let stores: Vec<_> = found.iter().map(|(id, member)| (*id, member.store_id)).collect();
         assert_eq!(stores, [(1, StoreId(11)), (2, StoreId(22)), (3, StoreId(33))]);
     }
@@ -186,6 +194,6 @@ fn sole_founder_would_create_a_cluster_alone() {
         Founders { endpoints, own, may_found }.found_alone(1_342)
     };
     assert!(alone(Some(1), true));
-    assert!(!alone(Some(1), false) && !alone(None, true), "it would wait");
+    assert!(!alone(Some(1), false) && !alone(None, true), "these replicas must not create a cluster alone");
     assert!(!founders(Some(1), true).found_alone(1));
 }

@@ -243,7 +243,10 @@ mod tests {
         }
 
         fs::write(&path, &whole).unwrap();
-        assert!(Journal::open(directory.path(), StoreId(8)).unwrap().1.is_empty(), "another log's");
+        assert!(
+            Journal::open(directory.path(), StoreId(8)).unwrap().1.is_empty(),
+            "another store's journal must be ignored"
+        );
 
         // A reopened journal starts again at offset 0, and ignores the stale records that follow.
         let (mut journal, _) = Journal::open(directory.path(), STORE).unwrap();

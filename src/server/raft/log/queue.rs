@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(indices, [0, 1, 2]);
         queue.finish(3);
         assert_eq!(queue.progress(), Progress { submitted: 5, done: 3 });
-        assert!(queue.stalled_for().is_some(), "two are left");
+        assert!(queue.stalled_for().is_some(), "two requests are still pending");
         queue.close();
         assert_eq!(
             queue.take(3, usize::MAX, None).map(|taken| taken.requests.len()),

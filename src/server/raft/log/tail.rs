@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(indices(&tail.find(0..100, usize::MAX)), [3, 4, 5, 6, 7]);
         assert_eq!(indices(&tail.find(4..6, usize::MAX)), [4, 5]);
         assert_eq!(indices(&tail.find(4..100, 250)), [4, 5], "entries of 100 bytes under a limit of 250");
-        assert_eq!(indices(&tail.find(4..100, 1)), [4], "never empty");
+        assert_eq!(indices(&tail.find(4..100, 1)), [4], "at least one entry must be returned");
         for nothing in [0..3, 5..5, 8..100] {
             let found = tail.find(nothing, usize::MAX);
             assert!(found.entries.is_empty() && found.cold.is_empty(), "{found:?}");
@@ -218,7 +218,7 @@ mod tests {
         tail.push(Entry { log_id: log_id(2, 3), payload: EntryPayload::Blank });
         let found = tail.find(0..100, usize::MAX);
         assert_eq!((found.cold.clone(), indices(&found)), (0..3, vec![3]));
-        assert_eq!(tail.truncate(Some(log_id(2, 3))), None, "nothing behind it");
+        assert_eq!(tail.truncate(Some(log_id(2, 3))), None, "there are no later entries to truncate");
         assert_eq!(tail.truncate(None), Some(None));
         assert_eq!(tail.last(), None);
     }
@@ -235,7 +235,7 @@ mod tests {
             for index in [next - 1, next + 1] {
                 let entry = Entry { log_id: log_id(2, index), payload: EntryPayload::Blank };
                 let taken = catch_unwind(AssertUnwindSafe(|| tail.push(entry)));
-                assert!(taken.is_err(), "{index} where {next} is next");
+                assert!(taken.is_err(), "index {index} was accepted, but {next} is next");
             }
             tail.push(Entry { log_id: log_id(2, next), payload: EntryPayload::Blank });
             assert_eq!(tail.last(), Some(log_id(2, next)), "the rejected entries changed nothing");
@@ -246,7 +246,7 @@ mod tests {
     fn purge_may_pass_the_end() {
         let mut tail = tail_of(0..10, usize::MAX);
         assert!(tail.purge(log_id(1, 4)));
-        assert!(!tail.purge(log_id(1, 4)), "purged before");
+        assert!(!tail.purge(log_id(1, 4)), "the entry was already purged");
         assert_eq!(indices(&tail.find(0..100, usize::MAX)), [5, 6, 7, 8, 9]);
         assert!(tail.purge(log_id(3, 20)));
         assert_eq!((tail.purged(), tail.last()), (Some(log_id(3, 20)), Some(log_id(3, 20))));

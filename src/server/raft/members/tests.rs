@@ -136,11 +136,11 @@ fn every_cluster_converges_without_changing_size_or_losing_quorum() {
             let promotes = matches!(change, Change::Promote(_));
             cluster.apply(change);
             let after = spare(cluster.voters(), &cluster.progress);
-            assert!(after.is_some(), "a majority must be in step: {initial:?}\n{cluster:?}");
-            assert!(!promotes || after >= before, "a promotion makes it no weaker: {initial:?}\n{cluster:?}");
+            assert!(after.is_some(), "a majority must be in sync: {initial:?}\n{cluster:?}");
+            assert!(!promotes || after >= before, "a promotion reduced fault tolerance: {initial:?}\n{cluster:?}");
             assert_eq!(cluster.nodes.len(), initial.nodes.len(), "only a command changes the size: {initial:?}");
             steps += 1;
-            assert!(steps < MAX_STEPS, "it does not end: {initial:?}\n{cluster:?}");
+            assert!(steps < MAX_STEPS, "the membership does not converge: {initial:?}\n{cluster:?}");
         }
         assert_eq!(cluster.waiting, [], "each lost member is replaced: {initial:?}\n{cluster:?}");
         // One up-to-date learner may remain if another is unresponsive and promoting it would make the number of voters
@@ -148,7 +148,7 @@ fn every_cluster_converges_without_changing_size_or_losing_quorum() {
         let learners: Vec<_> = cluster.nodes.keys().copied().filter(|id| !cluster.voters().contains(id)).collect();
         let (ready, silent): (Vec<u64>, Vec<u64>) = learners.iter().partition(|id| cluster.progress[*id].is_in_step());
         let rests = ready.is_empty() || (ready.len() == 1 && !silent.is_empty() && cluster.voters().len() % 2 == 1);
-        assert!(rests, "a learner in step has no vote: {initial:?}\n{cluster:?}");
+        assert!(rests, "an in-sync learner was not promoted: {initial:?}\n{cluster:?}");
     }
 }
 
@@ -204,8 +204,8 @@ fn grows_from_one_voter_to_three_in_one_change() {
     let healthy = Condition::Healthy;
     let promoted = |conditions: &[Condition]| Model::new(1, conditions).plan();
     assert_eq!(promoted(&[healthy, healthy, healthy]), Some(Change::Promote([2, 3].into())));
-    assert_eq!(promoted(&[healthy, healthy, Condition::Silent]), None, "both of two would be needed");
-    assert_eq!(promoted(&[healthy, healthy]), Some(Change::Promote([2].into())), "no further replica comes");
+    assert_eq!(promoted(&[healthy, healthy, Condition::Silent]), None, "with two voters, a quorum would need both");
+    assert_eq!(promoted(&[healthy, healthy]), Some(Change::Promote([2].into())), "no further replica is expected");
     let mut seen_once = Model::new(1, &[healthy, healthy]);
     seen_once.progress.get_mut(&2).unwrap().was_in_step = false;
     assert_eq!(seen_once.plan(), None);

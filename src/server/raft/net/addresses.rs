@@ -327,11 +327,11 @@ mod tests {
             ("d:1".to_owned(), answer(4, "outer:1")),
         ]);
         let found = |id| find_address(id, &member("a:1", ""), &answers).map(|address| address.peer);
-        assert_eq!(found(3).as_deref(), Some("inner:1"), "where it says that it is");
-        assert_eq!(found(4).as_deref(), Some("d:1"), "it is not reached where it says");
+        assert_eq!(found(3).as_deref(), Some("inner:1"), "expected the advertised address");
+        assert_eq!(found(4).as_deref(), Some("d:1"), "the advertised address is unreachable");
         assert_eq!(found(2), None);
         let other = Member { store_id: StoreId(1), ..member("b:1", "") };
-        assert_eq!(find_address(3, &other, &answers), None, "another store has the number");
+        assert_eq!(find_address(3, &other, &answers), None, "a different store has this replica ID");
     }
 
     #[test]

@@ -166,12 +166,15 @@ mod tests {
         two.learn("c".into(), membership.clone());
         assert_eq!(call(&party(1, 11), 2, 22).unwrap(), 1);
         assert!(call(&party(1, 99), 2, 22).is_err(), "the caller lost its store");
-        assert!(call(&party(1, 11), 2, 99).is_err(), "the callee lost the store that is meant");
-        assert!(call(&party(1, 11), 3, 22).is_err(), "another replica is meant");
+        assert!(call(&party(1, 11), 2, 99).is_err(), "the callee lost the store that the call addresses");
+        assert!(call(&party(1, 11), 3, 22).is_err(), "the call addresses another replica");
         let newcomer = party(4, 44).caller(2, Some(&member(22)));
-        assert!(two.check(Some(&newcomer)).is_err(), "no member");
+        assert!(two.check(Some(&newcomer)).is_err(), "the caller is not a member");
         assert_eq!(two.check_raft(Some(&newcomer)).unwrap(), 4, "it may have joined since");
-        assert!(two.check_raft(Some(&party(1, 99).caller(2, Some(&member(22))))).is_err(), "another store of a member");
+        assert!(
+            two.check_raft(Some(&party(1, 99).caller(2, Some(&member(22))))).is_err(),
+            "the caller has a member's ID but a different store"
+        );
         let other = party(1, 11);
         other.learn("d".into(), membership);
         assert!(call(&other, 2, 22).is_err(), "another cluster");

@@ -296,7 +296,7 @@ mod tests {
         impl Read for Zeros {
             fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
                 self.0 += buffer.len();
-                assert!(self.0 <= BLOCK_BYTES, "it reads on");
+                assert!(self.0 <= BLOCK_BYTES, "more than one block was read");
                 buffer.fill(0);
                 Ok(buffer.len())
             }

@@ -284,7 +284,7 @@ mod tests {
         fs::write(&file, [7; 1000]).unwrap();
         fs::write(temporary.path().join("LOG"), "noise").unwrap();
         let manifest = Manifest::describe(temporary.path(), "c".into(), 9, 2).unwrap();
-        assert_eq!(manifest.files.len(), 1, "RocksDB's own log is no part of a snapshot");
+        assert_eq!(manifest.files.len(), 1, "a snapshot must not include RocksDB's own log");
         assert_eq!(Manifest::decode(&manifest.encode()).unwrap(), manifest);
         manifest.verify(temporary.path()).unwrap();
         for damaged in [vec![7; 999], vec![7; 1001], [vec![7; 500], vec![8], vec![7; 499]].concat()] {

@@ -273,13 +273,13 @@ mod tests {
             drop(take);
         }
         let rows = reader.take().await.unwrap();
-        assert_eq!(held(), 1, "requests are done in order: the others were released before");
+        assert_eq!(held(), 1, "requests run in order, so the other snapshots must have been released");
         drop(rows);
         // The reply to another request arrives only after the release has been processed.
         drop(reader.take().await.unwrap());
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while held() > 0 {
-            assert!(std::time::Instant::now() < deadline, "a snapshot stays");
+            assert!(std::time::Instant::now() < deadline, "a snapshot was not released");
             tokio::task::yield_now().await;
         }
     }

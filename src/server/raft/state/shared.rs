@@ -413,7 +413,7 @@ mod tests {
         shared.buffer_limit.store(0, Ordering::Relaxed);
         assert!(shared.should_write_rows());
         shared.write_rows().unwrap();
-        assert!(!shared.should_write_rows(), "the next ones would be written one by one");
+        assert!(!shared.should_write_rows(), "later entries would be written one by one");
     }
 
     #[test]
@@ -446,8 +446,12 @@ mod tests {
         shared.open.write().database = Arc::clone(&good);
         drop(machine.apply(futures_util::stream::iter([Ok((blank(1, 2), None))])).await);
         shared.write_rows().unwrap_err();
-        assert!(shared.rows().await.is_err(), "rows without those of the first entry");
-        assert_eq!(shared.database_write_progress(), Progress { submitted: 1, done: 0 }, "an idle replica would go on");
+        assert!(shared.rows().await.is_err(), "reads must fail, since the first entry's rows are missing");
+        assert_eq!(
+            shared.database_write_progress(),
+            Progress { submitted: 1, done: 0 },
+            "the failed write must stay pending, or an idle replica would keep running"
+        );
         assert_eq!(good.applied().unwrap().revision(), 0);
     }
 }

@@ -283,13 +283,13 @@ impl Cluster {
                 && statuses.values().all(|own| own.applied == first.applied && own.digest == first.digest)
         })
         .await;
-        assert!(agreed, "not at one entry from {revision} on, with one digest: {statuses:#?}");
+        assert!(agreed, "the replicas did not agree on an entry and digest at or after {revision}: {statuses:#?}");
     }
 }
 
 /// Polls until `condition` holds.
 pub(super) async fn eventually(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_within_timeout(condition).await, "not in time: {what}");
+    assert!(holds_within_timeout(condition).await, "timed out: {what}");
 }
 
 /// Polls `condition`, and returns `true` if it holds before the test timeout.

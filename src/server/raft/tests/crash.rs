@@ -114,9 +114,12 @@ fn die_at(name: &str, hit: u64) {
     let ports = Ports::take().unwrap();
     let what = format!("{name}=abort*{hit}");
     let status = run(directory.path(), ports.first(), &what);
-    assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process dies there, not {status:?}");
+    assert_eq!(status.signal(), Some(SIGABRT), "{what}: expected an abort at the failpoint, got {status:?}");
     let marks = fs::read_to_string(directory.path().join("marks")).unwrap();
-    assert!(marks.lines().count() == 1 && marks.starts_with(&format!("{name} abort ")), "{what}: hit once: {marks}");
+    assert!(
+        marks.lines().count() == 1 && marks.starts_with(&format!("{name} abort ")),
+        "{what}: the failpoint must be hit once: {marks}"
+    );
     assert!(!directory.path().join("finished").exists(), "{what}");
     let held = acknowledged(&directory.path().join("acknowledged"));
     let status = run(directory.path(), ports.first(), "");
@@ -187,6 +190,6 @@ fn slow_snapshot_installation_is_not_treated_as_a_stall() {
     let ports = Ports::take().unwrap();
     let status = run(directory.path(), ports.first(), "state.install.before_keep=sleep(8000)*1");
     let marks = fs::read_to_string(directory.path().join("marks")).unwrap();
-    assert_eq!(marks.lines().count(), 1, "one installation was long: {marks}");
+    assert_eq!(marks.lines().count(), 1, "expected exactly one delayed installation: {marks}");
     assert_finished(directory.path(), status, "all of it");
 }

@@ -50,7 +50,7 @@ async fn heartbeats_share_a_stream_until_one_is_cancelled() {
     // Repeat until a heartbeat is actually cancelled, because a response may arrive during the first poll.
     while futures_util::poll!(Box::pin(heartbeats.send(client, &follower, clock, one()))).is_ready() {}
     heartbeats.send(client, &follower, clock, one()).await.unwrap().unwrap().unwrap();
-    assert_eq!(opened.get(), 2, "the answer to the cancelled one may still come");
+    assert_eq!(opened.get(), 2, "a cancelled heartbeat's stream must not be reused");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -109,6 +109,10 @@ async fn a_leader_that_joined_while_a_follower_was_down_catches_it_up() {
     cluster.wait_for_agreement(written.revision).await;
     for (id, node) in &cluster.nodes {
         let voters = node.read(|state| state.group().voters.clone());
-        assert_eq!(voters, [1, 2, 3, joined].map(ReplicaId).into(), "who compares digests, as replica {id} has it");
+        assert_eq!(
+            voters,
+            [1, 2, 3, joined].map(ReplicaId).into(),
+            "replica {id} has the wrong voters for comparing digests"
+        );
     }
 }

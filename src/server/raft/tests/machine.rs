@@ -95,7 +95,7 @@ fn apply_yields_to_other_tasks() {
         last.load(Ordering::Relaxed) > begun
     });
 
-    assert!(raft.block_on(applied).unwrap(), "heartbeats would have waited for the last of them");
+    assert!(raft.block_on(applied).unwrap(), "applying entries must yield, so that heartbeats are not delayed");
 }
 
 #[tokio::test]

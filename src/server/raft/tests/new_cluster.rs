@@ -44,7 +44,7 @@ async fn backup(node: &Node) -> Vec<u8> {
     assert!(snapshot.path().exists());
     let path = snapshot.path().to_owned();
     drop(snapshot);
-    assert!(!path.exists(), "it takes room until the next start");
+    assert!(!path.exists(), "a dropped snapshot must be deleted");
     bytes
 }
 
@@ -113,7 +113,7 @@ async fn recovers_a_survivor_with_all_its_entries() {
     assert!(summary.index >= committed.0 && summary.replica == 2, "{summary:?}");
     assert_eq!(summary.voters.len(), 3);
     drop(survivor);
-    assert_eq!(names(&first.data_dir), ["LOCK", "replica"], "a look changes nothing");
+    assert_eq!(names(&first.data_dir), ["LOCK", "replica"], "inspecting the directory must not change it");
 
     let successor = Survivor::open(&first).await.unwrap().recover(&first).await.unwrap();
     assert_eq!(names(&first.data_dir), ["LOCK", "replica", "replica.before-recover"]);

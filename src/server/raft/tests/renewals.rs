@@ -27,7 +27,7 @@ async fn waiting_renewals_share_a_command_and_each_caller_gets_its_own_answer() 
     let proposed = async { renewals.propose().await.await };
     let (answers, ()) = futures_util::join!(calls, proposed);
     let answers: Vec<_> = answers.into_iter().map(|answer| answer.unwrap()).collect();
-    assert!(answers.windows(2).all(|pair| pair[0].0 == pair[1].0), "one entry: {answers:?}");
+    assert!(answers.windows(2).all(|pair| pair[0].0 == pair[1].0), "the renewals must share one entry: {answers:?}");
     let workers: Vec<_> = answers.iter().map(|(_, results)| results[0].worker.as_str()).collect();
     assert_eq!(workers, ["pools/ci/workers/w-1", "pools/ci/workers/w-2", "pools/ci/workers/w-3"]);
 }

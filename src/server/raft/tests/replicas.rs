@@ -27,7 +27,7 @@ async fn three_replicas_bootstrap_and_take_proposals_anywhere() {
     for (id, node) in &cluster.nodes {
         let committed = propose(node, Command::Tick).await.unwrap_or_else(|error| panic!("at {id}: {error}"));
         assert_eq!(committed.result, Ok(Outcome::Ticked));
-        assert!(last < Some(committed.revision), "revisions grow");
+        assert!(last < Some(committed.revision), "revisions must increase");
         last = Some(committed.revision);
         let read = node.read_index(soon()).await.unwrap();
         assert!(Some(read) >= last, "a read at {id} sees the write");
@@ -36,7 +36,7 @@ async fn three_replicas_bootstrap_and_take_proposals_anywhere() {
     assert!(!names[0].is_empty() && names.iter().all(|name| *name == names[0]), "{names:?}");
     cluster.wait_for_agreement(last.unwrap()).await;
     let levels: Vec<_> = cluster.nodes.values().map(|node| node.read(|state| state.feature_level())).collect();
-    assert_eq!(levels, [FEATURE_LEVEL; 3], "nothing earlier has to understand a new cluster");
+    assert_eq!(levels, [FEATURE_LEVEL; 3], "a new cluster must start at the current feature level");
     let hint = cluster.nodes[&leader].leadership().borrow().leader.clone().unwrap();
     assert_eq!((hint.id, hint.client), (ReplicaId(leader), format!("client-{leader}:1")));
     let statuses = cluster.nodes[&1].cluster().await;
@@ -62,7 +62,7 @@ async fn every_entry_is_published_once_and_in_order_everywhere() {
 
     ordinals.sort_unstable();
     ordinals.dedup();
-    assert_eq!(ordinals.len(), 1000, "each command has a place of its own");
+    assert_eq!(ordinals.len(), 1000, "each command must have a unique position");
 
     let last = ordinals.last().unwrap().0;
     cluster.wait_for_agreement(last).await;
@@ -116,7 +116,7 @@ async fn leadership_is_handed_over_on_request_and_on_shutdown() {
     let node = cluster.nodes.remove(&to).unwrap();
     node.step_down(Duration::from_secs(5)).await;
     node.shutdown().await;
-    assert!(begun.elapsed() < Duration::from_secs(5), "it did not wait in vain");
+    assert!(begun.elapsed() < Duration::from_secs(5), "the call must not wait for its timeout");
     let next = cluster.leader().await;
     assert_ne!(next, to);
     commit(&cluster.nodes[&next], Command::Tick).await;
@@ -187,7 +187,7 @@ async fn replica_that_lost_its_data_does_not_rejoin_as_the_old_member() {
     let start = tokio::spawn(cluster.starting(lost));
     // Wait long enough for many elections, but not so long that the lost member is replaced.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(!start.is_finished(), "it runs with what it had promised forgotten");
+    assert!(!start.is_finished(), "the replica started although it lost data that it had acknowledged");
     let leader = cluster.nodes[&cluster.leader().await].clone();
     commit(&leader, Command::Tick).await;
     let expected = [cluster.settings(lost).peer_advertise];
@@ -258,7 +258,10 @@ async fn leader_without_quorum_fails_pending_and_new_writes() {
     assert!(waited.iter().all(failed), "{waited:?}");
 
     let taken = taken.await.remove(0);
-    assert!(matches!(taken, Err(ProposeError::Unknown { .. })), "it may be in a log: {taken:?}");
+    assert!(
+        matches!(taken, Err(ProposeError::Unknown { .. })),
+        "expected an unknown outcome, since the command may be in a log: {taken:?}"
+    );
     let refused = leader.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await.remove(0);
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. })), "{refused:?}");
     assert!(Instant::now() < deadline, "the commands failed only at their deadline");
@@ -282,7 +285,7 @@ async fn log_time_falls_back_to_the_state_without_a_leader() {
     let node = &cluster.nodes[&former];
     assert_eq!(node.clock().now(), LogTime(0));
     node.read(|state| {
-        assert!(before.0 > 0 && state.log_time() == before, "what was applied is there: {:?}", state.log_time());
+        assert!(before.0 > 0 && state.log_time() == before, "the applied state must be kept: {:?}", state.log_time());
         assert_eq!(node.log_time(state), before);
     });
 }
@@ -292,7 +295,7 @@ async fn an_idle_clusters_state_keeps_up_with_log_time() {
     let mut cluster = Cluster::started(10_000).await;
     let leader = cluster.leader().await;
     let node = cluster.nodes[&leader].clone();
-    assert!(!node.read(remuda_registry::has_deadline), "nothing waits for the time");
+    assert!(!node.read(remuda_registry::has_deadline), "expected no deadline");
     let state_time = || node.read(|state| state.log_time());
     let begun = state_time();
     let now = node.clock().now();

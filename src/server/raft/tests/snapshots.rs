@@ -43,7 +43,7 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     assert_eq!(jumps.len(), 2, "once at start, once by the snapshot: {jumps:?}");
     assert!(jumps[1] > jumps[0]);
     let rows = cluster.nodes[&behind].rows().await.unwrap();
-    assert!(rows.revision() >= committed.revision, "the rows came with it");
+    assert!(rows.revision() >= committed.revision, "the snapshot must include the rows");
     drop(rows);
 
     let state = cluster.data_dir(behind).join("replica/state");
@@ -83,13 +83,13 @@ async fn follower_needs_only_one_snapshot_while_newer_ones_are_built() {
         write(&cluster, 10).await;
     }
     eventually("the log is purged once more", || purged(&leader) >= sent).await;
-    assert_eq!(purged(&leader), sent, "the newcomer needs all that follows");
+    assert_eq!(purged(&leader), sent, "entries after the snapshot must be kept for the new replica");
 
     drop(release);
     let committed = commit(&leader, Command::Tick).await;
     let newcomer = tokio::time::timeout(TEST_TIMEOUT, starting).await.unwrap().unwrap().unwrap();
     newcomer.wait_applied(committed.revision, Instant::now() + TEST_TIMEOUT).await.unwrap();
-    assert_eq!(installed(), [sent], "it was sent another one");
+    assert_eq!(installed(), [sent], "the new replica must install only the first snapshot");
     eventually("nothing more is kept for it", || purged(&leader) > sent).await;
 }
 
@@ -126,11 +126,11 @@ async fn a_damaged_snapshot_is_refused_and_another_is_sent() {
     damage(&damaged);
     cluster.start(&[behind]).await;
     cluster.wait_for_agreement(committed.revision).await;
-    assert!(damaged.is_damaged(), "the leader found out");
+    assert!(damaged.is_damaged(), "the leader must detect the damage");
     let newest = node.shared().newest.lock().clone().expect("there is always a snapshot");
     newest.verify().expect("a new snapshot was built");
     let jumps = cluster.recorders[&behind].jumps.lock().clone();
-    assert_eq!(jumps.len(), 2, "it was caught up by a snapshot: {jumps:?}");
+    assert_eq!(jumps.len(), 2, "the replica must catch up from a snapshot: {jumps:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -440,6 +440,6 @@ mod tests {
         let ended: Vec<_> = expired.iter().flat_map(|(_, expired)| expired.sessions.clone()).collect();
         assert!(ended.contains(&SessionId(9)) && ended.iter().all(|session| *session == SessionId(9)), "{ended:?}");
         detector.sync(LogTime(60_000), A, false, (1..=8).map(SessionId).collect(), BTreeSet::new());
-        assert!(!detector.heartbeat(LogTime(60_000), SessionId(9), B), "the state has it no more");
+        assert!(!detector.heartbeat(LogTime(60_000), SessionId(9), B), "the session is no longer in the state");
     }
 }

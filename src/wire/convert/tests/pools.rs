@@ -229,7 +229,7 @@ fn plan_includes_only_the_steps_for_the_current_attempt() {
     assert_eq!([steps(1, Cause::Returned), steps(2, Cause::Returned), steps(1, Cause::Retry)], [1, 2, 2]);
     let mut never = spec();
     never.cleaning.as_mut().unwrap().steps[0].from_attempt = 2;
-    assert_eq!(invalid_fields(create(never)), ["spec.cleaning.steps"], "every run stops the job");
+    assert_eq!(invalid_fields(create(never)), ["spec.cleaning.steps"], "every run must stop the job");
 }
 
 #[test]

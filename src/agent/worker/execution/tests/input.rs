@@ -54,7 +54,7 @@ async fn input_chunks_may_arrive_out_of_order() {
     let lock = rig.home.path().join(format!("state/workers/ci.w-1/leases/{epoch}/in.lock"));
     wait_until("the later piece", || lock.exists()).await;
     client.write_input(input_chunk(epoch, 0, b"abc", false)).await.unwrap();
-    assert_eq!(later.await.unwrap().unwrap().into_inner().accepted, 6, "it waits for what comes before");
+    assert_eq!(later.await.unwrap().unwrap().into_inner().accepted, 6, "a write must wait for the preceding bytes");
     let (stdout, _, exit) = read_to_exit(&mut client, attach(epoch, 0, 0)).await;
     assert_eq!((stdout.as_str(), exit.code), ("abcdef", 0));
     agent.stop().await;
@@ -66,7 +66,7 @@ async fn fast_writer_blocks_instead_of_resending() {
     client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE_READER_SCRIPT) }).await.unwrap();
     let writing = tokio::spawn(write_remaining(client.clone(), epoch, 0));
     wait_until_input_is_full(&mut client, epoch).await;
-    assert_eq!(written(&mut client, epoch).await, BUFFER_BYTES, "no more is kept");
+    assert_eq!(written(&mut client, epoch).await, BUFFER_BYTES, "input must be limited to the buffer size");
     run(&mut client, epoch, "go", "touch go").await;
     let (calls, taken) = writing.await.unwrap();
     // Allow a few extra calls for writes that timed out while waiting for the job.
@@ -86,7 +86,7 @@ async fn input_resumes_after_an_agent_restart() {
     let (calls, taken) = writing.await.unwrap();
     assert!(
         taken == BUFFER_BYTES && calls > BUFFER_BYTES / CHUNK_BYTES,
-        "the call that waits is answered, and does not hold up the end"
+        "the waiting call must return without delaying the exit"
     );
 
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;

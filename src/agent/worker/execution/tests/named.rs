@@ -123,7 +123,10 @@ async fn terminal_supports_resizing_and_control_keys() {
     let mut stream = client.attach_execution(attach_to(epoch, "shell")).await.unwrap().into_inner();
     read_until(&mut stream, "33 99").await;
     let size = Some(TerminalSize { rows: 40, columns: 100 });
-    assert!(client.execute(at(size, "vt100")).await.unwrap().into_inner().attached, "from another window");
+    assert!(
+        client.execute(at(size, "vt100")).await.unwrap().into_inner().attached,
+        "a call from another terminal must attach"
+    );
     client.resize_terminal(ResizeTerminalRequest { execution: named(epoch, "shell"), size }).await.unwrap();
     let write = WriteInputRequest { execution: named(epoch, "shell"), data: b"\x03".into(), ..Default::default() };
     client.write_input(write).await.unwrap();
@@ -178,13 +181,18 @@ async fn output_that_was_read_can_be_removed() {
     let remove = |id| RemoveOutputRequest { execution: named(epoch, id) };
     assert_eq!(reason(&client.remove_output(remove("none")).await.unwrap_err()), "EXECUTION_NOT_FOUND");
     client.execute(script(epoch, "long", "exec sleep 60")).await.unwrap();
-    assert!(!client.remove_output(remove("long")).await.unwrap().into_inner().removed, "it runs");
+    assert!(
+        !client.remove_output(remove("long")).await.unwrap().into_inner().removed,
+        "a running command's output must not be removed"
+    );
     assert_eq!(run(&mut client, epoch, "one", "echo hello").await, "hello\n");
     for _ in 0..2 {
         assert!(client.remove_output(remove("one")).await.unwrap().into_inner().removed);
     }
     let mut stream = client.attach_execution(attach_to(epoch, "one")).await.unwrap().into_inner();
-    let Some(Part::Stdout(gap)) = stream.message().await.unwrap().unwrap().part else { panic!("what is missing") };
+    let Some(Part::Stdout(gap)) = stream.message().await.unwrap().unwrap().part else {
+        panic!("expected a chunk that reports the removed output")
+    };
     assert_eq!((gap.offset, gap.data.len()), (6, 0));
     let state = GetExecutionRequest { execution: named(epoch, "one"), ..Default::default() };
     let state = client.get_execution(state).await.unwrap().into_inner();

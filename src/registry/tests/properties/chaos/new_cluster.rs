@@ -12,13 +12,13 @@ impl Chaos {
         self.bench.renew(since);
         (self.sessions, self.waiters, self.marks) = (BTreeMap::new(), Vec::new(), Vec::new());
         let first = Token(self.bench.state.group().next_token);
-        assert!(first > before, "a token may be drawn twice");
+        assert!(first > before, "a token could be issued twice");
         assert_eq!(self.bench.state.waiters().count(), 0);
         for worker in self.bench.workers().values() {
             let kind = worker.state.kind();
-            assert!(worker.session.is_none(), "{} is served by a session of the cluster before", worker.id);
+            assert!(worker.session.is_none(), "{} still has a session of the previous cluster", worker.id);
             let uncleaned = [StateKind::Cleaning, StateKind::Ready, StateKind::Available].contains(&kind);
-            assert!(!uncleaned, "{} is {kind:?} and may be offered as it is", worker.id);
+            assert!(!uncleaned, "{} is {kind:?} and could be leased without cleaning", worker.id);
         }
         first
     }

@@ -22,7 +22,7 @@ fn appends_block_on_a_full_queue_without_losing_entries() {
         while let Ok(receiver) = tokio::time::timeout(BLOCKED_AFTER, submit(&mut store, &ops[flushed.len()])).await {
             flushed.push(receiver.expect("an append is acknowledged"));
         }
-        assert!((30..=34).contains(&flushed.len()), "{} MiB wait for a writer that stands still", flushed.len());
+        assert!((30..=34).contains(&flushed.len()), "{} MiB are queued for a stalled writer", flushed.len());
         // Requests other than appends are accepted even when the queue is full.
         submit(&mut store, &Op::Committed(crate::raft::types::log_id(1, 3))).await;
         store.resume_writer();

@@ -119,7 +119,11 @@ impl ChildRun {
         runtime().block_on(workload::run(&mut store, &ops[held..], |_| {}));
         drop(store);
         let mut store = open(&self.path("log")).unwrap();
-        assert_eq!(runtime().block_on(Model::of(&mut store)), Model::after(ops), "{what}: grown on after the crash");
+        assert_eq!(
+            runtime().block_on(Model::of(&mut store)),
+            Model::after(ops),
+            "{what}: the log differs after further writes following the crash"
+        );
         held
     }
 }

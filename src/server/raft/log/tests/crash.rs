@@ -32,8 +32,8 @@ fn die_at(name: &str, action: &str, hit: u64) {
     let what = format!("{name}={action}*{hit}");
     let mut run = start(hit, &what);
     let status = run.wait();
-    assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process dies there, not {status:?}");
-    assert_eq!(marks(run.folder.path()), [format!("{name} {action}")], "{what}: hit once");
+    assert_eq!(status.signal(), Some(SIGABRT), "{what}: expected an abort at the failpoint, got {status:?}");
+    assert_eq!(marks(run.folder.path()), [format!("{name} {action}")], "{what}: the failpoint must be hit once");
     assert!(!run.path("finished").exists(), "{what}");
     let held = run.check(&what);
     println!("{what}: {:?} submitted and acknowledged, {held} held", run.recorded_counts());
@@ -43,7 +43,7 @@ fn die_at(name: &str, action: &str, hit: u64) {
 fn nothing_acknowledged_is_lost_at_any_failpoint() {
     let names: Vec<&str> =
         failpoint::places::SERVER.iter().copied().filter(|name| name.starts_with(FAILPOINT_PREFIX)).collect();
-    assert!(names.len() > 10, "the log has its places: {names:?}");
+    assert!(names.len() > 10, "too few failpoints in the log: {names:?}");
     for name in names {
         // Crash at the first hit and at a later one. The seal is synced only ten times a second, so a short script may
         // not reach a later hit.

@@ -83,7 +83,7 @@ impl SampleLog {
             ends.push(fs::metadata(wal(directory.path())).unwrap().len());
         }
         drop(store);
-        assert!(ends.is_sorted_by(|a, b| a < b), "one batch each: {ends:?}");
+        assert!(ends.is_sorted_by(|a, b| a < b), "expected one batch per write: {ends:?}");
         SampleLog { folder: directory, model: Model::after(ops), ends }
     }
 
@@ -101,12 +101,12 @@ impl SampleLog {
             Ok(mut store) => {
                 outcomes.lock().whole += 1;
                 let found = runtime().block_on(Model::of(&mut store));
-                assert_eq!(found, self.model, "{what}: it opened without complaint");
+                assert_eq!(found, self.model, "{what}: the log opened without an error, but its content differs");
             }
             Err(error) => {
                 outcomes.lock().note(&error.problem);
-                assert!(error.to_string().len() > 30, "{what}: the error says what is the matter: {error}");
-                assert!(open(copy.path()).is_err(), "{what}: refused once, refused always");
+                assert!(error.to_string().len() > 30, "{what}: the error must describe the damage: {error}");
+                assert!(open(copy.path()).is_err(), "{what}: a second attempt to open the log must fail too");
             }
         }
     }
@@ -188,15 +188,15 @@ fn bit_flip_in_the_last_groups_is_detected_or_harmless() {
     });
     let outcomes = outcomes.into_inner();
     println!("{} offsets: {outcomes:?}", offsets.len());
-    assert!(offsets.len() > 300, "three batches are larger than that");
-    assert!(outcomes.refused() > offsets.len() * 9 / 10, "hardly a byte there is without meaning");
+    assert!(offsets.len() > 300, "too few offsets for three batches");
+    assert!(outcomes.refused() > offsets.len() * 9 / 10, "more than 90 % of the corrupted bytes must be detected");
 }
 
 #[test]
 fn zeroed_page_is_detected() {
     let sample = SampleLog::new(&(0..220).map(|n| Op::Append(vec![entry(1, n, 200)])).collect::<Vec<_>>());
     let end = *sample.ends.last().unwrap();
-    assert!(end > 2 * WAL_BLOCK, "over several blocks");
+    assert!(end > 2 * WAL_BLOCK, "the data must span several blocks");
     let outcomes = Mutex::new(Outcomes::default());
     let pages: Vec<u64> = (0..end.div_ceil(PAGE)).collect();
     in_parallel(&pages, |&page| {
@@ -224,7 +224,10 @@ fn truncated_wal_is_detected() {
     let outcomes = outcomes.into_inner();
     println!("{} cuts: {outcomes:?}", cuts.len());
     assert_eq!(outcomes.refused(), cuts.len(), "every batch was sealed");
-    assert!(outcomes.by_seal > cuts.len() / 2, "to RocksDB a cut is a torn write: only the seal tells");
+    assert!(
+        outcomes.by_seal > cuts.len() / 2,
+        "the seal must detect most truncations, which RocksDB treats as torn writes"
+    );
 }
 
 #[test]
@@ -262,5 +265,5 @@ fn missing_file_is_detected() {
 
     let outcomes = outcomes.into_inner();
     println!("{} files: {outcomes:?}", names.len());
-    assert!(outcomes.refused() >= names.len(), "a removed file is always missed");
+    assert!(outcomes.refused() >= names.len(), "every removed file must be detected");
 }

@@ -25,10 +25,13 @@ fn a_full_disk_ends_the_process_and_loses_nothing_acknowledged() {
         let what = format!("full disk, script {seed}");
         let mut run = ChildRun::start(seed, 3000, with_file_size_limit);
         let status = run.wait();
-        assert_eq!(status.signal(), Some(SIGABRT), "{what}: the process ends itself, not {status:?}");
+        assert_eq!(status.signal(), Some(SIGABRT), "{what}: expected the process to abort, got {status:?}");
         assert!(!run.path("finished").exists(), "{what}");
         let (submitted, acknowledged) = run.recorded_counts();
-        assert!(acknowledged > 100 && submitted < 3000, "{what}: in the middle: {acknowledged} of {submitted}");
+        assert!(
+            acknowledged > 100 && submitted < 3000,
+            "{what}: the disk must fill up mid-run, but {acknowledged} of {submitted} were acknowledged"
+        );
         let held = run.check(&what);
         println!("{what}: {submitted} submitted, {acknowledged} acknowledged, {held} held");
     }

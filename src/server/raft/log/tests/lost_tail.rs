@@ -202,7 +202,7 @@ async fn lose_the_tail() -> (Vec<String>, Vec<String>) {
     let another = |replica: &Replica| payloads(replica).iter().any(|text| text.ends_with(": another"));
     wait_for("the next entry at the restarted replica", || another(&back)).await;
     wait_for("the next entry everywhere", || replicas.iter().all(another)).await;
-    assert_eq!(payloads(&replicas[0]), payloads(&replicas[1]), "the two followers");
+    assert_eq!(payloads(&replicas[0]), payloads(&replicas[1]), "the two followers' logs differ");
     let end = (payloads(&back), payloads(&replicas[0]));
     for replica in replicas.iter().chain([&back]) {
         replica.raft.shutdown().await.unwrap();
@@ -215,5 +215,5 @@ async fn a_lost_tail_comes_back_from_the_others() {
     let (restarted, follower) = lose_the_tail().await;
     assert_eq!(restarted, follower);
     let texts: Vec<&str> = restarted.iter().filter_map(|text| text.split(": ").nth(1)).collect();
-    assert_eq!(texts, ["kept", "committed", "another"], "what was committed stays, what comes later follows");
+    assert_eq!(texts, ["kept", "committed", "another"], "committed entries must be kept, followed by the new one");
 }

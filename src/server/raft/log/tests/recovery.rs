@@ -42,7 +42,7 @@ fn evicted_entries_are_read_from_disk() {
 
         let expected = Model::after(&ops);
         assert_eq!(Model::of(&mut store).await, expected);
-        assert!(store.handle().metrics().cold_reads.get() > 700, "most of them came from disk");
+        assert!(store.handle().metrics().cold_reads.get() > 700, "most entries must be read from disk");
 
         let mut reader = store.get_log_reader().await;
         for (from, to) in [(0, 1), (3, 9), (397, 405), (790, 800), (799, 800)] {
@@ -115,7 +115,7 @@ fn only_a_fresh_log_is_empty() {
     assert!(!store.is_empty());
     drop(store);
     assert!(!open(directory.path()).unwrap().is_empty());
-    assert!(LogStore::create(directory.path(), identity()).is_err(), "a log is never made over another");
+    assert!(LogStore::create(directory.path(), identity()).is_err(), "an existing log must not be overwritten");
 }
 
 fn problem(opened: Result<LogStore, OpenError>) -> Problem {

@@ -69,7 +69,7 @@ impl Model {
             vote: reader.read_vote().await.unwrap(),
             committed: store.read_committed().await.unwrap(),
         };
-        assert_eq!(state.last_log_id, model.last(), "the log's state and its entries agree");
+        assert_eq!(state.last_log_id, model.last(), "the log's state must agree with its entries");
         model
     }
 }

@@ -56,7 +56,7 @@ fn load(path: &Path, what: &str) -> io::Result<AppliedRecord> {
         // After the deadline the receiver is gone.
         let _ = sender.send(loaded);
     });
-    answer.recv_timeout(HANG_TIMEOUT).unwrap_or_else(|_| panic!("{what}: opening never ends"))
+    answer.recv_timeout(HANG_TIMEOUT).unwrap_or_else(|_| panic!("{what}: opening the database timed out"))
 }
 
 /// Returns a copy of the database `from` with one bit of its manifest flipped.
@@ -98,7 +98,9 @@ fn bit_flip_in_the_manifest_is_detected_or_harmless() {
         let what = format!("offset {at} bit {bit}");
         let copy = flipped(directory.path(), *at, 1 << bit);
         match load(copy.path(), &what) {
-            Ok(found) => assert_eq!(found, expected, "{what}: it opened without complaint"),
+            Ok(found) => {
+                assert_eq!(found, expected, "{what}: the database opened without an error, but its content differs")
+            }
             Err(error) => {
                 refused += 1;
                 framed += usize::from(error.to_string().contains("which Remuda never writes"));
@@ -107,8 +109,8 @@ fn bit_flip_in_the_manifest_is_detected_or_harmless() {
     }
 
     println!("{} flips: {refused} refused, {framed} of them before RocksDB would have hung", flips.len());
-    assert!(refused > flips.len() * 9 / 10, "hardly a bit there is without meaning");
-    assert!(framed >= types.len(), "a flip makes an ordinary record one of a recycled file");
+    assert!(refused > flips.len() * 9 / 10, "more than 90 % of the flipped bits must be detected");
+    assert!(framed >= types.len(), "a bit flip that gives a record a recyclable type must be detected");
 }
 
 #[test]
