@@ -6,6 +6,7 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 from contextlib import ExitStack, suppress
 from functools import cache
@@ -27,6 +28,8 @@ ADDRESSES = {
     "builder": "10.0.0.101",
 }
 BASE = Path("/run/debian")
+# The signal that makes systemd do the same as `systemctl reboot`.
+REBOOT_SIGNAL = signal.SIGRTMIN + 5
 
 
 def shell(script: str) -> None:
@@ -85,7 +88,7 @@ class Container:
         boot = Path(__file__).with_name("boot")
         self.process = subprocess.Popen(["nsenter", f"--net=/run/netns/{name}", boot, self.path("/"), self.group])
         cleanup.callback(self._destroy)
-        until(self._boot_id, TIMEOUT, f"{name} to boot")
+        until(self._has_booted, TIMEOUT, f"{name} to boot")
 
     def _destroy(self) -> None:
         try:
@@ -109,16 +112,19 @@ class Container:
                     return pid
         return None
 
-    def _boot_id(self) -> str:
-        """Return the id of the current boot, or an empty string unless it is complete."""
+    def _has_booted(self) -> bool:
+        """Return `True` once systemd has started all enabled services."""
         assert self.process.poll() is None, f"{self.name} cannot boot"
-        return self.try_run("systemctl is-active --quiet multi-user.target; cat /run/boot_id").stdout
+        return self.succeeds("systemctl is-active multi-user.target")
 
     def reboot(self) -> None:
         """Shut down in an orderly way, and wait until the next boot is complete."""
-        before = self._boot_id()
-        self.try_run("systemctl reboot")
-        until(lambda: self._boot_id() not in {"", before}, TIMEOUT, f"{self.name} to reboot")
+        # No command may run in the container meanwhile. systemd ends a shutdown by suspending all processes, and
+        # nsenter then suspends itself, so that it never reaps its child and the container cannot exit.
+        pid = until(self._init_pid)
+        os.kill(pid, REBOOT_SIGNAL)
+        until(lambda: self._init_pid() not in {None, pid}, TIMEOUT, f"{self.name} to shut down")
+        until(self._has_booted, TIMEOUT, f"{self.name} to boot")
 
     def command(self, script: str, user: str = "root") -> list[str]:
         """Return the command that runs a script in the user's home directory, and stops it at the first error."""
