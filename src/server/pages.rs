@@ -75,7 +75,7 @@ struct TokenIssuer {
 pub(crate) struct QueueCopy {
     pub(crate) revision: Revision,
     /// The acquires, sorted by pool and then by queue position.
-    pub(crate) waiting: Vec<Wanting>,
+    pub(crate) waiting: Arc<Vec<Wanting>>,
 }
 
 struct RetainedSnapshot {
@@ -307,6 +307,22 @@ impl Pages {
 
         let token = PageToken { issuer: self.issuer.clone(), snapshot: page.snapshot, query: page.query, after };
         URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&token).expect("a token holds only plain fields"))
+    }
+
+    /// Returns `waiting`, or an earlier list's copy of the same waiters, so that polling a queue that has not changed
+    /// keeps it only once. A waiter never changes, so comparing the ids is enough.
+    pub(crate) fn share_waiters(&self, mut waiting: Vec<Wanting>) -> Arc<Vec<Wanting>> {
+        let is_same = |other: &&Arc<Vec<Wanting>>| {
+            other.len() == waiting.len() && other.iter().zip(&waiting).all(|((a, _), (b, _))| a.id == b.id)
+        };
+        let snapshots = self.snapshots.lock();
+        let mut copies = snapshots.values().filter_map(|snapshot| Some(&snapshot.queue.as_ref()?.waiting));
+        if let Some(copy) = copies.find(is_same) {
+            return Arc::clone(copy);
+        }
+
+        waiting.shrink_to_fit();
+        Arc::new(waiting)
     }
 
     /// Drops expired snapshots until the replica closes.

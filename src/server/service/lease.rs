@@ -49,6 +49,9 @@ impl LeaseService {
         deadline: Instant,
     ) -> Result<v1::AcquireWorkerResponse, Failure> {
         let (proposal, mut call) = AcquireCall::validate(&self.replica, &request)?;
+        // The call may wait for hours, and the proposal has its own copy of the labels.
+        drop(request);
+
         let result = self.replica.propose(proposal, deadline).await;
         let result = call.wait(&self.replica, result, deadline).await;
         let (revision, answer) = call.into_response(&self.replica, &LeaseTimes::read(&self.replica), result)?;

@@ -70,19 +70,18 @@ pub(super) async fn list_waiting_acquires(
 
 /// Copies the queue of one pool, or those of all the caller's pools.
 fn copy_queues(replica: &Replica, parent: &Parent) -> QueueCopy {
-    let mut copy = replica.node.read(|state| {
+    let (revision, mut waiting): (_, Vec<Wanting>) = replica.node.read(|state| {
         let waiting = if let Parent::Pool(pool) = parent {
             state.copy_waiters(pool).collect()
         } else {
             let scope = access::caller().scope(state);
             state.pools().filter(|pool| scope.covers(&pool.id)).flat_map(|pool| state.copy_waiters(&pool.id)).collect()
         };
-        QueueCopy { revision: state.revision(), waiting }
+        (state.revision(), waiting)
     });
 
-    copy.waiting.shrink_to_fit();
-    copy.waiting.sort_by(|(a, _), (b, _)| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
-    copy
+    waiting.sort_by(|(a, _), (b, _)| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
+    QueueCopy { revision, waiting: replica.pages.share_waiters(waiting) }
 }
 
 /// Adds up to `size` of the acquires in `waiting` to a page, starting at the index `first`. If `job` is not empty, only
