@@ -262,7 +262,7 @@ mod tests {
     use crate::minutes::Minutes;
 
     /// The manual page that contains the `curl` command under test.
-    const MANUAL: &str = include_str!("../../docs/operations/maintenance.md");
+    const MANUAL: &str = include_str!("../../docs/operations/monitoring.md");
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn curl_command_from_the_manual_works_over_tls() {

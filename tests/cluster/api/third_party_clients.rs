@@ -62,7 +62,7 @@ pub(crate) async fn services(endpoint: &str, ca: Option<&str>) -> Result<Option<
 ///
 /// The command is adapted to use plain HTTP on loopback. It reads the access token from the cluster's directory.
 pub(crate) async fn log(cluster: &Cluster) -> Result<Option<String>> {
-    const MANUAL: &str = include_str!("../../../docs/operations/maintenance.md");
+    const MANUAL: &str = include_str!("../../../docs/operations/monitoring.md");
     if Command::new("curl").arg("--version").output().await.is_err() {
         return Ok(None);
     }
