@@ -37,7 +37,8 @@ done
 ## a replica has started once only its peers are missing
 listen socket
 touch data; exits 1 data remuda server --config server.toml; rm data
-touch log; JOURNAL_STREAM=$(stat -c %d:%i log) remuda server --config server.toml 2> log &
+touch log; stream=$(stat -c %d:%i log)
+JOURNAL_STREAM=$stream remuda server --config server.toml 2> log &
 when 'grep STATUS messages'; head -n 3 messages
 #> listening
 #> READY=1
@@ -46,7 +47,7 @@ when 'grep "^<4>.* WARN .*this replica is not ready" log'; remuda server --confi
 #> the settings are valid
 
 ## only the journal gets priorities
-touch log; export JOURNAL_STREAM=$(stat -c %d:%i log)
+touch log; JOURNAL_STREAM=$(stat -c %d:%i log); export JOURNAL_STREAM
 remuda server --set typo=1 2> log; remuda server --set typo=1 2> other; head -qn 1 log other
 #> <3>error: {}
 #> error: {}

@@ -6,7 +6,8 @@
 
 ## every release with a package
 quiet remuda cluster init prod 127.0.0.1:$FIRST_PORT; mkdir node
-for commit in $(awk '!/^#/ && $2 != "0.1.0" { print $1 }' "$REPOSITORY/tests/releases"); do
+commits=$(awk '!/^#/ && $2 != "0.1.0" { print $1 }' "$REPOSITORY/tests/releases")
+for commit in $commits; do
   git -C "$REPOSITORY" show "$commit:packaging/etc/server.toml" > node/server.toml; joins ./*.bundle
 done
 grep -c '^cluster' node/server.toml

@@ -8,6 +8,6 @@ export REMUDA_TOKEN_FILE=$PWD/ops.token
 remuda worker cordon w-1 >/dev/null
 remuda worker list | grep -c w-1
 #> 1
-remuda events --since 1 >events 2>&1
-grep -q w-1 events && ! grep hidden events && echo filtered
+remuda events --since 1 >output 2>&1
+grep -q w-1 output && ! grep hidden output && echo filtered
 #> filtered
