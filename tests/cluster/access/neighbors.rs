@@ -38,12 +38,16 @@ fn leaked_selectors_leave_room_for_another_team() {
 
         let acquire = Acquire::new("pools/default", "job".parse()?).wait(10 * limits::WAIT);
         let mut waiting = JoinSet::new();
-        for (client, builds) in [(&noisy, 0..1_000), (&quiet, 1_000..1_001)] {
+
+        // The selectors leak gradually. On a busy machine, some calls of a single burst would time out.
+        let leaks = (0..1_000).step_by(50).map(|first| (&noisy, first..first + 50));
+        for (client, builds) in leaks.chain([(&quiet, 1_000..1_001)]) {
             for build in builds.clone() {
                 let (client, acquire) = (client.clone(), acquire.clone().selector(format!("build={build}")));
                 waiting.spawn(async move { client.acquire(&acquire).await.map(drop) });
             }
             until(&format!("{} waiters", builds.end), limits::WAIT, async || {
+                ensure!(waiting.try_join_next().inspect(|ended| eprintln!("{ended:?}")).is_none(), "an acquire ended");
                 let request = v1::GetPoolRequest { name: "pools/default".into(), read: None };
                 Ok(cluster.client.request(request).await?.pool.filter(|pool| pool.waiting == builds.end))
             })
@@ -131,7 +135,11 @@ fn abandoned_lists_do_not_end_those_of_another_account() {
 
         let quiet_token = quiet.request(page(String::new())).await?.next_page_token;
         let noisy_token = noisy.request(page(String::new())).await?.next_page_token;
-        futures_util::future::try_join_all((0..300).map(|_| noisy.request(page(String::new())))).await?;
+
+        // An account's lists take turns, so the last of a single burst could time out.
+        for _ in 0..26 {
+            futures_util::future::try_join_all((0..10).map(|_| noisy.request(page(String::new())))).await?;
+        }
 
         ensure!(noisy.request(page(noisy_token)).await.is_err_and(|error| error.is("PAGE_EXPIRED")));
         ensure!(quiet.request(page(quiet_token)).await?.workers[0].name.ends_with("w-2"));
