@@ -4,7 +4,7 @@
 //! entry, the bench asserts that `check()` succeeds and that refusals changed nothing. The remaining properties are
 //! asserted here. A failure reports its seed, and `REMUDA_SEED=n` runs only that seed.
 
-#[path = "../bench/mod.rs"]
+#[path = "../bench/harness.rs"]
 mod bench;
 mod chaos;
 mod golden;
