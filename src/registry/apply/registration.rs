@@ -86,7 +86,7 @@ impl Entry<'_> {
         let index = self.state.index.pools.get(&id.pool).expect("the caller has found the pool");
         let ends = leaving.and_then(|class| index.classes.get(&class)).is_some_and(|class| class.members == 1);
         let room = index.classes.len() < limits::class_limit(self.state.feature_level()) + usize::from(ends);
-        labels.len() <= limits::LABELS_MAX && (room || index.get_or_create_label_class.contains_key(labels))
+        labels.len() <= limits::LABELS_MAX && (room || index.class_by_labels.contains_key(labels))
     }
 
     /// Returns `true` if the agent reports other labels or annotations than the worker has. Hooks and probes receive

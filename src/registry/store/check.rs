@@ -155,7 +155,7 @@ impl State {
         for (id, pool) in self.pools.iter() {
             let index = &self.index.pools[id];
             ensure(pool.spec.violations().is_empty(), || format!("pool {id} has invalid settings"))?;
-            ensure(index.get_or_create_label_class.len() == index.classes.len(), || {
+            ensure(index.class_by_labels.len() == index.classes.len(), || {
                 format!("pool {id} has two classes with the same labels")
             })?;
             let empties = index.counts[StateKind::Retired as usize] == index.counts.iter().sum::<u64>();

@@ -65,7 +65,7 @@ pub(crate) struct Index {
 pub(crate) struct PoolIndex {
     /// The number of workers in each state, in the order of [`StateKind::ALL`].
     pub(crate) counts: [u64; 7],
-    pub(crate) get_or_create_label_class: BTreeMap<Arc<Labels>, u32>,
+    pub(crate) class_by_labels: BTreeMap<Arc<Labels>, u32>,
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
     /// The preferred free worker of each class that has one, with the number of that class, in the order in which
     /// workers are chosen.
@@ -534,7 +534,7 @@ impl PoolIndex {
     }
 
     pub(crate) fn add_class(&mut self, number: u32, labels: &Arc<Labels>) {
-        self.get_or_create_label_class.insert(labels.clone(), number);
+        self.class_by_labels.insert(labels.clone(), number);
         let mut class = ClassIndex { labels: labels.clone(), ..ClassIndex::default() };
         for (key, queue) in &mut self.wait_queues {
             let ((name, selector), _) = key;
@@ -550,7 +550,7 @@ impl PoolIndex {
 
     pub(crate) fn remove_class(&mut self, number: u32) {
         let class = self.classes.remove(&number).expect("only classes that exist are removed");
-        self.get_or_create_label_class.remove(&class.labels);
+        self.class_by_labels.remove(&class.labels);
         for queue in self.wait_queues.values_mut() {
             queue.classes.remove(&number);
         }

@@ -420,7 +420,7 @@ impl State {
     /// the class if needed.
     pub(crate) fn get_or_create_label_class(&mut self, pool: &PoolId, labels: &Labels) -> u32 {
         let index = self.index.pools.get_mut(pool).expect("the caller has found the pool");
-        if let Some(class) = index.get_or_create_label_class.get(labels) {
+        if let Some(class) = index.class_by_labels.get(labels) {
             return *class;
         }
         let row = self.pools.edit(pool).expect("the caller has found the pool");
