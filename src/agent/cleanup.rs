@@ -211,8 +211,8 @@ async fn run_plan_blocking(
     })
 }
 
-/// Deletes the files of earlier jobs if disk space is low. It uses at most half of the time until `deadline` that the
-/// health check does not need.
+/// Deletes the files of earlier jobs if disk space is low. It reserves time for the health check before `deadline`, and
+/// uses at most half of the rest.
 async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
     let host = Arc::clone(target.roots.host());
     let check_timeout = duration_or(plan.check_timeout.as_ref().filter(|_| !plan.probes.is_empty()), Duration::ZERO);

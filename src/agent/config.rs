@@ -54,11 +54,12 @@ pub mod limits {
     pub const IMAGE_BYTES_MAX: u64 = 1 << 50;
     /// The maximum of `job_cpus`, which is the size of the C library's CPU sets.
     pub const JOB_CPUS_MAX: u64 = 1_024;
-    /// The maximum number of paths in a `devices` setting. Each one costs the jobs of other workers a mount.
+    /// The maximum number of paths in a `devices` setting. Hiding a device takes one mount in each job of the other
+    /// workers.
     pub const DEVICES_MAX: usize = 256;
     /// The maximum number of supplementary groups in a `groups` setting.
     pub const GROUPS_MAX: usize = 64;
-    /// The maximum number of directories in `tools`. Each one costs every job a mount.
+    /// The maximum number of directories in `tools`. Each directory adds a mount to every job.
     pub const TOOLS_MAX: usize = 256;
     /// The maximum of `finish_seconds`, which equals the default maximum duration of a lease.
     pub const FINISH_MAX: u64 = 24 * 3_600;
@@ -429,7 +430,8 @@ impl AgentConfig {
         advertised.map_or_else(|| bound.to_string(), |address| address.trim_end_matches('/').to_owned())
     }
 
-    /// Returns `true` if the agent accepts commands only on loopback, although it does not reach the replicas that way.
+    /// Returns `true` if the agent accepts commands only on a loopback address although a replica has a non-loopback
+    /// address. Clients on other machines could then lease its workers, but not run commands on them.
     pub fn is_unreachable_for_remote_clients(&self) -> bool {
         let is_loopback = |url: &String| {
             let uri = url.parse::<http::Uri>().unwrap_or_default();

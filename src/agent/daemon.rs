@@ -111,9 +111,9 @@ pub(crate) struct Agent {
     host: Arc<Host>,
     workers: Arc<Workers>,
     pub(crate) sessions: SessionManager,
-    /// The workers that the agent served before and must give up, because its settings no longer list them.
+    /// The workers that the agent served before and must now retire, because its settings no longer list them.
     removed: Vec<(String, WorkerRecord)>,
-    /// A token that is cancelled when the agent is asked to stop. From then on it is not ready.
+    /// A token that is cancelled when the agent is asked to stop. From then on, the agent's readiness check fails.
     leaving: CancellationToken,
     /// A token that is cancelled to make the agent reject new commands. Running commands continue.
     closing: CancellationToken,
@@ -372,7 +372,8 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
 }
 
 /// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
-/// there. If an earlier agent process gave the worker up, it is put back into service.
+/// there. If an earlier agent process retired the worker itself, for example when it stopped, the worker is put back
+/// into service.
 fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
     let record = match state_dir.worker(&worker.name)? {
@@ -400,7 +401,8 @@ fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow:
     Ok(record)
 }
 
-/// Returns each worker's configuration with the annotations for its share, keyed by its full resource name.
+/// Returns each worker's configuration, keyed by its full resource name. Annotations are added to describe the host
+/// resources that are assigned to the worker.
 fn worker_configs_by_full_name(
     config: &AgentConfig,
     records: &[(String, WorkerRecord)],

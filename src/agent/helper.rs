@@ -27,8 +27,8 @@ pub fn supervisor_main() -> ExitCode {
     run_helper_task(&std::env::args_os().collect::<Vec<_>>(), None)
 }
 
-/// Runs a helper task like [`supervisor_main`], or the image downloader. The agent starts that one from its own
-/// executable, so that the supervisor's needs no HTTP client.
+/// Runs the helper task given on the command line, like [`supervisor_main`], but can also run the image downloader. The
+/// agent starts the downloader from its own executable, so that the supervisor's executable needs no HTTP client.
 pub fn helper_main() -> ExitCode {
     let is_downloader = std::env::args_os().nth(2).is_some_and(|argument| argument == download::DOWNLOADER_ARGUMENT);
     if is_downloader && std::env::args_os().len() == 3 { download::downloader_main() } else { supervisor_main() }

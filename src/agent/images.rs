@@ -1,4 +1,4 @@
-//! Pulls container images from their registries, and stores their layers for use in fresh roots.
+//! Pulls container images from their registries, and stores their layers for use in jobs' disposable root file systems.
 //!
 //! ```text
 //!   `pull`, in the agent ──requests──> `download`: an unprivileged process that talks to the registry
@@ -60,7 +60,7 @@ pub(crate) enum PullErrorKind {
 
 impl PullErrorKind {
     pub(crate) fn because(self, message: impl ToString) -> PullError {
-        /// The maximum length of a message, which may quote a name from the image.
+        /// The maximum length of an error message. A message may quote a name of any length from the image.
         const MAX_MESSAGE_CHARS: usize = 600;
         PullError { kind: self, message: message.to_string().chars().take(MAX_MESSAGE_CHARS).collect() }
     }

@@ -191,7 +191,8 @@ pub enum ExecutionState {
     },
     /// The execution has ended, and its exit status was recorded.
     Ended(Exit),
-    /// The execution was started, but its exit status will never be known or is not its own result.
+    /// The execution was started, but has no usable exit status. Either the status will never be known, or a shutdown
+    /// of the host or agent interrupted the command.
     Lost {
         /// The reason that the exit status was lost.
         why: String,

@@ -61,7 +61,7 @@ pub struct WorkerStatus {
     pub progress: Option<(u64, RunPhase)>,
     /// Whether a cleaning run has been assigned and its report has not yet received a response.
     pub cleaning: bool,
-    /// Whether that run starts too late to wait for.
+    /// Whether the assigned cleaning run is delayed for so long that a stopping agent should not wait for it.
     pub postponed: bool,
     /// The active lease, whose holder may run commands.
     pub lease: Option<AssignedLease>,
@@ -109,7 +109,8 @@ pub struct WorkerHandle {
     inputs: mpsc::UnboundedSender<WorkerMessage>,
     status: watch::Receiver<WorkerStatus>,
     gate: Arc<Mutex<()>>,
-    /// The preparation of the root that the lease's holder has requested, until its result has been reported.
+    /// The task that prepares the root file system that the lease's holder has requested. It is kept until its result
+    /// has been reported.
     root_preparation: Arc<parking_lot::Mutex<Option<execution::RootPreparation>>>,
 }
 

@@ -192,7 +192,8 @@ impl<'a> LeaseFileRemoval<'a> {
         Ok(Self { roots: worker_paths, worker, aside, run: run_token, control, wait, openat2, moved: 0 })
     }
 
-    /// Removes the links that gave caches their stable paths. They are the agent's own and do not count as leftovers.
+    /// Removes the symlinks through which successive jobs see their cached directories at the same path. The agent
+    /// created these links, so they do not count as a job's leftovers.
     fn remove_cache_links(&self) -> Result<(), StepError> {
         let leases = open_subdirectory(self.worker.as_fd(), "leases", self.control, self.openat2)?;
         for name in entry_names(leases.as_fd())? {

@@ -35,8 +35,8 @@ struct WebhookRequest<'a> {
     annotations: BTreeMap<String, String>,
 }
 
-/// Runs a cleaning step that resets the worker through the pool's command or webhook. The result counts no leftovers if
-/// the reset reported success.
+/// Runs a cleaning step that resets the worker through the pool's command or webhook. The worker counts as having no
+/// leftovers if the command or webhook reports success.
 pub(super) async fn run_reset(
     step: &Step,
     plan: &CleaningPlan,

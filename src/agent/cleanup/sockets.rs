@@ -84,7 +84,8 @@ pub(super) fn verify_no_processes(
 }
 
 /// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Call it after
-/// each scan that found some. It sleeps briefly and returns `true`, or returns `false` if that scan is conclusive.
+/// each scan that found some. It sleeps briefly and returns `true`, or returns `false` once the leftovers have
+/// outlasted the timeout.
 ///
 /// On a busy host, a single scan can take longer than the timeout. The timeout therefore starts after the first scan,
 /// and only a scan that began after the timeout is conclusive.

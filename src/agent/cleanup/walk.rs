@@ -50,7 +50,7 @@ mod limits {
     /// delay a sync noticeably.
     pub(super) const THROTTLE_WORK_PERIOD: Duration = Duration::from_millis(5);
     pub(super) const THROTTLE_SLEEP_PERIOD: Duration = Duration::from_millis(20);
-    /// A disk counts as low when less than one part in this many of its blocks or inodes is free. Files awaiting
+    /// Disk space counts as low when less than `1 / LOW_DISK_DIVISOR` of the blocks or inodes is free. Files awaiting
     /// deletion may then take up more space than is left for the next job.
     pub(super) const LOW_DISK_DIVISOR: u64 = 5;
 }

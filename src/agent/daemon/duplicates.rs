@@ -1,4 +1,5 @@
-//! Detects lease-only workers that seem to stand for the same resource, which two holders would then use at once.
+//! Detects workers that seem to stand for the same external resource, such as a database. Two clients could lease such
+//! workers and then use that resource at the same time.
 
 use std::collections::BTreeMap;
 

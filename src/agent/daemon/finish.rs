@@ -1,5 +1,5 @@
-//! Gives up workers: all of them when an agent with `on_stop = "finish"` stops, and those that were removed from the
-//! settings when an agent starts.
+//! Retires workers at the agent's own request. An agent with `on_stop = "finish"` retires all its workers when it
+//! stops, and a starting agent retires those that were removed from its settings.
 //!
 //! The agent asks the registry to retire the workers. Idle workers are retired immediately, and leased ones after their
 //! job and its cleanup. No new jobs arrive, and the last ones leave nothing behind. The retirement has the reason
@@ -18,7 +18,8 @@ use crate::worker::WorkerHandle;
 use crate::worker::session::SessionStatus;
 use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
 
-/// The reason for the retirement of a worker that its agent gave up.
+/// The retirement reason of a worker that was retired at its own agent's request. The agent may register such a worker
+/// again.
 pub(super) const DEPARTED_REASON: &str = "DEPARTED";
 
 mod limits {
@@ -26,7 +27,8 @@ mod limits {
 
     /// How often a stopping agent checks whether any worker is still being cleaned.
     pub(super) const CLEANING_POLL_INTERVAL: Duration = Duration::from_millis(100);
-    /// How long to wait for the remaining workers while none is being cleaned, after the jobs' time to finish is up.
+    /// How long a stopping agent waits for its remaining workers to be retired, once `finish_seconds` has passed and no
+    /// worker is being cleaned.
     pub(super) const FORCED_RETIREMENT_TIMEOUT: Duration = Duration::from_secs(60);
     /// How long a departing agent waits for the cluster to confirm a heartbeat that acknowledges the retirement of its
     /// workers. This allows a few attempts.
@@ -107,8 +109,8 @@ impl Agent {
         self.acknowledge_retirements().await;
     }
 
-    /// Completes when no worker has had a cleaning run for `timeout`. Runs count only while the cluster responds,
-    /// because it is the cluster that limits their duration and number.
+    /// Waits until no worker has been cleaning for `timeout`. Cleaning extends the wait only while the cluster
+    /// responds, because without the cluster nothing limits the duration and number of cleaning runs.
     pub(super) async fn until_no_cleaning_for(&self, timeout: Duration) {
         let mut last_cleaning = Instant::now();
         while last_cleaning.elapsed() < timeout {
@@ -154,8 +156,8 @@ impl Agent {
         }
     }
 
-    /// Retires the workers that were removed from the settings, so that they are not reported as lost. Waits for a
-    /// session with a cluster that would let them return.
+    /// Retires the workers that were removed from the settings, so that they are not reported as lost. First waits for
+    /// a session with a cluster that allows such workers to be registered again later.
     pub(super) async fn retire_removed_workers(&self) {
         let mut sessions = self.sessions.status.subscribe();
         for (name, record) in &self.removed {

@@ -71,8 +71,8 @@ pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &WorkerPa
     configured.iter().map(real).collect()
 }
 
-/// Returns `true` if the worker's recorded clean state shows that a job was given this directory, one of the extra ones
-/// that its pool configures.
+/// Returns `true` if a job has been given access to this extra directory of the pool, according to the worker's
+/// recorded clean state.
 fn was_given_to_job(worker_paths: &WorkerPaths, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {

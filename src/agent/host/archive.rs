@@ -58,7 +58,8 @@ struct ArchivedJob {
 pub(crate) enum DiskSpaceLevel {
     /// There is enough space, so only the archive's own limits apply.
     Enough,
-    /// The next job may run out of space. Jobs that are not waiting to be read are deleted.
+    /// The next job may run out of space. Archived jobs are deleted, except those whose output a client has yet to
+    /// read.
     Low,
     /// The disk is so full that workers would be taken out of service. Even job output that nobody has read yet is
     /// deleted.
@@ -73,9 +74,11 @@ pub(crate) struct Archive {
     max_age: Duration,
     /// The archived jobs by lease epoch, loaded from disk on first use.
     index: Mutex<Option<BTreeMap<u64, ArchivedJob>>>,
-    /// The epochs of the latest unread jobs. Heartbeats read this copy, because the index is locked during disk access.
+    /// The lease epochs of the latest archived jobs whose output no client has read. Heartbeats use this copy, because
+    /// `index` is locked during disk access.
     latest_unread: Mutex<Vec<u64>>,
-    /// The epochs of the detached jobs that were read before they were archived. It is locked after the index.
+    /// The lease epochs of the detached jobs whose output a client read before they were archived. When taking both
+    /// locks, lock `index` first.
     read_early: Mutex<BTreeSet<u64>>,
 }
 
@@ -126,8 +129,8 @@ impl Archive {
         filled.map(drop)
     }
 
-    /// Records that a client has read a job to its end. `will_be_added` is set for a detached job that may not have
-    /// been archived yet.
+    /// Records that a client has read all of a job's output. `will_be_added` is set for a detached job that may not
+    /// have been archived yet.
     pub(crate) fn mark_output_read(&self, epoch: u64, will_be_added: bool) {
         let mut index = self.index();
         match index.get_mut(&epoch) {
@@ -142,7 +145,8 @@ impl Archive {
         }
     }
 
-    /// Returns the epochs of the latest unread jobs, without waiting for the disk.
+    /// Returns the lease epochs of the latest archived jobs whose output no client has read. Does not wait for the
+    /// disk.
     pub(crate) fn latest_unread(&self) -> Vec<u64> {
         self.latest_unread.lock().clone()
     }

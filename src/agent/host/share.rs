@@ -1,4 +1,5 @@
-//! Prepares the host for the workers' shares of CPUs, memory and devices, and turns a share into the limits of a job.
+//! Prepares the host to restrict each worker to its assigned CPUs, memory and devices, and derives a job's limits from
+//! that assignment.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use crate::os::{cgroup, memory_limit};
 use crate::sandbox::root::Device;
 use crate::sandbox::{Share, Shares};
 
-/// The mechanisms with which this host enforces the workers' shares.
+/// The mechanisms with which this host restricts each worker to its assigned CPUs and memory.
 #[derive(Debug, Default)]
 pub(super) struct Enforcement {
     /// The directory of the workers' cgroup v1 groups, if those are used to limit memory.
@@ -21,8 +22,8 @@ pub(super) struct Enforcement {
 }
 
 impl Enforcement {
-    /// Enables the controllers that the shares need in `groups`, the directory of the agent's cgroups. Fails if the
-    /// host cannot limit memory or hide devices although the settings ask for it.
+    /// Enables the cgroup controllers for the workers' CPU and memory limits in `groups`, the directory of the agent's
+    /// cgroups. Fails if the settings ask to limit memory or hide devices, and the host cannot.
     pub(super) fn prepare(
         shares: &Shares,
         capabilities: &Capabilities,
@@ -60,7 +61,7 @@ impl Enforcement {
 }
 
 impl WorkerPaths {
-    /// Returns the worker's share of its host.
+    /// Returns the CPUs, memory and devices that are assigned to the worker.
     pub(crate) fn share(&self) -> &Share {
         self.host.job_defaults().shares.of(&self.worker)
     }

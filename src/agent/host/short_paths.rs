@@ -44,9 +44,10 @@ const FIXED_PATHS_DIR: &str = "/run/remuda";
 /// The possible lengths of a link's name. The shortest one that does not collide with another worker's link is used.
 const LINK_NAME_LENGTHS: std::ops::RangeInclusive<usize> = 4..=64;
 
-/// The prefix of the link, in a worker's `leases` directory, through which a job with a cache reaches its directories.
+/// The name prefix of the symlinks, in a worker's `leases` directory, that let all jobs of one cache see their
+/// directories at the same path.
 pub(crate) const CACHE_LINK_PREFIX: &str = "c-";
-/// The number of hexadecimal digits of the hash of a cache's name that its link has.
+/// The number of hexadecimal digits in the name of a cache's symlink. They come from the hash of the cache's name.
 const CACHE_LINK_DIGITS: usize = 16;
 
 /// The paths at which a job sees its directories.
@@ -130,7 +131,8 @@ impl LeasePaths {
         }
     }
 
-    /// Links the name of a cache to this lease's directory, and returns the link's short path.
+    /// Creates a symlink to this lease's directory, with a name derived from `cache`. Returns a short path that leads
+    /// through that symlink.
     fn create_cache_link(&self, cache: &str) -> io::Result<PathBuf> {
         let name = format!("{CACHE_LINK_PREFIX}{}", &blake3::hash(cache.as_bytes()).to_hex()[..CACHE_LINK_DIGITS]);
         let link = self.roots.leases().join(&name);

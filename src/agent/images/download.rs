@@ -27,7 +27,7 @@ pub(crate) const DOWNLOADER_ARGUMENT: &str = "download-image";
 mod limits {
     use std::time::Duration;
 
-    /// The memory of the process. It streams layers, and needs a small part of this.
+    /// The memory limit of the process that downloads images. It streams layers, so it needs far less than this.
     pub(super) const MEMORY_BYTES: u64 = 256 << 20;
     /// The time between two reports of a transfer's progress.
     pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,8 +48,9 @@ pub(super) struct DownloaderSetup {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Find the digest that the image's name refers to, starting with the challenge from an earlier pull. Give up early
-    /// if the agent has an image to fall back on.
+    /// Ask the registry which digest the image's name refers to. `challenge` is the authentication challenge from an
+    /// earlier pull. `has_fallback` means that the agent can use a cached image instead, so the request should give up
+    /// early.
     Check { has_fallback: bool, challenge: Option<Challenge> },
     /// Read the manifests and the configuration of the image with this digest.
     Resolve { digest: String },
@@ -116,8 +117,8 @@ fn serve(socket: &File) -> Result<(), PullError> {
     Ok(())
 }
 
-/// Carries out a request. `fallback_policy` applies to a check that has a fallback, and `write` receives a blob's
-/// chunks.
+/// Carries out one of the agent's requests to the image downloader. `fallback_policy` limits the retries of a digest
+/// lookup when a cached image could be used instead. `write` receives the chunks of a downloaded blob.
 pub(super) async fn execute(
     repository: &mut Repository,
     request: &Request,

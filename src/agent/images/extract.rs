@@ -25,12 +25,14 @@ use super::PullErrorKind::{DiskFull, Invalid, TooLarge};
 use super::sparse::SparseFile;
 use crate::sandbox::root::MAPPED_UID_COUNT;
 
-/// The prefix of an entry that deletes the file with the rest of its name from the layers beneath.
+/// The name prefix of a whiteout. An archive entry named `.wh.NAME` deletes `NAME` from the lower layers.
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
-/// The rest of the name of the whiteout that deletes all of a directory's entries from the layers beneath.
+/// The name of an opaque whiteout, after [`WHITEOUT_PREFIX`] is removed. Such an entry deletes everything that the
+/// lower layers have in its directory.
 const OPAQUE_WHITEOUT: &[u8] = b".wh..opq";
 const NOBODY: u32 = 65_534;
-/// The size that each entry counts for in addition to its data, so that endless empty files reach the limit too.
+/// The overhead that each archive entry adds to a layer's counted size, so that an endless series of empty files also
+/// reaches the size limit.
 const ENTRY_BYTES: u64 = 4096;
 /// The number of bytes that are written between two checks of the free disk space.
 const DISK_CHECK_BYTES: u64 = 1 << 20;
@@ -40,7 +42,8 @@ const MAX_PADDING_BYTES: u64 = 3 * 512;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct ExtractLimits {
-    /// The exact size of the blob. Its pipe stays open for the next one.
+    /// The exact size of the layer's blob. The reader cannot wait for EOF, because the pipe stays open for the next
+    /// blob.
     pub(super) blob_bytes: u64,
     /// The maximum size of the unpacked layer.
     pub(super) max_bytes: u64,
@@ -93,7 +96,8 @@ struct Extractor {
     result: ExtractedLayer,
     /// The number of bytes written since the free disk space was last checked.
     unchecked_bytes: u64,
-    /// Hashes of the paths of this layer's entries and their parents, which its own whiteouts must spare.
+    /// Hashes of the paths that this layer has created, and of their parents. The layer's whiteouts (deletion markers)
+    /// must not delete these paths.
     own_paths: HashSet<u64>,
     hasher: RandomState,
     /// The parent of the previous entry as the archive names it, and its real path.

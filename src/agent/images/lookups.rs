@@ -24,13 +24,13 @@ mod limits {
 
     /// How long access to an image that is named by its digest is granted without asking the registry again.
     pub(super) const ACCESS_RECHECK_INTERVAL: Duration = Duration::from_secs(5 * 60);
-    /// The maximum age of a response that is used during an outage.
+    /// The maximum age of a cached image lookup that may still be used while the container registry is unavailable.
     pub(super) const MAX_RESPONSE_AGE: Duration = Duration::from_secs(24 * 3600);
-    /// The number of responses that are remembered, which bounds the agent's memory.
+    /// The maximum number of cached image lookups, which bounds the agent's memory use.
     pub(super) const MAX_RESPONSES: usize = 256;
 }
 
-/// A way to reach the downloader of a pull.
+/// Sends requests to the helper process that downloads an image from its registry.
 pub(super) trait AskDownloader {
     /// Sends a request to the downloader, and returns its final reply.
     fn ask(&mut self, request: &Request) -> impl Future<Output = Result<DownloaderReply, PullError>> + Send;
@@ -46,7 +46,7 @@ impl LookupKey {
     }
 }
 
-/// A registry's last response for one name and login.
+/// The cached result of asking a container registry about one image name with one login.
 #[derive(Clone)]
 struct CachedTagLookup {
     name: ImageName,
@@ -55,17 +55,17 @@ struct CachedTagLookup {
     digest: String,
     /// The image with that digest, or `None` if it has not been read yet or the registry has since refused the login.
     image: Option<ResolvedImage>,
-    /// The registry's challenge, which saves the next lookup a request.
+    /// The registry's authentication challenge. Reusing it saves one request in the next lookup.
     challenge: Option<Challenge>,
 }
 
-/// The last responses of all registries.
+/// A cache of the image that each name last referred to, by container registry and login.
 #[derive(Default)]
 pub(super) struct TagLookupCache(Mutex<HashMap<LookupKey, CachedTagLookup>>);
 
 impl TagLookupCache {
-    /// Returns the image that a name refers to. If that is a remembered one because the registry is unavailable, also
-    /// returns the registry's error.
+    /// Returns the image that a name refers to. If the registry is unavailable and an earlier result is cached, returns
+    /// that image together with the registry's error.
     pub(super) async fn resolve(
         &self,
         key: LookupKey,
@@ -142,7 +142,8 @@ impl TagLookupCache {
         }
     }
 
-    /// Remembers a response, unless that of a later request has overtaken it.
+    /// Caches the result of an image lookup, unless the cache already has the result of a lookup that started later.
+    /// Evicts the oldest entry if the cache is full.
     fn insert(&self, key: LookupKey, lookup: CachedTagLookup) {
         let mut lookups = self.0.lock();
         if lookups.get(&key).is_none_or(|known| known.asked_at <= lookup.asked_at) {

@@ -17,11 +17,12 @@ pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json";
 
 mod limits {
-    /// The number of layers in an image. Docker allows fewer, and their names must fit in an overlay's mount options.
+    /// The maximum number of layers in an image. Docker allows fewer, and their names must fit in an overlay's mount
+    /// options.
     pub(super) const MAX_LAYERS: usize = 128;
-    /// The size of an image's configuration, which includes its build history.
+    /// The maximum size of an image's configuration, which includes its build history.
     pub(super) const MAX_CONFIG_BYTES: u64 = 8 << 20;
-    /// The total size of an image's environment variables, which is the kernel's limit for a single one.
+    /// The maximum total size of an image's environment variables. It equals the kernel's limit for a single variable.
     pub(super) const MAX_ENV_BYTES: usize = 128 << 10;
 }
 

@@ -37,32 +37,33 @@ use crate::os::{orphans, record};
 use crate::sandbox::root::Image;
 use crate::sandbox::{HIDDEN, HelperTask, Launcher};
 
-/// The name of the subdirectory of a lease that pins its layers and holds the unfinished one, and of the cgroup of the
-/// helper processes.
+/// The name of the lease's subdirectory for pulling images. It holds the layer that is being unpacked, and the hard
+/// links that protect the image's layers from eviction. The cgroup of the pull's helper processes has the same name.
 const PULL_DIRECTORY: &str = "pull";
 
 mod limits {
     use std::time::Duration;
 
-    /// The interval for polling a layer that another job is pulling, and the deletion of evicted layers.
+    /// How often to check whether another job has finished pulling a layer, or whether evicted layers have been
+    /// deleted.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
     /// How long a pull that ran out of disk space waits for evicted layers to be deleted.
     pub(super) const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
-    /// The size of the pipe between the two processes, which lets them work concurrently.
+    /// The size of the pipe between the processes that download and unpack a layer, which lets them work concurrently.
     pub(super) const PIPE_BYTES: usize = 1 << 20;
     /// The default minimums of a pool's health check, as free bytes and thousandths of free space and of free inodes.
     /// They apply until the agent has seen a cleaning plan.
     pub(super) const DEFAULT_MIN_FREE: [u64; 3] = [256 << 20, 20, 20];
 }
 
-/// The progress of a pull.
+/// The progress of pulling a container image.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PullProgress {
     pub(crate) downloaded_bytes: u64,
-    /// The size of the blobs that the store lacked.
+    /// The total size of the layer blobs that must be downloaded because this host does not have them.
     pub(crate) total_bytes: u64,
     pub(crate) warning: Option<String>,
-    /// The reason why the registry could not be asked, if the pull uses the image that the name last referred to.
+    /// The registry's error, if it was unavailable and the pull fell back to the image that the name last referred to.
     pub(crate) outage: Option<PullError>,
 }
 
@@ -111,8 +112,8 @@ impl ImagePuller {
         self.lookups.last_digest(name)
     }
 
-    /// Returns the image that this name and login referred to last, if the store still has its layers, and pins them.
-    /// No command may run in it unless [`pull`](Self::pull) returns the same image.
+    /// Returns the image that this name and login referred to last, if the store still has its layers, and protects
+    /// them from eviction. No command may run in that image unless [`pull`](Self::pull) returns the same image.
     pub(crate) fn last_pulled(
         &self,
         lease: &LeasePaths,
@@ -203,15 +204,16 @@ struct PullSource {
 }
 
 impl PullSource {
-    /// Returns the repository that the image's name gives.
+    /// Returns the registry and repository that appear in the image's name, as opposed to a mirror.
     fn origin(name: &ImageName, login: Option<RegistryLogin>) -> Self {
         let login = login.map(|login| (login.username, login.password));
         let key = LookupKey::new(name.registry(), name, login.as_ref());
         Self { registry: name.registry().to_owned(), repository: name.repository().to_owned(), login, key }
     }
 
-    /// Returns the mirror that is asked for this image before its own registry, still without a login. All callers
-    /// share the mirror's login, so it is not part of the key.
+    /// Returns the configured Docker Hub mirror to try first for this image, or `None` if there is none or the image is
+    /// from another registry. The mirror's login is added later. All callers share that login, so it is not part of the
+    /// lookup's cache key.
     fn mirror(host: &Host, name: &ImageName) -> Option<Self> {
         let mirror = host.job_defaults().images.docker_hub_mirror.as_ref().filter(|_| name.registry() == DOCKER_HUB)?;
         let location = format!("{mirror}/{}", name.repository());
@@ -241,7 +243,8 @@ fn create_pull_directory(lease: &LeasePaths) -> io::Result<PathBuf> {
     Ok(directory)
 }
 
-/// Returns the places of an image's layers in the store, which may not have them yet, and the image that they form.
+/// Returns the directories in which this host stores an image's layers, and the [`Image`] that refers to them. The
+/// directories need not exist yet.
 fn locate_in_store(
     host: &Host,
     registry: &str,
@@ -293,7 +296,7 @@ impl Pull<'_> {
         Ok(resolved)
     }
 
-    /// Pins all layers of an image, first fetching those that the store lacks.
+    /// Downloads the layers of an image that this host lacks, and protects all of its layers from eviction.
     async fn fetch_layers(&mut self, name: &ImageName, resolved: &ResolvedImage) -> Result<Image, PullError> {
         let host = self.lease.roots().host();
         let (layers, image) = locate_in_store(host, &self.setup.registry, name, resolved)?;
@@ -315,7 +318,8 @@ impl Pull<'_> {
         Ok(image)
     }
 
-    /// Pins one layer, and returns its size. If the store lacks it, fetches it or waits for the job that is doing so.
+    /// Protects one image layer from eviction, and returns its size. If this host lacks the layer, first downloads it
+    /// or waits for the job that is doing so.
     async fn fetch_layer(
         &mut self,
         layer: &Layer,
@@ -369,7 +373,8 @@ impl Pull<'_> {
         inserted
     }
 
-    /// Streams a blob from the downloader to a new unpacker. Succeeds only if both do.
+    /// Streams a layer's blob from the downloader process to a new process that unpacks it. Fails if either process
+    /// fails.
     async fn download_and_unpack(
         &mut self,
         blob: &Blob,

@@ -40,12 +40,13 @@ mod limits {
 
     /// The timeout for connecting to a server.
     pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-    /// The number of redirects that one request follows, as in Docker.
+    /// The maximum number of redirects that one request follows, as in Docker.
     pub(super) const MAX_REDIRECTS: usize = 10;
-    /// The number of different challenges that one request follows: a remembered one, its replacement, and one that
-    /// asks for a further scope.
+    /// The maximum number of different authentication challenges that the client responds to for one request. It allows
+    /// for a cached challenge, its replacement, and one that asks for an additional scope.
     pub(super) const MAX_CHALLENGES: usize = 3;
-    /// The size of a manifest, as the OCI distribution specification suggests. Tokens and errors are far smaller.
+    /// The maximum size of a response body other than a blob. It is the limit that the OCI distribution specification
+    /// suggests for manifests. Tokens and errors are far smaller.
     pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
 }
 
@@ -58,12 +59,12 @@ pub(super) struct Registry {
     api: Url,
     repository: String,
     login: Option<(String, String)>,
-    /// The challenge that the client last answered, or that an earlier pull has passed on.
+    /// The authentication challenge that the client last responded to, or one that was cached by an earlier pull.
     pub(super) challenge: Option<Challenge>,
     authorization: Option<HeaderValue>,
     /// The anonymous tokens of the other registries to which requests were redirected, by origin.
     redirect_tokens: HashMap<String, HeaderValue>,
-    /// Whether the client has asked `/v2/` for a challenge.
+    /// Whether the client has already requested `/v2/` to obtain the registry's authentication challenge.
     has_probed: bool,
 }
 
@@ -154,7 +155,8 @@ impl Registry {
         }
     }
 
-    /// Returns the challenge whose answer might turn this response into a success, or `None` if there is none.
+    /// Returns the authentication challenge to respond to before retrying a failed request, or `None` if authenticating
+    /// would not help.
     async fn challenge_for(
         &mut self,
         response: &Response,
@@ -185,7 +187,8 @@ impl Registry {
         Ok(self.challenge_in(&response, &peer))
     }
 
-    /// Returns the challenge in a response, if it comes from the registry itself and this client can answer it.
+    /// Returns the authentication challenge in a response, if it comes from the registry itself and this client can
+    /// answer it.
     fn challenge_in(&self, response: &Response, peer: &RequestTarget) -> Option<Challenge> {
         let is_challenge = response.status() == StatusCode::UNAUTHORIZED && *peer == RequestTarget::Registry;
         let challenge = is_challenge.then(|| Challenge::parse(response.headers(), &self.scope()))??;
@@ -196,7 +199,7 @@ impl Registry {
         format!("repository:{}:pull", self.repository)
     }
 
-    /// Sets the authorization that a challenge asks for, for all further requests.
+    /// Responds to an authentication challenge by setting the `Authorization` header for all later requests.
     async fn answer(&mut self, challenge: &Challenge, timeout: Duration) -> Result<(), Failure> {
         let value = match challenge {
             Challenge::Basic => {
@@ -212,7 +215,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Returns the URL at which to ask the token service that a challenge names.
+    /// Returns the URL of the token service, given the `realm` of an authentication challenge.
     fn token_url(&self, realm: &str) -> Result<Url, PullError> {
         let mut url = resolve_url(&self.api, realm)?;
         if self.login.is_some() && !self.stays_on_this_host(&url) {

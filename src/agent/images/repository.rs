@@ -17,11 +17,11 @@ use super::PullErrorKind::{Failed, Invalid, NotFound};
 use super::manifest::{self, Blob, Manifest, ResolvedImage, check_digest};
 use super::registry::{Backoff, Failure, Registry, RetryPolicy, read_body};
 
-/// The progress after which a broken transfer is resumed at once, with all of its retries. This bounds the number of
-/// requests for a blob by its size.
+/// The number of bytes that an interrupted download must have received to be resumed immediately, with its retry count
+/// reset. Requiring progress bounds the number of requests for a blob.
 const MIN_PROGRESS_BYTES: u64 = 64 << 10;
 
-/// The number of indexes below an image's own that are searched. Build tools nest one or two.
+/// The maximum number of nested image indexes to search for this host's manifest. Build tools nest one or two.
 const MAX_NESTED_INDEXES: usize = 16;
 
 /// The repository of one image.
@@ -46,8 +46,8 @@ impl Repository {
         Self { registry, reference, policy, fetched: None }
     }
 
-    /// Returns the digest that the image's name refers to now. Fails unless the login may pull it. `policy` replaces
-    /// the repository's own.
+    /// Returns the digest that the image's name refers to now. Fails unless the login may pull it. If `policy` is
+    /// given, it overrides the repository's retry policy.
     pub(super) async fn current_digest(&mut self, policy: Option<RetryPolicy>) -> Result<String, PullError> {
         let policy = policy.unwrap_or(self.policy);
         let reference = self.reference.clone();

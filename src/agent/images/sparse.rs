@@ -10,10 +10,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 const KEY_PREFIX: &[u8] = b"GNU.sparse.";
-/// The start of the name of the directory in which tools that do not know the format are meant to put the entry.
+/// The name prefix of the placeholder directory in a sparse entry's path. Tools that do not support sparse files
+/// extract the entry's raw data there.
 const PLACEHOLDER_DIRECTORY: &[u8] = b"GNUSparseFile.";
 const BLOCK_BYTES: u64 = 512;
-/// The number of extents in one file, which bounds the memory of its map.
+/// The maximum number of extents in one sparse file, which bounds the memory needed to list them.
 const MAX_EXTENTS: u64 = 1 << 20;
 
 /// A part of a sparse file that is not a hole.
@@ -90,8 +91,8 @@ impl SparseFile {
     }
 }
 
-/// Reads the map of version 1.0: the number of extents and then their offsets and lengths, each on its own line, padded
-/// to a whole block.
+/// Reads the extent map of GNU sparse format 1.0: the number of extents and then their offsets and lengths, each on its
+/// own line, padded to a whole block.
 fn read_leading_map(data: &mut impl Read) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     let mut text = Vec::new();

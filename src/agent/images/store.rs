@@ -30,8 +30,8 @@ use crate::directories::aside::set_aside_for_deletion;
 use crate::host::{Host, WorkerPaths};
 use crate::os::{process, record};
 
-/// The subdirectory of the agent's state directory that holds the layers. It is not among the templates, where earlier
-/// releases delete whatever they do not know.
+/// The subdirectory of the agent's state directory that holds the layers of container images. It is outside the
+/// directory of root templates, because earlier releases delete unknown entries there.
 const IMAGES_DIRECTORY: &str = "images";
 const RECORD_FILE: &str = "layer.json";
 const REFERENCE_COUNT_FILE: &str = "used";
@@ -51,7 +51,7 @@ struct LayerRecord {
 #[derive(Debug, Clone)]
 pub(super) struct Layer(pub(super) PathBuf);
 
-/// The exclusive right to pull a layer.
+/// A file lock that lets only one job at a time pull an image layer.
 pub(super) struct PullLock {
     path: PathBuf,
     _file: File,
@@ -63,8 +63,8 @@ impl Drop for PullLock {
     }
 }
 
-/// Returns the directory of the store, creating it if needed. Only root may enter it, because layers contain setuid
-/// programs and other teams' files.
+/// Returns the directory that stores image layers, creating it if needed. Only root may enter it, because layers
+/// contain setuid programs and other teams' files.
 pub(super) fn directory(host: &Host) -> io::Result<PathBuf> {
     let directory = host.state().join(IMAGES_DIRECTORY);
     DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
@@ -83,8 +83,9 @@ fn short_hash(text: &str) -> String {
 }
 
 impl Layer {
-    /// Returns the layer that results from applying a blob to `parent`. Its name depends on the registry, because any
-    /// other registry could claim to have the blob of a private image.
+    /// Returns the directory for the layer that results from applying the blob `digest` to `parent`. The directory's
+    /// name also depends on the registry. Otherwise, another registry could give a job a private image's layer just by
+    /// listing its digest.
     pub(super) fn new(store: &Path, registry: &str, parent: Option<&Self>, digest: &str) -> Self {
         let parent = parent.and_then(|parent| parent.0.file_name()).unwrap_or_default().to_string_lossy();
         Self(store.join(short_hash(&format!("{registry} {parent} {digest}"))))
@@ -97,8 +98,8 @@ impl Layer {
         is_intact.then_some(record.bytes)
     }
 
-    /// Pins the layer for as long as the directory `holder` exists, and returns its size. Returns `None` if the store
-    /// does not have it.
+    /// Protects the layer from eviction for as long as the directory `holder` exists, and returns its size. Returns
+    /// `None` if the store does not have it.
     pub(super) fn pin(&self, holder: &Path) -> io::Result<Option<u64>> {
         let Some(bytes) = self.size() else { return Ok(None) };
         match pin_layer(&self.0, &holder.join(self.0.file_name().unwrap_or_default())) {
@@ -119,7 +120,8 @@ impl Layer {
         }
     }
 
-    /// Moves a layer that was unpacked in `unpacked` into the store, pinned by `holder`. The caller must hold the lock.
+    /// Moves the layer from the directory `unpacked` into the image store, and protects it from eviction for as long as
+    /// the directory `holder` exists. The caller must hold the layer's [`PullLock`].
     pub(super) fn insert(
         &self,
         unpacked: &Path,
@@ -141,7 +143,8 @@ impl Layer {
         self.0.join(format!("from-{}", short_hash(repository)))
     }
 
-    /// Sets the layer aside for deletion unless it is pinned. Returns `true` if it did.
+    /// Sets the layer aside for deletion unless a lease, template or child layer still uses it. Returns `true` if it
+    /// did.
     fn evict(&self, worker: &WorkerPaths) -> io::Result<bool> {
         let Ok(used) = File::open(self.0.join(REFERENCE_COUNT_FILE)).map(LockedFile) else { return Ok(false) };
         if used.try_lock().is_err() || used.metadata()?.nlink() > 1 {
@@ -168,7 +171,8 @@ pub(crate) fn pin_layer(layer: &Path, link: &Path) -> io::Result<()> {
     fs::hard_link(&path, link)
 }
 
-/// Lists the layers in the store, and those that have only a lock file.
+/// Returns two lists: the image layers that are stored on this host, and the layers that have a lock file, whether or
+/// not they are stored.
 fn list_layers(host: &Host) -> (Vec<Layer>, Vec<Layer>) {
     let entries = fs::read_dir(host.state().join(IMAGES_DIRECTORY)).into_iter().flatten().flatten();
     let (layers, files): (Vec<_>, Vec<_>) = entries.map(|entry| entry.path()).partition(|path| path.is_dir());
@@ -187,8 +191,8 @@ pub(crate) fn sync_layers(host: &Host) -> io::Result<()> {
     Ok(())
 }
 
-/// Evicts the least recently used layer that is not pinned, into this worker's directory for deletion. Returns its
-/// size, or `None` if there is no such layer.
+/// Evicts the least recently used image layer that is not in use, by moving it into this worker's directory to be
+/// deleted. Returns its size, or `None` if there is no such layer.
 pub(crate) fn evict_oldest_layer(worker: &WorkerPaths) -> io::Result<Option<u64>> {
     let (mut layers, _) = list_layers(worker.host());
     layers.sort_by_cached_key(|layer| fs::metadata(layer.0.join(REFERENCE_COUNT_FILE)).ok()?.modified().ok());

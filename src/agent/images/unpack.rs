@@ -31,9 +31,11 @@ pub(super) const SPEC_FILE: &str = "spec.json";
 /// The subdirectory of the unpacker's directory that becomes the layer.
 pub(super) const LAYER_DIRECTORY: &str = "layer";
 
-/// The memory of the process, which needs up to 128 MiB for zstd and a little for each of the layer's files.
+/// The memory limit of the process that unpacks a layer. It needs up to 128 MiB for zstd and a little for each of the
+/// layer's files.
 const MEMORY_BYTES: u64 = 1 << 30;
-/// The number of processes of the store's user, which all unpackers on the host share.
+/// The process limit of the user that owns the stored image layers. All processes that unpack layers on this host count
+/// toward it.
 const MAX_PROCESSES: u64 = 4096;
 /// The overlay's options. They make the layer self-contained, and keep unmounting from waiting for the disk.
 const OVERLAY_OPTIONS: &str = "metacopy=off,redirect_dir=off,index=off,volatile";
@@ -41,7 +43,7 @@ const OVERLAY_OPTIONS: &str = "metacopy=off,redirect_dir=off,index=off,volatile"
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct UnpackSpec {
     pub(super) cgroup: PathBuf,
-    /// The first ID of the range that owns the store's files.
+    /// The first user ID of the range that owns the files of all stored image layers.
     pub(super) owner: u32,
     /// The directories of the layers beneath the new one, from the bottom up.
     pub(super) parents: Vec<PathBuf>,
@@ -67,7 +69,8 @@ fn read_spec(directory: &Path) -> io::Result<UnpackSpec> {
     Ok(record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?)
 }
 
-/// Mounts the overlay, and starts the process that enters it. That one has to be a child to get a pid namespace.
+/// Mounts an overlay with the new layer on top of its parents, and starts the process that extracts the archive into
+/// it. This takes a child process, because only children enter a new pid namespace.
 fn mount_and_run_extractor(directory: &Path) -> io::Result<()> {
     let spec = read_spec(directory)?;
     Cgroup::at(spec.cgroup).enter()?;
@@ -92,7 +95,8 @@ fn mount_and_run_extractor(directory: &Path) -> io::Result<()> {
     Launcher::reexecuting_current_process().command(&task)?.env_clear().status().map(drop)
 }
 
-/// Enters the overlay in the current directory as the root user of this namespace, and applies the blob to it.
+/// Extracts the layer's archive from standard input into the overlay that was mounted under the current directory.
+/// First confines this process to that overlay, as the root user of `user_namespace`.
 pub(crate) fn extractor_main(user_namespace: &Path) -> ExitCode {
     let confine = || {
         let spec = read_spec(Path::new("."))?;

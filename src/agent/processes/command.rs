@@ -28,9 +28,11 @@ use crate::os::orphans;
 mod limits {
     use std::time::Duration;
 
-    /// The number of bytes of a failed command's output in a receipt. It leaves room for the rest of the evidence.
+    /// The maximum number of bytes of a failed command's output to include in a cleaning receipt. It leaves room for
+    /// the step's other observations.
     pub(super) const FAILURE_OUTPUT_BYTES: usize = 700;
-    /// The number of bytes of a successful command's output in a receipt. It is small because every return stores it.
+    /// The maximum number of bytes of a successful command's output to include in a cleaning receipt. It is small
+    /// because the cluster stores a receipt whenever a worker is returned.
     pub(super) const SUCCESS_OUTPUT_BYTES: usize = 200;
     /// The time allowed for killing the command's processes.
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(5);

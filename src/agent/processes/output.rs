@@ -52,7 +52,7 @@ pub(super) fn last_lines_of_both(stdout: &str, stderr: &str, max_bytes: usize) -
 
 /// Returns as many whole lines from the end of `text` as fit into `max_bytes`, or the end of a longer last line.
 fn last_lines(text: &str, max_bytes: usize) -> String {
-    /// More lines than this would push the rest of a receipt off the screen.
+    /// The maximum number of output lines to keep. More would push the rest of a cleaning receipt off the screen.
     const MAX_LINES: usize = 10;
 
     // A progress bar redraws its line after a carriage return, and only its last state matters.

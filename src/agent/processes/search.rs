@@ -51,7 +51,8 @@ static UNRELATED_PROCESSES: Mutex<BTreeMap<Vec<u8>, UnrelatedProcesses>> = Mutex
 /// The processes that a complete scan showed not to have the environment variable that marks a worker's jobs.
 #[derive(Debug, Clone, Default)]
 struct UnrelatedProcesses {
-    /// A start time before which no process has the environment variable that marks the worker's jobs.
+    /// The time before which no process of the worker's jobs started: older processes lack the environment variable
+    /// that marks those jobs.
     before: u64,
     /// The older processes whose environments could not be read, and which must therefore be checked again.
     unread: HashSet<Id>,
@@ -286,9 +287,8 @@ impl<'a> ProcessSearch<'a> {
         self.seen.extend(self.found.supervisors.iter().copied());
     }
 
-    /// Adds the processes in the leases' cgroups to the matches. If `spare_root_daemons` is set, only the job's
-    /// descendants count in a fresh root file system, because the root's network and daemons must serve the job until
-    /// it ends.
+    /// Adds the processes in the leases' cgroups to the matches. If `spare_root_daemons` is set, this skips the cgroups
+    /// of fresh root file systems, whose network and daemons must keep serving the job until it ends.
     fn add_matches_by_cgroup(&mut self, spare_root_daemons: bool) -> io::Result<()> {
         let mut groups = Vec::new();
         for group in self.scope.groups()? {
@@ -489,8 +489,8 @@ impl<'a> ProcessSearch<'a> {
         }
     }
 
-    /// Returns `true` if every orphan that was classified as unrelated is still alive, so that it cannot have left an
-    /// unseen child by exiting.
+    /// Returns `true` if all orphaned processes that the scan classified as unrelated to the job are still alive. One
+    /// that has exited may have left a child that the scan missed.
     ///
     /// The child of a live, unrelated process is itself unrelated. A child of init or another subreaper could have come
     /// from anywhere.

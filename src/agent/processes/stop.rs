@@ -49,7 +49,7 @@ pub(super) mod limits {
     pub(super) const LEASE_LOCK_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time allowed for stopping a lease, in addition to the grace period.
     pub(super) const TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(10);
-    /// The least time that must follow the grace period for SIGKILL to be sent in time.
+    /// The minimum time that must remain after the grace period, so that SIGKILL can be sent before the timeout.
     pub(super) const MIN_KILL_TIME: Duration = Duration::from_millis(500);
     /// The time that is kept for SIGKILL if a timeout is too short for the whole grace period.
     pub(super) const KILL_RESERVE: Duration = Duration::from_secs(2);
@@ -208,8 +208,9 @@ impl<'a> JobTermination<'a> {
         Ok(())
     }
 
-    /// Sends SIGTERM and SIGCONT to each process that has not had them yet, unless the job is already tearing down.
-    /// Until then, a new process can only be one that was forked just before its parent was terminated.
+    /// Sends SIGTERM and SIGCONT to each process that has not had them yet, unless a process of the job is already
+    /// handling SIGTERM and may be running cleanup commands. Before that, a new process can only be one that was forked
+    /// just before its parent was terminated.
     fn terminate_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
         if self.is_tearing_down {
             return Ok(());

@@ -51,7 +51,7 @@ mod limits {
     pub(super) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
     /// The timeout for killing all of the processes that were started to build a template.
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-    /// The first interval for polling a root file system that is being created, which a job may be waiting for.
+    /// The initial interval for polling a root file system that is being created, which a job may be waiting for.
     pub(super) const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(2);
     /// The number of bytes from the end of the `root.prepare` command's output to include in a failure message.
     pub(super) const OUTPUT_TAIL_BYTES: usize = 300;
@@ -71,7 +71,8 @@ pub(super) fn template_builder_paths(host: &Arc<Host>, pool: &str) -> io::Result
 }
 
 impl TemplateBuilder {
-    /// Pulls the pool's `root.image`, with the host's login. The layers stay pinned until the builder is cleared.
+    /// Pulls the pool's `root.image`, with the host's login. The layers are protected from eviction until
+    /// [`Self::clear`] is called.
     pub(super) async fn pull_image(
         &self,
         name: &ImageName,
@@ -289,7 +290,8 @@ impl TemplateBuilder {
     }
 }
 
-/// Waits until the creation of the root in this directory has ended. The inner result says whether the root is usable.
+/// Waits until the creation of the root file system in this directory has ended. The inner result says whether the root
+/// is usable.
 pub(super) async fn wait_for_root(directory: &Path, control: &StepControl) -> Result<io::Result<()>, StepError> {
     let started_at = Instant::now();
     while lease::is_root_being_created(directory) {

@@ -1,4 +1,5 @@
-//! Describes what does not work in this host's fresh roots although the roots themselves do, for `remuda worker get`.
+//! Describes the limitations of jobs' fresh root file systems on this host, such as an outdated network helper.
+//! `remuda worker get` shows them.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,10 +11,12 @@ use crate::sandbox::root::find_pasta;
 
 /// The Unix time of 2024-07-26, the first release of passt that forwards DNS over TCP.
 const FIRST_RECOMMENDED_PASST: Duration = Duration::from_secs(1_721_952_000);
-/// The Unix time of 2020-01-01. passt is younger, so an earlier file time is a placeholder, as in Nix and OSTree.
+/// The Unix time of 2020-01-01, before passt's first release. An earlier timestamp on its executable must be a
+/// placeholder, as used by Nix and OSTree.
 const EARLIEST_PLAUSIBLE_PASST: Duration = Duration::from_secs(1_577_836_800);
 
-/// Returns one clause for each limit, to be appended to the description of a root. It is empty if there is none.
+/// Describes the limitations of fresh root file systems on this host, as text to append to a root's description.
+/// Returns an empty string if there are none.
 pub(super) fn describe_host_limits(worker_paths: &WorkerPaths, settings: &RootSettings) -> String {
     let mut text = String::new();
     if !matches!(settings.network(), Network::Host | Network::None) && is_passt_old() {

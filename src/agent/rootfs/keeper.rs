@@ -98,16 +98,17 @@ struct TemplateStatus {
     current: Option<Arc<CurrentTemplate>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_building: bool,
-    /// Whether the first refresh after the agent's restart is still running. Until it finds a change or ends, the
-    /// workers' earlier reports are the best that is known.
+    /// Whether the first check of the template since the agent restarted is still running. Until it ends or finds a
+    /// change, the template status that workers reported earlier is assumed to be correct.
     is_resuming: bool,
     /// The error from the last attempt to refresh the template, if it failed.
     failure: Option<String>,
-    /// The reason why the last refresh could not ask the registry whether the tag of the pool's image has moved.
+    /// The error from the last attempt to ask the container registry whether the pool's image tag refers to a new
+    /// image, if that attempt failed.
     failed_check: Option<String>,
     /// A cheap indicator of changes in the template's source, taken at the start of the last refresh.
     source_change_indicator: String,
-    /// The description of what does not work in the roots on this host, taken at the same time.
+    /// The limitations of fresh root file systems on this host, as of the start of the template's last refresh.
     host_limits: String,
 }
 
@@ -209,7 +210,7 @@ impl TemplateManager {
         });
     }
 
-    /// Notes whether the last root of a worker was broken, before its cleaning run removes that root.
+    /// Records whether a worker's last fresh root file system was broken, before cleaning removes it.
     pub(crate) fn begin_cleaning(&self, worker_paths: &WorkerPaths, settings: Option<&RootSettings>) {
         let has_failed = settings.is_some() && lease::has_root_creation_failed(worker_paths);
         self.waiting.begin_cleaning(worker_paths.worker(), has_failed);
@@ -222,7 +223,8 @@ impl TemplateManager {
         }
     }
 
-    /// Starts to create the root for a clean worker's next job, unless the pool has no roots or creates them on demand.
+    /// Starts to create the fresh root file system for a clean worker's next job, unless the pool uses none or creates
+    /// them on demand.
     pub(crate) fn prepare_next_root(self: &Arc<Self>, plan: &CleaningPlan, target: &Target) {
         let Some(settings) = plan.root.as_ref().filter(|settings| !settings.on_demand) else { return };
         let root = self
@@ -309,7 +311,8 @@ impl TemplateManager {
         }
     }
 
-    /// Returns the specification of the pool's root for a job on this worker. `settings` come from the job's lease.
+    /// Returns the specification of the pool's fresh root file system for a job on this worker. `settings` come from
+    /// the job's lease.
     pub(crate) fn root_for_job(
         self: &Arc<Self>,
         worker_paths: &WorkerPaths,
@@ -335,7 +338,7 @@ impl TemplateManager {
     }
 
     /// Returns the workers whose last cleaning receipt no longer describes their pool's root file system template, or
-    /// whose waiting root is broken, so that they can be checked again.
+    /// whose root for the next job is broken, so that they can be checked again.
     pub(crate) fn outdated(&self) -> Vec<String> {
         let mut outdated = self.waiting.broken();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
@@ -430,7 +433,8 @@ impl TemplateManager {
     }
 }
 
-/// Creates a root with a worker's own settings and removes it again. The inner result says whether it was usable.
+/// Tests whether this worker can create a fresh root file system, by creating one and removing it again. The inner
+/// result says whether it was usable.
 async fn try_root(
     plan: &CleaningPlan,
     target: &Target,

@@ -64,7 +64,8 @@ pub(crate) fn build_root_spec(
     })
 }
 
-/// Builds the specification of a root from a job's own image. The pool's `prepare` and `start` do not apply to it.
+/// Builds the specification of a fresh root file system that is created from a job's own image. The pool's `prepare`
+/// and `start` do not apply to it.
 pub(super) fn build_image_root_spec(
     worker_paths: &WorkerPaths,
     settings: &RootSettings,
@@ -73,7 +74,7 @@ pub(super) fn build_image_root_spec(
     build_common_spec(worker_paths, settings, Some(image), false)
 }
 
-/// Builds the parts of a root's specification that do not depend on a template.
+/// Builds the parts of a fresh root file system's specification that do not depend on a template.
 fn build_common_spec(
     worker_paths: &WorkerPaths,
     settings: &RootSettings,
@@ -262,7 +263,8 @@ pub(crate) fn discard_unused_roots(worker_paths: &WorkerPaths) -> io::Result<()>
     tokens.iter().filter(|token| root_directory(token).exists()).try_for_each(discard_root_created_in_advance)
 }
 
-/// Kills and removes a root that was created in advance, with the directory and the cgroup that hold it.
+/// Kills and removes a root file system that was created in advance for the next job, with the directory and the cgroup
+/// that hold it.
 pub(super) fn discard_root_created_in_advance(token: &LeasePaths) -> io::Result<()> {
     discard_unused_root(token)?;
     // Remove these only if they are empty, since they may belong to a lease whose first command is about to arrive.

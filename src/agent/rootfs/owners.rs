@@ -1,4 +1,5 @@
-//! Gives the files of a template owners that exist in a fresh root.
+//! Changes the owner of a template's files if their user or group ID is too high to be mapped into a job's root file
+//! system.
 //!
 //! Archives and directories may belong to users of a directory service, whose IDs are beyond a root's range. Not even
 //! the job's root user could change such files, so they become its own, as with `tar --no-same-owner`. They lose

@@ -1,5 +1,5 @@
-//! Provides the fresh root that a lease's holder has requested in place of the pool's: one from an image, or one
-//! without a network.
+//! Provides the fresh root file system that a lease's holder has requested instead of the pool's default. The holder
+//! can choose a container image or turn off the network.
 //!
 //! ```text
 //!   leases/<epoch>/root-request.json     what was requested; synced, and written before anything else
@@ -38,13 +38,13 @@ use crate::sandbox::root::{Image, NetworkConfig, ROOT_DIRECTORY};
 
 const REQUEST_FILE: &str = "root-request.json";
 const READY_FILE: &str = "root-ready.json";
-/// The timeout for a pull if the lease's settings have none.
+/// The timeout for pulling a container image if the lease's settings have none.
 const DEFAULT_PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// The root that a lease's holder has requested.
+/// A lease holder's request for a root file system other than the pool's default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RootRequest {
-    /// The normalized name of the image, or `None` for the pool's own root.
+    /// The normalized name of the image, or `None` for the pool's default root file system.
     pub(crate) image: Option<String>,
     pub(crate) no_network: bool,
 }
@@ -55,7 +55,7 @@ struct ReadyRoot {
     spec: RootSpec,
 }
 
-/// The reason why a requested root cannot be provided.
+/// The reason why the root file system that a lease's holder requested cannot be provided.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RootRequestError {
     #[error(transparent)]
@@ -71,12 +71,14 @@ impl From<io::Error> for RootRequestError {
 }
 
 impl RootRequest {
-    /// Returns the request that was recorded for a lease, or `None` if its commands run in the pool's root.
+    /// Reads which root file system the lease's holder has requested. Returns `None` if the lease uses the pool's
+    /// default.
     pub(crate) fn read(lease: &LeasePaths) -> io::Result<Option<Self>> {
         record::read(&lease.folder().join(REQUEST_FILE))
     }
 
-    /// Records the request for a lease that has no command yet.
+    /// Saves this request for a root file system in the lease's directory. The lease must not have started a command
+    /// yet.
     pub(crate) fn record(&self, lease: &LeasePaths) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(lease.folder())?;
         // An agent of an earlier release ignores the record, but cannot start a job whose home directory is a file.
@@ -85,21 +87,23 @@ impl RootRequest {
     }
 }
 
-/// Returns the requested root of a lease, or `None` if it is not ready. Its layers may not have survived a reboot.
+/// Returns the specification of the root file system that the lease's holder requested, or `None` if it is not ready. A
+/// root from before a reboot does not count, because its layers may not have reached the disk.
 pub(crate) fn ready_root(lease: &LeasePaths) -> Option<RootSpec> {
     let ready: ReadyRoot = record::read(&lease.folder().join(READY_FILE)).ok()??;
     process::boot_id().is_ok_and(|now| now == ready.boot_id).then_some(ready.spec)
 }
 
-/// Removes the file that keeps earlier releases from starting a lease's first command.
+/// Removes the placeholder file at the path of the job's home directory, so that the lease's first command can start.
+/// The file keeps an agent of an earlier release from running that command outside the requested root file system.
 pub(crate) fn unblock_first_command(lease: &LeasePaths) {
     // This fails on a retry, when it is already the job's directory.
     let _ = fs::remove_file(lease.home());
 }
 
 impl TemplateManager {
-    /// Pulls the image for a lease's requested root, if it has one, and creates that root. `settings` and `folders`
-    /// come from the lease.
+    /// Creates the root file system that a lease's holder has requested, first pulling its container image if it has
+    /// one. `settings` and `folders` come from the lease.
     pub(crate) async fn prepare_requested_root(
         self: &Arc<Self>,
         lease: &LeasePaths,
@@ -131,7 +135,7 @@ impl TemplateManager {
         Ok(record::write_unsynced(&lease.folder().join(READY_FILE), &ReadyRoot { boot_id: process::boot_id()?, spec })?)
     }
 
-    /// Pulls an image and starts to create the lease's root from it. Returns the root's specification.
+    /// Pulls an image and starts to create the lease's root file system from it. Returns the root's specification.
     async fn start_image_root(
         &self,
         lease: &LeasePaths,
@@ -169,14 +173,14 @@ impl TemplateManager {
     }
 }
 
-/// Starts to create a lease's root, in place of any that was started before. Returns `spec`.
+/// Starts to create a lease's root file system, in place of any that was started before. Returns `spec`.
 async fn start_root(lease: &LeasePaths, spec: RootSpec) -> Result<RootSpec, StepError> {
     discard_root(lease).await?;
     lease::start_root_creation(lease, &spec)?;
     Ok(spec)
 }
 
-/// Removes a lease's unused root, if it has one.
+/// Removes a lease's unused root file system, if it has one.
 async fn discard_root(lease: &LeasePaths) -> Result<(), StepError> {
     // A helper that has only just been started is not in the root's cgroup yet, and would escape being killed.
     let _usable = wait_for_root(lease).await?;
@@ -184,7 +188,8 @@ async fn discard_root(lease: &LeasePaths) -> Result<(), StepError> {
     run_blocking(move || Ok(lease::discard_unused_root(&lease)?)).await
 }
 
-/// Waits until no root is being created for a lease. The inner result says whether it then has a usable one.
+/// Waits until no root file system is being created for a lease. The inner result says whether it then has a usable
+/// one.
 async fn wait_for_root(lease: &LeasePaths) -> Result<io::Result<()>, StepError> {
     let control = StepControl::new(builder::ROOT_CREATION_TIMEOUT, &CancellationToken::new());
     builder::wait_for_root(&lease.folder().join(ROOT_DIRECTORY), &control).await

@@ -55,7 +55,8 @@ pub(crate) struct Template {
     /// How long the pool's `root.prepare` command took, and the first uid of the range that owns its files. `None` if
     /// there was no such command.
     pub(super) prepared: Option<(Duration, u32)>,
-    /// The pool's container image. Such a template has no base layer, so earlier releases cannot use it by mistake.
+    /// The container image on which the template is based, if any. A template with an image has no base layer, so
+    /// earlier releases cannot use it by mistake.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) image: Option<Image>,
 }

@@ -1,4 +1,5 @@
-//! Watches the fresh roots that were created in advance, so that a worker is not offered while its root is broken.
+//! Watches the root file systems that were created in advance for workers' next jobs, so that a worker is not offered
+//! while its root is broken.
 //!
 //! ```text
 //!   the root fails or breaks ──> the heartbeat asks for a check ──> the `root` step tries a root of this worker
@@ -22,31 +23,33 @@ use crate::sandbox::root::{SPEC_FILE, is_root_in_use};
 mod limits {
     use std::time::Duration;
 
-    /// The time between two inspections of a root. An inspection reads a few small files.
+    /// How often a root file system that awaits its job is checked for damage. Each check reads a few small files.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-    /// The longest delay before another check of a worker whose roots keep breaking although they pass the check.
+    /// The maximum delay before a broken root file system triggers a check of its worker. The delay grows exponentially
+    /// while the worker's roots keep breaking.
     pub(super) const MAX_CHECK_DELAY: Duration = Duration::from_secs(300);
 }
 
-/// The condition of each worker's waiting root, by the worker's full name.
+/// The condition of the root file system that was created in advance for each worker's next job, by the worker's full
+/// name.
 #[derive(Default)]
 pub(super) struct WaitingRoots(Mutex<BTreeMap<String, WaitingRoot>>);
 
 #[derive(Default)]
 struct WaitingRoot {
-    /// The token that ends the task that watches the root.
+    /// The token that cancels the task that monitors this root file system.
     watch: Option<CancellationToken>,
-    /// Whether the root is broken and the worker's next cleaning run has not begun yet.
+    /// Whether the root file system for the next job is broken and the worker's next cleaning run has not begun yet.
     is_broken: bool,
-    /// Whether the worker must show that it can create a root before it becomes available again.
+    /// Whether the worker must show that it can create a root file system before it becomes available again.
     needs_trial: bool,
-    /// The number of the worker's cleaning runs in a row that began with a broken root.
+    /// The number of consecutive cleaning runs that began while the worker's root file system was broken.
     broken_in_a_row: u32,
 }
 
 impl WaitingRoots {
-    /// Returns the task that watches a worker's new root until it is broken, used or removed. `root` is its directory,
-    /// or the reason why its creation could not begin.
+    /// Returns the task that watches a worker's new root file system until it is broken, used or removed. `root` is its
+    /// directory, or the reason why its creation could not begin.
     pub(super) fn watch(
         self: Arc<Self>,
         worker: String,
@@ -82,8 +85,8 @@ impl WaitingRoots {
         }
     }
 
-    /// Stops watching the root of a worker whose cleaning begins. `has_failed` says whether the creation of one of the
-    /// worker's roots has failed since the last cleaning.
+    /// Stops watching the root file system of a worker whose cleaning begins. `has_failed` says whether the creation of
+    /// one of the worker's roots has failed since the last cleaning.
     pub(super) fn begin_cleaning(&self, worker: &str, has_failed: bool) {
         let mut roots = self.0.lock();
         let known = roots.entry(worker.to_owned()).or_default();
@@ -93,7 +96,8 @@ impl WaitingRoots {
         known.broken_in_a_row = if was_broken { known.broken_in_a_row.saturating_add(1) } else { 0 };
     }
 
-    /// Returns `true` if the worker's last root was broken, and it has not passed a trial since.
+    /// Returns `true` if the worker's last root file system was broken, and the worker has not successfully created a
+    /// test root since.
     pub(super) fn needs_trial(&self, worker: &str) -> bool {
         self.0.lock().get(worker).is_some_and(|known| known.needs_trial)
     }
@@ -102,13 +106,14 @@ impl WaitingRoots {
         self.0.lock().entry(worker.to_owned()).or_default().needs_trial = false;
     }
 
-    /// Returns the workers whose waiting root is broken.
+    /// Returns the workers whose root file system for the next job is broken.
     pub(super) fn broken(&self) -> Vec<String> {
         self.0.lock().iter().filter(|(_, known)| known.is_broken).map(|(worker, _)| worker.clone()).collect()
     }
 }
 
-/// Waits until the root in this directory is broken, and returns why. Returns `None` once it is used or removed.
+/// Waits until the root file system in this directory is broken, and returns why. Returns `None` once it is used or
+/// removed.
 async fn wait_until_broken(directory: PathBuf) -> Option<io::Error> {
     loop {
         tokio::time::sleep(limits::POLL_INTERVAL).await;

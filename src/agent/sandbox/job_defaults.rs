@@ -1,5 +1,5 @@
 //! The settings that the operator gives a host's jobs apart from containment: environment variables, tools, groups,
-//! process limits and shares of the host.
+//! process limits and each worker's CPUs, memory and devices.
 //!
 //! # Invariants
 //!
@@ -42,7 +42,8 @@ pub(crate) struct JobDefaults {
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
     /// Each worker's labels and annotations, by worker name.
     about: BTreeMap<String, WorkerMetadata>,
-    /// Whether the workers are only leased, so that no job runs on this host.
+    /// Whether the agent refuses commands (`commands = false`). Clients can then lease its workers, but no job runs on
+    /// this host.
     pub(crate) lease_only: bool,
 }
 

@@ -95,13 +95,13 @@ pub struct RootSpec {
     /// The container image that takes the place of the template's base layer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) image: Option<Image>,
-    /// Whether the lease's holder requested this root in place of the pool's.
+    /// Whether the lease's holder requested this root file system instead of the pool's default.
     #[serde(default)]
     pub(crate) is_requested: bool,
     /// The first user ID of the range that owns the files written by the pool's `root.prepare` command, if the template
     /// has such files.
     pub(crate) prepared_by: Option<u32>,
-    /// The first host user ID of the range that is mapped into the root.
+    /// The first host user ID of the range that is mapped into the job's user namespace.
     pub(crate) ids: u32,
     pub(crate) host_name: String,
     pub(crate) network: NetworkConfig,
@@ -124,7 +124,7 @@ pub struct RootSpec {
 }
 
 impl RootSpec {
-    /// Returns the directories that hold the files with which the root starts.
+    /// Returns the directories of the read-only layers that provide the root file system's initial contents.
     pub(crate) fn layer_directories(&self) -> Vec<PathBuf> {
         let mut directories = match &self.image {
             Some(image) => image.layers.iter().map(|layer| layer.join(IMAGE_LAYER_FILES)).collect(),
@@ -179,7 +179,8 @@ impl RootCreationResult {
     }
 }
 
-/// Checks the network and the file system of the root in this directory, which must be ready and not yet in use.
+/// Checks that the network and the files of the fresh root file system in this directory still work. It must be ready
+/// and not yet in use.
 pub(crate) fn check_network_and_files(directory: &Path, root_init: Id) -> io::Result<()> {
     let spec: RootSpec = record::read(&directory.join(SPEC_FILE))?.ok_or(io::ErrorKind::NotFound)?;
     // Once the maker has exited, pasta is alone in its cgroup.

@@ -15,7 +15,7 @@ use super::root::Device;
 use crate::config::{AgentConfig, WorkerConfig};
 use crate::os::cpus::{Cpu, CpuAllocator, format_cpu_list};
 
-/// One worker's share of its host.
+/// The CPUs, memory and devices of the host that are assigned to one worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Share {
     /// The sorted CPUs of the worker's jobs, or nothing if they may use all.
@@ -36,17 +36,19 @@ impl Share {
     }
 }
 
-/// The shares of all workers on the host.
+/// The CPUs, memory and devices that are assigned to each worker on the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Shares {
-    /// The shares by worker name.
+    /// The resources assigned to each worker, by worker name.
     workers: BTreeMap<String, Share>,
-    /// The share of internal workers, such as the one that builds templates. It only has the agent's memory limit.
+    /// The resources of internal workers, such as the one that builds root file system templates. Only the agent's
+    /// memory limit for jobs applies to them.
     internal: Share,
 }
 
 impl Shares {
-    /// Computes the shares from the agent's settings and the CPUs on which the agent may run.
+    /// Computes each worker's CPUs, memory and devices from the agent's settings and the CPUs on which the agent may
+    /// run.
     pub(super) fn from_config(config: &AgentConfig) -> io::Result<Self> {
         let cpu_count = |worker: &WorkerConfig| worker.job_cpus.or(config.job_cpus).unwrap_or(0) as usize;
         let wanted: usize = config.workers.iter().map(cpu_count).sum();
@@ -72,17 +74,17 @@ impl Shares {
         Ok(Self { workers: workers.collect(), internal })
     }
 
-    /// Returns the share of a worker, given by its short or full name.
+    /// Returns the CPUs, memory and devices of a worker, given by its short or full name.
     pub(crate) fn of(&self, worker: &str) -> &Share {
         self.workers.get(worker_short_name(worker)).unwrap_or(&self.internal)
     }
 
-    /// Returns `true` if any share matches the predicate.
+    /// Returns `true` if the resources assigned to any worker match the predicate.
     pub(crate) fn any(&self, predicate: impl Fn(&Share) -> bool) -> bool {
         self.workers.values().chain([&self.internal]).any(predicate)
     }
 
-    /// Returns the worker's settings with its share added to the annotations.
+    /// Returns the worker's settings with additional annotations that describe the host resources assigned to it.
     pub(crate) fn annotate(&self, worker: &WorkerConfig) -> WorkerConfig {
         let Share { cpus, memory_bytes, devices } = self.of(&worker.name);
         let annotations = [

@@ -242,8 +242,8 @@ pub(crate) fn peek_in_order(execution: &LeasePaths, offsets: [u64; 2], max: usiz
     })
 }
 
-/// Returns the first segment of a command's switches (see `order`) that extends past `offsets`, and `true` if no later
-/// segment exists.
+/// Reads the points at which a command's output switched between standard output and standard error. Returns those in
+/// the first segment file that extends past `offsets`, and `true` if no later segment exists.
 fn next_switches(execution: &LeasePaths, offsets: [u64; 2]) -> io::Result<(Vec<StreamSwitch>, bool)> {
     let locations = stream_locations(execution, ORDER_STREAM);
     let mut next = (Vec::new(), true);

@@ -1,4 +1,4 @@
-//! Records that the host, rather than a job's holder, is ending a command.
+//! Records that a command is being ended by a shutdown of its host or agent, rather than by the lease's holder.
 //!
 //! A host that shuts down sends SIGTERM to every process, and a job that handles it may exit with status 0 although its
 //! work is unfinished. A command that was running at that moment therefore counts as lost, whatever its exit status.

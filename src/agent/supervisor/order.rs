@@ -17,21 +17,24 @@ use std::path::Path;
 use super::spool::SpoolWriter;
 use super::{Chunk, Stream};
 
-/// The file name prefix of the stream of switches.
+/// The name prefix of the files that record where a command's output switched between standard output and standard
+/// error.
 pub(super) const ORDER_STREAM: &str = "order";
 
-/// The size of a switch on disk, which is two little-endian 64-bit numbers.
+/// The size on disk of a [`StreamSwitch`], which holds the lengths of both output streams as little-endian 64-bit
+/// numbers.
 const SWITCH_BYTES: usize = 16;
-/// The size of a segment of switches. A response covers at most one segment, which limits it to about 16,000 pieces.
+/// The size of one file of [`StreamSwitch`] records. A response to a reader covers at most one such file, which limits
+/// it to about 16,000 pieces of output.
 pub(super) const SEGMENT_BYTES: usize = SWITCH_BYTES << 14;
-/// The number of bytes of switches to keep. About 250,000 switches are more than anyone reads, and take little space
-/// compared with the output.
+/// The maximum total size of a command's [`StreamSwitch`] records. It covers about 250,000 switches between standard
+/// output and standard error, which is more than anyone reads and is small compared with the output.
 const MAX_BYTES: u64 = 4 << 20;
 
 /// The lengths of standard output and standard error at a moment when the command changed from one to the other.
 pub(super) type StreamSwitch = [u64; 2];
 
-/// Writes the switches of one command.
+/// Records each point at which one command's output switches between standard output and standard error.
 #[derive(Debug)]
 pub(super) struct OrderWriter {
     spool: SpoolWriter,
@@ -56,7 +59,7 @@ impl OrderWriter {
     }
 }
 
-/// Decodes the contents of a segment. An incomplete switch at its end is ignored.
+/// Decodes a file of [`StreamSwitch`] records. An incomplete record at its end is ignored.
 pub(super) fn decode_switches(segment: &[u8]) -> Vec<StreamSwitch> {
     let (numbers, _) = segment.as_chunks();
     let (pairs, _) = numbers.as_chunks::<2>();

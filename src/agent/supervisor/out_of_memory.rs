@@ -38,7 +38,8 @@ enum OomKillSource {
 #[derive(Debug, Clone, Copy)]
 struct OomCounters {
     kills: Option<u64>,
-    /// How often the job's own limit was the cause, as opposed to that of the host or of a container in the job.
+    /// How often memory ran out because of the job's own limit, as opposed to the limit of the host or of a container
+    /// in the job.
     at_own_limit: Option<u64>,
 }
 
@@ -62,7 +63,7 @@ impl OomKillSource {
     }
 }
 
-/// Counts a job's out-of-memory kills from the moment of its creation.
+/// Counts the out-of-memory kills in a job that happen after this value is created.
 #[derive(Debug)]
 pub(super) struct OomWatch {
     source: OomKillSource,
@@ -71,7 +72,7 @@ pub(super) struct OomWatch {
 }
 
 impl OomWatch {
-    /// Starts counting for a command that is about to start. Its fresh root, if any, must be ready.
+    /// Starts counting out-of-memory kills for a command that is about to start. Its fresh root, if any, must be ready.
     pub(super) fn start(spec: &ExecutionSpec) -> Self {
         let containment = &spec.containment;
         let limit = containment.memory.as_ref();

@@ -20,9 +20,9 @@ use crate::os::{kernel, open, record};
 use crate::sandbox::Containment;
 use crate::sandbox::root::LeaseRootFs;
 
-/// The interval between two samples.
+/// The interval between two samples of a job's CPU time and memory.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The file in a lease's directory that holds the highest sampled values.
+/// The file in a lease's directory that holds the job's CPU time and peak memory, as sampled so far.
 const USAGE_FILE: &str = "usage.json";
 /// The unit of the times in /proc/pid/stat (`USER_HZ`).
 const CLOCK_TICK: Duration = Duration::from_millis(10);
@@ -30,9 +30,9 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// The resources that a job has used, and its limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Usage {
-    /// The CPU time of all its processes, or `None` if it has not been measured yet.
+    /// The CPU time of all of the job's processes, or `None` if it has not been measured yet.
     pub(crate) cpu_time: Option<Duration>,
-    /// The highest sample of its anonymous and shared memory, or `None` if there is no sample.
+    /// The highest sample of the job's anonymous and shared memory, or `None` if there is no sample.
     pub(crate) peak_memory_bytes: Option<u64>,
     /// The number of CPUs to which the job is confined, if it is.
     pub(crate) cpus: Option<usize>,
@@ -40,7 +40,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Reads the samples in a lease's directory, and adds the job's limits.
+    /// Reads the job's CPU time and peak memory from a lease's directory, and adds the job's limits.
     pub(super) fn read(lease: &Path, containment: &Containment) -> Self {
         Self {
             cpus: containment.cpus.as_ref().map(|limit| limit.cpus.len()),
@@ -61,7 +61,7 @@ fn read_samples(file: &Path) -> Usage {
     record::read(file).ok().flatten().unwrap_or_default()
 }
 
-/// A supervisor's view of what its job uses.
+/// Measures a job's CPU time and peak memory from within its supervisor process.
 #[derive(Debug)]
 pub(super) struct UsageMeter {
     /// The lease's directory. It is held open, so that nothing is written to a file system that the job mounts over it.
@@ -94,8 +94,8 @@ impl UsageMeter {
         }
     }
 
-    /// Takes a sample, and saves it if it raises the lease's values. If another supervisor overwrites it or the disk is
-    /// full, the next sample repairs that.
+    /// Measures the job's CPU time and memory, and saves them if they exceed the values in the lease's directory. If
+    /// another supervisor overwrites the file or the disk is full, the next sample saves them again.
     pub(super) fn sample(&mut self) {
         let Some(lease) = &self.lease else { return };
         let memory = match &self.group {

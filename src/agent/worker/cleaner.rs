@@ -64,7 +64,7 @@ pub trait Cleaner: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns the epochs of the latest detached jobs that were archived and have not been read.
+    /// Returns the lease epochs of the latest archived detached jobs whose output no client has read.
     fn unread_results(&self) -> Vec<u64> {
         Vec::new()
     }

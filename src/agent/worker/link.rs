@@ -31,27 +31,31 @@ mod tests;
 mod limits {
     use std::time::Duration;
 
-    /// The heartbeat interval of a small fleet, for which the other limits are chosen.
+    /// The heartbeat interval in a cluster with few agents. The timeouts in this module assume this interval, and are
+    /// extended when the leader asks for a longer one.
     pub(super) const USUAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-    /// The longest heartbeat interval that still lengthens the timeouts.
+    /// The cap on the heartbeat interval that is used to extend timeouts. A longer interval does not extend them
+    /// further.
     pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-    /// The bound of the first delay after a failure.
+    /// The upper bound of the delay before the first retry of a failed call.
     pub(super) const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
-    /// The bound of later delays. It is about the duration of an election, so that agents find a new leader promptly.
+    /// The upper bound of the delay before later retries of a failed call. It is about the duration of an election, so
+    /// that agents find a new leader promptly.
     pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
     /// How long to wait for a response before trying another replica. It is short enough that the agent can try again
     /// before the cluster considers it unreachable.
     pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
     /// The interval at which a call that keeps failing is logged.
     pub(super) const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(5);
-    /// The range of the random delay between attempts to return to the agent's first replica. It spreads a fleet's
-    /// reconnections over time.
+    /// The range of the random delay between attempts to switch back to the agent's original replica after a failover.
+    /// The randomness keeps all agents from reconnecting at once.
     pub(super) const RETURN_HOME_DELAY: std::ops::Range<Duration> = Duration::from_secs(20)..Duration::from_secs(120);
-    /// The interval between progress messages of a replica that does not announce one.
+    /// The expected interval between progress messages on the stream of assignments, if the replica does not announce
+    /// its own interval.
     pub(super) const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-    /// The longest interval between progress messages that the agent accepts.
+    /// The cap on the interval that a replica may announce for progress messages on the stream of assignments.
     pub(super) const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-    /// How late a progress message may be before the agent leaves the replica.
+    /// How late a progress message on the stream of assignments may be before the agent switches to another replica.
     pub(super) const PROGRESS_GRACE: Duration = Duration::from_secs(1);
 }
 
@@ -200,8 +204,9 @@ impl Link {
         .await
     }
 
-    /// Waits until the agent's calls have returned to its first replica, so that the stream of assignments from `url`
-    /// should follow them. Never returns if that stream already comes from there.
+    /// Periodically tries to switch the agent's calls back to the replica that it used before a failover. Returns once
+    /// that succeeds, so that the caller can move its stream of assignments there from `url`. Never returns if `url` is
+    /// already that replica.
     pub async fn wait_until_returned_home(&self, url: &str) {
         loop {
             tokio::time::sleep(rand::random_range(limits::RETURN_HOME_DELAY)).await;

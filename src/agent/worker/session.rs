@@ -59,7 +59,8 @@ mod limits {
     /// How often the stream of assignments from a replica is checked for silence and lag. This is almost the only thing
     /// that wakes an idle agent.
     pub(super) const WATCH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-    /// How often an agent without workers checks for unread results, which are loaded in the background at its start.
+    /// How often an agent without workers checks whether it holds job results that no client has read. It has to poll,
+    /// because the archive of jobs is loaded in the background at startup.
     pub(super) const RESULTS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
     /// How long a session must last to count as stable, which resets the backoff for opening the next one.
     pub(super) const STABLE_SESSION_DURATION: Duration = Duration::from_secs(10);
@@ -249,7 +250,8 @@ impl SessionManager {
         }
     }
 
-    /// Waits until the agent has a worker or an unread result, because the cluster accepts no other session.
+    /// Waits until the agent has a worker, or holds job results that no client has read. The cluster refuses a session
+    /// to an agent that has neither.
     async fn wait_until_session_is_needed(&self) {
         if !(self.describe_workers)().is_empty() {
             return;
@@ -271,7 +273,8 @@ impl SessionManager {
         self.status.send_replace(SessionStatus::Failed(reason));
     }
 
-    /// Returns the configured replicas, followed by the learned ones in case the configured names no longer exist.
+    /// Returns the configured replica addresses, followed by those learned from the cluster, which help if the
+    /// configured ones no longer exist.
     fn known_replicas(&self) -> Vec<String> {
         [self.host.replicas.clone(), self.workers.context().link.replicas()].concat()
     }

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The slots in which an agent's cleaning runs take place.
+/// Limits how many cleaning runs an agent performs at once. Each run must hold one slot.
 #[derive(Debug)]
 pub struct CleaningSlots {
     shared: Arc<Semaphore>,
-    /// The limit of each pool. It is empty if there is only one pool.
+    /// Each pool's limit on concurrent cleaning runs. The map is empty if the agent has only one pool.
     per_pool: BTreeMap<String, Arc<Semaphore>>,
     /// An extra slot for the health checks of idle workers, so that they do not queue behind the cleaning of returned
     /// workers.

@@ -51,10 +51,11 @@ pub type Millis = u64;
 /// loop.
 pub const RETRY_WITHOUT_RECEIPT_MS: Millis = 1_000;
 
-/// The minimum delay before repeating a run that was reported too early. It prevents a busy loop.
+/// The minimum delay before repeating a cleaning run whose report the registry refused as too early. It prevents a busy
+/// loop.
 const MIN_REPEAT_DELAY_MS: Millis = 500;
 
-/// The longest delay of a cleaning run that the agent waits out before it stops. It exceeds the longest
+/// The longest time that a stopping agent waits for a delayed cleaning run to start. It exceeds the longest
 /// `lease.stop_grace`.
 const MAX_AWAITED_DELAY_MS: Millis = 15 * 60 * 1_000;
 
@@ -113,8 +114,9 @@ impl WorkerStateMachine {
         self.run_state != CleaningRunState::Idle
     }
 
-    /// Returns `true` if the assigned run starts too late to wait for. A lease-only worker can wait a day for its
-    /// former holder.
+    /// Returns `true` if the assigned cleaning run is delayed for so long that a stopping agent should not wait for it.
+    /// On a worker that runs no commands, cleaning can be delayed by a day, because the former lease holder may still
+    /// be using it.
     pub(crate) fn is_postponed(&self, now: Millis) -> bool {
         matches!(self.run_state, CleaningRunState::Delayed { until, .. } if until > now + MAX_AWAITED_DELAY_MS)
     }
@@ -133,13 +135,13 @@ impl WorkerStateMachine {
         (phase > cleaning_run.reported).then_some((cleaning_run.run, phase))
     }
 
-    /// Returns `true` if the assigned run's progress cannot wait for the next regular heartbeat.
+    /// Returns `true` if the assigned cleaning run's progress cannot wait for the next regular heartbeat.
     pub(crate) fn is_progress_urgent(&self) -> bool {
         matches!(&self.desired, DesiredState::Run { cleaning_run, .. } if cleaning_run.plan.report_progress_at_once)
     }
 
-    /// Returns `true` if the run only checks an idle worker. Such a run has no job to clean up after and should finish
-    /// quickly.
+    /// Returns `true` if the cleaning run only checks an idle worker. Such a run has no job to clean up after and
+    /// should finish quickly.
     pub fn is_idle_check(&self, run_token: u64) -> bool {
         match &self.desired {
             DesiredState::Run { cleaning_run, .. } => {
@@ -305,8 +307,8 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Repeats the run after the rest of its delay. Resending the receipt is not enough, because the worker's former
-    /// holder may use it until then.
+    /// Handles a cleaning report that the registry refused as too early, by scheduling the run again after `remaining`.
+    /// Resending the receipt is not enough, because the former lease holder may use the worker until then.
     fn on_report_too_early(&mut self, now: Millis, run_token: u64, remaining: Millis, actions: &mut Vec<Action>) {
         if self.run_state == (CleaningRunState::Reporting { run: run_token }) {
             let until = now + remaining.max(MIN_REPEAT_DELAY_MS);

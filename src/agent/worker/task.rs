@@ -51,7 +51,7 @@ pub(super) struct WorkerTask {
     /// The permit for a cleaning run that was just granted, held until the run starts.
     slot: Option<CleaningSlot>,
     run: Option<(u64, CancellationToken)>,
-    /// The span of the latest cleaning run, which also covers its report.
+    /// The tracing span of the latest cleaning run, which also covers its report.
     run_span: Span,
     report: Option<(u64, CancellationToken)>,
     verdict_sender: Option<oneshot::Sender<JobVerdict>>,

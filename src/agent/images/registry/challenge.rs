@@ -14,8 +14,8 @@ pub(in crate::images) enum Challenge {
 }
 
 impl Challenge {
-    /// Returns the challenge in a response's headers, preferring a token to a password. `own_scope` is the scope that
-    /// the client requests in any case.
+    /// Returns the authentication challenge in a response's headers, preferring a token to a password. `own_scope` is
+    /// the scope that the client requests in any case.
     pub(super) fn parse(headers: &HeaderMap, own_scope: &str) -> Option<Self> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
         let offered: Vec<_> = values.flat_map(|value| ChallengeParser::new(value).map_while(Result::ok)).collect();

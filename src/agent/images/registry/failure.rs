@@ -22,7 +22,7 @@ const MAX_CODE_BYTES: usize = 40;
 pub(super) enum RequestTarget {
     Registry,
     TokenService,
-    /// Another server, with this host name, to which one of the two has redirected the request.
+    /// Another server, with this host name, to which the registry or its token service has redirected the request.
     RedirectTarget(String),
 }
 

@@ -31,8 +31,8 @@ impl RetryPolicy {
         Self { timeout: Duration::from_secs(60), retries: 4, first_delay, window: Duration::from_secs(60) }
     }
 
-    /// Returns the policy for checking a tag whose last image can be used instead. Every job waits this long during an
-    /// outage.
+    /// Returns the retry policy for looking up a tag when a cached image can be used instead. Its limits are short,
+    /// because every job has to wait for them to run out during a registry outage.
     pub(in crate::images) fn with_fallback() -> Self {
         Self { timeout: Duration::from_secs(5), retries: 2, window: Duration::from_secs(3), ..Self::standard() }
     }
@@ -50,7 +50,7 @@ impl Backoff {
         Self { policy, started_at: Instant::now(), retries: 0 }
     }
 
-    /// Waits until the next attempt is due. Returns the failure's error if there is to be none.
+    /// Waits until the next attempt is due. Returns the failure's error if the request should not be retried.
     pub(in crate::images) async fn wait(&mut self, failure: Failure) -> Result<(), PullError> {
         let delay = self.next_delay(&failure, self.started_at.elapsed()).ok_or(failure.error)?;
         tokio::time::sleep(delay).await;

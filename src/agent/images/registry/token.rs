@@ -1,4 +1,4 @@
-//! Fetches bearer tokens from the token service that a challenge names.
+//! Fetches bearer tokens from the token service that a container registry's authentication challenge names.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ struct TokenRequest<'a> {
     service: Option<&'a str>,
     scopes: Vec<String>,
     login: Option<&'a (String, String)>,
-    /// The server that an error message blames.
+    /// The server to name in the error message if the token request fails.
     peer: RequestTarget,
 }
 

@@ -1,4 +1,5 @@
-//! Removes from a job's cached home directory whatever would hide or change the home directory of its fresh root.
+//! Removes the entries of a job's cached home directory that would hide or replace files that its root file system
+//! template has in that directory.
 //!
 //! The caches are the upper layer of an overlay. Besides the files that earlier jobs added, they hold the overlay's
 //! records of template files that those jobs deleted, renamed or changed. Without these, a job with caches differs from
@@ -17,14 +18,18 @@ use std::{fs, io};
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 
-/// The attribute of a directory that was deleted and created again, which hides the template's directory.
+/// The extended attribute with which overlayfs marks a directory that was deleted and created again. Such a directory
+/// hides the template's directory at the same path.
 const OPAQUE_ATTRIBUTE: &CStr = c"trusted.overlay.opaque";
-/// The attribute of a directory that was renamed, which shows the template's directory of the old name.
+/// The extended attribute with which overlayfs marks a renamed directory. Such a directory shows the contents that the
+/// template has under the old name.
 const REDIRECT_ATTRIBUTE: &CStr = c"trusted.overlay.redirect";
-/// The directory of a lease that receives the removed entries, and its name once the work is complete.
+/// The lease's subdirectory that receives the entries removed from the cached home directory. It is renamed to
+/// [`FINISHED_DIRECTORY`] once all of them have been moved.
 const UNFINISHED_DIRECTORY: &str = "overridden-new";
 const FINISHED_DIRECTORY: &str = "overridden";
-/// The depth at which directories are removed unread. Each level holds two descriptors.
+/// The maximum depth to which the cached home directory is inspected. Deeper directories are removed whole, because
+/// each level holds two descriptors.
 const MAX_DEPTH: usize = 128;
 
 /// Removes the entries of the `home` directory in `lease` that would override those of `template_home`. Safe to retry
@@ -66,8 +71,9 @@ fn visit_directory(cached: &OwnedFd, template: Option<&OwnedFd>, removed: &Owned
     Ok(())
 }
 
-/// Visits the directory `name` of `cached`. `template` is given if it has an entry of that name too. Returns `false` if
-/// the directory must be removed as a whole.
+/// Removes the entries that would override the template's files from the subdirectory `name` of `cached`. `template` is
+/// the template's counterpart of `cached`, if that also contains `name`. Returns `false` if the whole subdirectory must
+/// be removed.
 fn visit_subdirectory(
     cached: &OwnedFd,
     template: Option<&OwnedFd>,

@@ -41,7 +41,8 @@ use crate::sandbox::unshare;
 /// The marker file in the directory of a fresh root file system which shows that the lease's directories have been
 /// mounted in it.
 const LEASE_MOUNTED_MARKER: &str = "given";
-/// The file in the same directory that holds the CPU time that the root had used when its job got it.
+/// The file in the directory of a fresh root file system that records how much CPU time its processes used before the
+/// job started.
 const START_CPU_TIME_FILE: &str = "start-cpu-time.json";
 /// The temporary mount point of the lease's directory in the job's root file system. It is needed because an overlay's
 /// layers must all be in one mount namespace.
@@ -91,13 +92,15 @@ impl LeaseRootFs {
         Ok(root_init)
     }
 
-    /// Records the CPU time that the root has used so far, mostly for `root.start`, which does not count as the job's.
+    /// Records the CPU time that processes in the root file system have used so far, mostly for the pool's `root.start`
+    /// command, so that it is not charged to the job.
     pub(crate) fn record_start_cpu_time(&self) -> io::Result<()> {
         let used = cgroup::cpu_time(&self.group.join("job")).ok_or(io::ErrorKind::NotFound)?;
         record::write_unsynced(&self.folder.join(START_CPU_TIME_FILE), &used)
     }
 
-    /// Returns the CPU time that the root had used when its job got it, or `None` if the job has not got it.
+    /// Returns the CPU time that processes in the root file system used before it was given to the job, or `None` if
+    /// that has not happened yet.
     pub(crate) fn start_cpu_time(&self) -> Option<Duration> {
         record::read(&self.folder.join(START_CPU_TIME_FILE)).ok().flatten()
     }
@@ -148,7 +151,7 @@ impl LeaseRootFs {
     }
 
     /// Overlays the lease's `home` directory on the home directory in the root file system, which may contain tools
-    /// from the template. That must be the current directory.
+    /// from the template. The root's home directory must be the current directory.
     fn mount_home_overlay(&self) -> io::Result<()> {
         let mut below: Vec<_> =
             self.spec.show.iter().chain(&self.spec.further).filter(|at| at.starts_with(HOME_DIRECTORY)).collect();
@@ -212,7 +215,8 @@ fn enter_mount_point(path: &str) -> io::Result<()> {
     Ok(rustix::process::fchdir(open_mount_point(Path::new(path))?)?)
 }
 
-/// Returns `true` if the root in this directory has been given to a job, which may have changed anything in it.
+/// Returns `true` if the root file system in this directory has been given to a job, which may have changed anything in
+/// it.
 pub(crate) fn is_root_in_use(directory: &Path) -> bool {
     directory.join(LEASE_MOUNTED_MARKER).exists()
 }

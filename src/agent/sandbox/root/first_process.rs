@@ -31,8 +31,8 @@ use crate::os::record;
 use crate::os::signals::catch_ignored_signals;
 use crate::sandbox::{interpreter, unshare};
 
-/// The output that tells the process that creates a fresh root file system that it is ready. Any other output is an
-/// error message.
+/// The message with which the init process of a fresh root file system tells its parent that the root is ready. Any
+/// other output is an error message.
 pub(super) const READY_MESSAGE: &str = "ready";
 /// The log file for the output of the pool's `root.start` command and its daemons.
 const START_COMMAND_LOG: &str = "/var/log/remuda-start.log";

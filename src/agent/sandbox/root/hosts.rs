@@ -8,8 +8,8 @@ use std::net::{IpAddr, Ipv4Addr};
 /// The address that Debian and Ubuntu give a machine's own names.
 const OWN_NAME_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
-/// Returns the /etc/hosts of the root named `root_name`. `host` is the host's name and address, if the root has a
-/// private network from which it can reach the host.
+/// Returns the /etc/hosts of the fresh root file system with the host name `root_name`. `host` is the host's name and
+/// address, if the root has a private network from which it can reach the host.
 pub(super) fn hosts_file(of_host: &str, root_name: &str, host: Option<(&str, Ipv4Addr)>) -> String {
     let mut text = "127.0.0.1 localhost\n".to_owned();
     for line in of_host.trim_end().lines() {

@@ -1,5 +1,6 @@
-//! Sets up the network of a job's fresh root file system: either the host's, or a private one from which `pasta` opens
-//! ordinary connections under the root's IDs.
+//! Sets up the network of a job's fresh root file system. The job either shares the host's network or gets a private
+//! one. For a private network, the user-mode network stack `pasta` opens ordinary connections on the host, under the
+//! user IDs that are mapped into the root.
 //!
 //! The host's routes and firewall are not changed. The root gets its own address, because by default pasta would copy
 //! the host's, making services at that address, such as a proxy or resolver, unreachable.
@@ -76,7 +77,7 @@ impl NetworkConfig {
         }
     }
 
-    /// Returns the configuration of a root with this host name that has only a loopback interface.
+    /// Returns a network configuration that has only a loopback interface, for a root file system with this host name.
     pub(crate) fn loopback_only(name: &str) -> Self {
         Self { is_own: true, hosts: hosts_file("::1 localhost", name, None), ..Self::default() }
     }
@@ -121,7 +122,8 @@ pub(crate) fn find_pasta() -> Option<PathBuf> {
 /// Duplicates the descriptor of the network interface that the pasta process in `group` serves, so that the kernel does
 /// not remove the interface while pasta exits. Returns `None` if there is no such process or this is not permitted.
 pub(crate) fn hold_network_interface(group: &Cgroup) -> Option<File> {
-    /// Pasta opens the interface before any of the sockets for the job's connections, of which there may be thousands.
+    /// The maximum number of pasta's file descriptors to search for its network interface. Pasta opens the interface
+    /// before the sockets for the job's connections, of which there may be thousands.
     const MAX_DESCRIPTORS: usize = 256;
     let tun = fs::metadata(TUN_DEVICE).ok()?.rdev();
     group.processes().ok()?.into_iter().find_map(|pid| {

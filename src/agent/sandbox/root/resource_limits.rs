@@ -25,7 +25,8 @@ pub(super) fn lift_hard_limits() {
     }
 }
 
-/// Sets the soft limits that a user namespace takes over from this process when it creates one.
+/// Sets this process's limits on processes and locked memory before it creates a user namespace. The kernel applies the
+/// creator's soft limits to the namespace as a whole.
 pub(super) fn set_namespace_limits(processes: u64) -> io::Result<()> {
     // Do this first, so that a stricter hard limit of the agent still counts.
     set_soft_process_limit(processes)?;
@@ -34,7 +35,7 @@ pub(super) fn set_namespace_limits(processes: u64) -> io::Result<()> {
     Ok(setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum })?)
 }
 
-/// Sets the umask and the soft limits with which a process in the root starts.
+/// Sets the umask and the soft limits with which a process in a fresh root file system starts.
 pub(super) fn set_job_limits(processes: u64) -> io::Result<()> {
     rustix::process::umask(privileges::UMASK);
     privileges::disable_core_dumps()?;

@@ -41,7 +41,8 @@ pub(super) fn validate_named_execution(execution: Option<&NamedExecution>) -> Re
     finish_named_validation(execution, FieldViolations::new())
 }
 
-/// Validates a request for a lease's root, and returns its lease and its image.
+/// Validates a request to prepare a lease's root file system, and returns the lease and the container image that it
+/// names.
 pub(super) fn validate_prepare_root(request: &PrepareRootRequest) -> Result<(&LeaseProof, Option<ImageName>), Status> {
     let mut violations = FieldViolations::new();
     let image = (!request.image.is_empty()).then(|| request.image.parse::<ImageName>()).transpose();

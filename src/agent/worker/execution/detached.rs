@@ -104,8 +104,9 @@ impl Executions {
         }
     }
 
-    /// Waits for the agent's first session, which reports the jobs that were lost. Returning a worker before that would
-    /// record its job as failed. An agent that is shutting down leaves the return to its next process.
+    /// Waits until the agent has opened its first session, which tells the cluster which jobs were lost. Returning a
+    /// worker before that would record its job as failed instead of lost. Never completes if the agent is shutting
+    /// down, so that the next agent process returns the worker.
     async fn wait_until_loss_is_reported(&self) {
         if self.closing.is_cancelled() {
             return std::future::pending().await;

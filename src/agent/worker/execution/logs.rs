@@ -161,8 +161,8 @@ fn read_next_output(
     Ok(response)
 }
 
-/// Records that the last command of a job has been read. A client that follows a detached job gets there before the job
-/// is archived, but that counts only if no other command or files will follow.
+/// Records that a client has read all output of a job's last command. A client that follows a detached job may finish
+/// before the job is archived. The job then counts as read only if no further command or result files will follow.
 fn mark_read(execution: &LeasePaths) {
     let host = execution.roots().host();
     let is_final = DetachedJob::read(&execution.execution(None))

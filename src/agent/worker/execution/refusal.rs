@@ -12,7 +12,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// The `ErrorInfo` domain of all reasons.
 const ERROR_DOMAIN: &str = "remuda";
 
-/// Returns the error for a request that was refused and had no effect. `error_metadata` become the error's metadata.
+/// Returns the error for a request that was refused and had no effect. `error_metadata` becomes the error's metadata.
 pub(super) fn refusal_error(code: Code, reason: &str, message: &str, error_metadata: &[(&str, &str)]) -> Status {
     let mut metadata: HashMap<String, String> =
         error_metadata.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect();

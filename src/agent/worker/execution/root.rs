@@ -32,10 +32,10 @@ use crate::supervisor;
 use crate::worker::WorkerHandle;
 use crate::worker::state::AssignedLease;
 
-/// How long a call waits for the root before it reports the progress so far.
+/// How long a `PrepareRoot` call waits for the root file system to be ready before it reports the progress so far.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The task that prepares the requested root of a worker's lease.
+/// The task that prepares the root file system that a lease's holder has requested.
 #[derive(Clone)]
 pub(crate) struct RootPreparation {
     epoch: u64,
@@ -52,8 +52,8 @@ fn already_chosen_error() -> Status {
     refuse(reasons::ROOT_UNAVAILABLE, "the root of this lease was already chosen by an earlier command or request")
 }
 
-/// Returns the root that was requested for a lease's first command, or `None` if there is no such request or command.
-/// Fails if that root is not ready.
+/// Returns the root file system that the holder has requested for the lease's first command. Returns `None` if there
+/// was no request, or if a command has already been prepared. Fails if the requested root is not ready.
 pub(super) fn requested_root(lease: &LeasePaths) -> Result<Option<RootSpec>, Status> {
     let is_requested = RootRequest::read(lease).map_err(|error| internal_error(&error))?.is_some();
     if !is_requested || supervisor::has_prepared_execution(lease).map_err(|error| internal_error(&error))? {
@@ -174,7 +174,8 @@ impl Executions {
         preparation
     }
 
-    /// Records a request and prepares its root. The caller must hold the worker's gate.
+    /// Saves a lease holder's request for a root file system, and prepares that root. The caller must hold the worker's
+    /// `gate` lock, which keeps cleaning from starting.
     async fn prepare(
         &self,
         handle: &WorkerHandle,

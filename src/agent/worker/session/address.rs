@@ -32,7 +32,8 @@ struct Route {
 }
 
 impl Advertised {
-    /// Completes when [`resolve_wildcard`] with the same arguments gives another endpoint.
+    /// Waits until a change in this host's route to the replicas makes [`resolve_wildcard`] choose a different
+    /// endpoint. Never returns if the endpoint is fixed.
     pub(super) async fn wait_until_outdated(&self, endpoint: &str, replicas: &[String]) {
         let Some(route) = &self.route else { return std::future::pending().await };
         loop {

@@ -15,8 +15,8 @@ pub struct Facts {
     /// The record that additional commands with IDs were started under the lease `epoch`, if any were.
     #[serde(default)]
     pub executions: Option<ExecutionsFact>,
-    /// The reason why the worker was retired, unless it was lost. Only a `DEPARTED` worker may be registered again,
-    /// by the next agent process.
+    /// The reason why the worker was retired. The reason `LOST` is never stored. Of the stored reasons, only `DEPARTED`
+    /// allows the worker to be registered again, by the next agent process.
     pub retired: Option<String>,
 }
 

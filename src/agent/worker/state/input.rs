@@ -46,12 +46,12 @@ pub enum Input {
         /// The fencing token of the reported cleaning run.
         run: u64,
     },
-    /// The registry has refused a report because the run's delay has not passed. The delay counts in log time, which
-    /// pauses while the cluster has no leader.
+    /// The registry has refused a cleaning report because the required delay before the run has not passed. The
+    /// registry measures that delay with the clock of the replicated log, which pauses while the cluster has no leader.
     ReportTooEarly {
         /// The fencing token of the reported cleaning run.
         run: u64,
-        /// The rest of the delay.
+        /// The time that must still pass before the cleaning run may start.
         remaining: Millis,
     },
     /// The holder of a lease wants to start its main job.
