@@ -240,10 +240,12 @@ async fn check_timeout_kills_and_names_the_running_probe() {
         let probes = vec![("well", "true".to_owned()), ("hangs", hangs), ("late", "true".to_owned())];
         let plan = plan(Duration::from_secs(2), probes);
         let target = Target { roots: bench.roots.clone(), run: 3, job: String::new(), epoch: 0 };
+
         let begun = Instant::now();
         let check = Check::begin(&plan, &target);
         let results = check.probes(&CancellationToken::new()).await;
         let measures = check.measures().await;
+
         assert!(
             begun.elapsed() < TEST_TIMEOUT / 2,
             "the check must end before the probe's own timeout of {TEST_TIMEOUT:?}"

@@ -194,6 +194,7 @@ mod tests {
         if std::os::unix::fs::chown(root.join("run/docker.sock"), Some(0), Some(4711)).is_err() {
             return skip("no right to give a file away");
         }
+
         let access = |groups: &[u32]| {
             let user = JobUser { uid: 70_001, groups: groups.to_vec() };
             CONTAINER_DAEMONS.map(|daemon| user.can_use_daemon(daemon, root))
@@ -205,6 +206,7 @@ mod tests {
             [false, false, false, true],
             "anyone may connect, but the daemon then denies access"
         );
+
         fs::set_permissions(root.join("run"), fs::Permissions::from_mode(0o700)).unwrap();
         assert_eq!(access(&[4711]), [false; 4], "the socket's path is inaccessible");
     }

@@ -160,6 +160,7 @@ pub(super) fn add_template_reference(template: &Path, file: &Path) -> io::Result
 /// Discards the templates that are neither referenced nor being built. Returns `true` if there were any.
 pub(crate) fn discard_unused_templates(host: &Arc<Host>) -> io::Result<bool> {
     let Ok(directory) = fs::canonicalize(host.state().join(TEMPLATES_DIRECTORY)) else { return Ok(false) };
+
     let mut has_discarded = false;
     for template in fs::read_dir(&directory)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()) {
         let is_unused = || !fs::metadata(template.join(REFERENCE_COUNT_FILE)).is_ok_and(|used| used.nlink() > 1);

@@ -336,6 +336,7 @@ async fn a_job_that_is_root_cannot_mount_into_the_host() {
         return skip("no right to mount");
     }
     rustix::mount::mount_change(place.path(), rustix::mount::MountPropagationFlags::SHARED).unwrap();
+
     let bench = TestHost::within(place.path(), &["own-uid"]);
     if capabilities(&bench).namespaces {
         let lease =
@@ -351,6 +352,7 @@ async fn a_job_that_is_root_cannot_mount_into_the_host() {
     } else {
         skip("no namespaces here");
     }
+
     drop(bench);
     rustix::mount::unmount(place.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
 }

@@ -253,6 +253,7 @@ async fn recovers_the_state_from_records_damaged_by_a_power_cut() {
     let known = wait_for_exit(&lease).await;
     let [exit, slot, begun, spec] =
         ["exit.json", "exit.slot", "lease.json", "spec.json"].map(|name| lease.folder().join(name));
+
     fs::rename(exit, &slot).unwrap();
     let cut = |record: &std::path::PathBuf| fs::write(record, &fs::read(record).unwrap()[..9]).unwrap();
     cut(&begun);
@@ -261,20 +262,24 @@ async fn recovers_the_state_from_records_damaged_by_a_power_cut() {
         ExecutionState::Ended(known.clone()),
         "the exit status must be read from its slot"
     );
+
     let is_lost =
         || matches!(execution_state(&lease).unwrap(), ExecutionState::Lost { why } if why.contains("restarted"));
     fs::write(&slot, [b' '; 4096]).unwrap();
     assert!(is_lost(), "a truncated start record must mark the execution as lost");
+
     fs::remove_file(&begun).unwrap();
     assert_eq!(
         execution_state(&lease).unwrap(),
         ExecutionState::None,
         "without a start record, the execution has not begun"
     );
+
     cut(&spec);
     assert!(is_lost(), "a truncated spec must mark the execution as lost");
     fs::write(&spec, "").unwrap();
     assert_eq!(execution_state(&lease).unwrap(), ExecutionState::None);
+
     fs::write(&slot, serde_json::to_vec(&known).unwrap()).unwrap();
     assert_eq!(execution_state(&lease).unwrap(), ExecutionState::Ended(known), "the exit status alone must be enough");
 }

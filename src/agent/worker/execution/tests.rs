@@ -394,14 +394,17 @@ async fn a_signal_reaches_the_job_and_a_bad_one_is_refused() {
         .await
         .unwrap_err();
     assert_eq!(reason(&absent), "EXECUTION_NOT_FOUND");
+
     client.execute(shell(epoch, "echo up; exec sleep 60")).await.unwrap();
     let mut stream = client.attach_execution(attach(epoch, 0, 0)).await.unwrap().into_inner();
     assert!(matches!(stream.message().await.unwrap().unwrap().part, Some(Part::Stdout(_))));
+
     let bad = client
         .signal_execution(SignalExecutionRequest { lease: proof(epoch), signal: 999, ..Default::default() })
         .await
         .unwrap_err();
     assert_eq!(reason(&bad), "INVALID_FIELD");
+
     client
         .signal_execution(SignalExecutionRequest { lease: proof(epoch), signal: 15, ..Default::default() })
         .await

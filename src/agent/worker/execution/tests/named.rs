@@ -180,15 +180,18 @@ async fn output_that_was_read_can_be_removed() {
     let (_rig, agent, mut client, epoch) = start_leased_agent().await;
     let remove = |id| RemoveOutputRequest { execution: named(epoch, id) };
     assert_eq!(reason(&client.remove_output(remove("none")).await.unwrap_err()), "EXECUTION_NOT_FOUND");
+
     client.execute(script(epoch, "long", "exec sleep 60")).await.unwrap();
     assert!(
         !client.remove_output(remove("long")).await.unwrap().into_inner().removed,
         "a running command's output must not be removed"
     );
+
     assert_eq!(run(&mut client, epoch, "one", "echo hello").await, "hello\n");
     for _ in 0..2 {
         assert!(client.remove_output(remove("one")).await.unwrap().into_inner().removed);
     }
+
     let mut stream = client.attach_execution(attach_to(epoch, "one")).await.unwrap().into_inner();
     let Some(Part::Stdout(gap)) = stream.message().await.unwrap().unwrap().part else {
         panic!("expected a chunk that reports the removed output")
@@ -198,6 +201,7 @@ async fn output_that_was_read_can_be_removed() {
     let state = client.get_execution(state).await.unwrap().into_inner();
     assert_eq!((state.running, state.stdout_bytes, state.exit.unwrap().code), (false, 6, 0));
     assert!(client.execute(script(epoch, "one", "echo hello")).await.unwrap().into_inner().attached);
+
     agent.orphaned.cancel();
     agent.ended().await;
 }
