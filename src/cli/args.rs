@@ -84,17 +84,22 @@ To try Remuda, start a cluster with `remuda dev` and run these commands in a sec
   remuda worker list";
 
 const RUN_HELP_FOOTER: &str = "\
-The exit status is the command's, or 128 + N if signal N killed it. Status 125 means that Remuda itself failed, 126 that the
+The exit status is the command's, or 128 + N if signal N killed it. Status 125 means that Remuda itself failed, \
+126 that the
 command could not be executed, and 127 that the command was not found.
 
-Standard input, output and error are forwarded as in a pipeline. Input from a file or pipe that the command does not read is left
-unconsumed, so `while read` loops work. With -n, no input is read. A terminal is only read while remuda is in the foreground, and
+Standard input, output and error are forwarded as in a pipeline. \
+Input from a file or pipe that the command does not read is left
+unconsumed, so `while read` loops work. With -n, no input is read. \
+A terminal is only read while remuda is in the foreground, and
 the command gets a terminal of its own only with -t.
 
-Signals are forwarded to the job, which then has 5 seconds to exit, or the pool's lease.stop_grace if that is longer. A second
+Signals are forwarded to the job, which then has 5 seconds to exit, \
+or the pool's lease.stop_grace if that is longer. A second
 Ctrl-C returns the worker immediately.
 
-A job can run for at most the pool's lease.max, 24 hours by default. A warning is printed a few minutes before that limit.
+A job can run for at most the pool's lease.max, 24 hours by default. \
+A warning is printed a few minutes before that limit.
 
 Examples:
   remuda run . -- make test
@@ -104,8 +109,10 @@ Examples:
   remuda run --pool gpu --selector gpu=a100 -- nvidia-smi";
 
 const EXEC_HELP_FOOTER: &str = "\
-The command runs in the directories of the job that holds the worker, and can see that job's processes. You can use it while
-`remuda run` is running, or after `remuda acquire`. The lease is renewed while the command runs, and the command is stopped when
+The command runs in the directories of the job that holds the worker, and can see that job's processes. \
+You can use it while
+`remuda run` is running, or after `remuda acquire`. The lease is renewed while the command runs, \
+and the command is stopped when
 the lease ends. If you hold only one worker, you can omit its name.
 
 Exit status, standard streams and signals work as for `remuda run`. A command that does not exit after Ctrl-C is killed.
@@ -119,7 +126,8 @@ Examples:
 const SHELL_HELP_FOOTER: &str = "\
 All keystrokes are sent to the worker, including Ctrl-C. To leave an unresponsive shell, press Enter and then type ~.
 
-The lease is renewed while the shell is open, and the shell is closed when the lease ends. If the connection breaks, the shell
+The lease is renewed while the shell is open, and the shell is closed when the lease ends. \
+If the connection breaks, the shell
 keeps running and remuda reconnects. It gives up with status 125 if the worker stays unreachable for a minute.
 
 Examples:
@@ -129,11 +137,14 @@ Examples:
   remuda shell w-1 -- vim notes";
 
 const CP_HELP_FOOTER: &str = "\
-Either the source or the destination must be on the worker. Paths on the worker are relative to the job's work directory. Write a
+Either the source or the destination must be on the worker. \
+Paths on the worker are relative to the job's work directory. Write a
 local path that contains a colon as ./a:b.
 
-If TO is a directory, FROM is copied into it under the same name. Use FROM/. to copy only the contents. Existing files with the
-same names are replaced, and other files are kept. The destination does not change until all data has arrived. File modes and
+If TO is a directory, FROM is copied into it under the same name. Use FROM/. to copy only the contents. \
+Existing files with the
+same names are replaced, and other files are kept. The destination does not change until all data has arrived. \
+File modes and
 modification times are preserved.
 
 Examples:
@@ -148,11 +159,13 @@ Examples:
   remuda exec . -- make test
   remuda return
 
-In scripts, pass a command to hold the worker for as long as that command runs. `acquire` then exits with the command's status:
+In scripts, pass a command to hold the worker for as long as that command runs. \
+`acquire` then exits with the command's status:
   remuda acquire -- ./release.sh";
 
 const COMPLETIONS_HELP_FOOTER: &str = "\
-Once the script is installed, Tab completes commands and flags. It also completes the names of pools, workers, hosts and jobs by
+Once the script is installed, Tab completes commands and flags. It also completes the names of pools, workers, \
+hosts and jobs by
 querying the cluster.
 
 Example:

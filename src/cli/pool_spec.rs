@@ -260,6 +260,7 @@ impl SpecParser<'_> {
             (Kind::Message(_), _) => Err("must be a table".to_owned()),
             (_, _) => Err("cannot be set in a file".to_owned()),
         };
+
         read.map_err(|what| self.add_problem(value.span().start, path, what)).ok()
     }
 }

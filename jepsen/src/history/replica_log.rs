@@ -369,7 +369,8 @@ mod tests {
 
     const LINES: &str = concat!(
         r#"{"revision":"4","term":"1","entryHash":"f4","events":[{"revision":"4","term":"1","kind":"WORKER_LEASED","#,
-        r#""worker":"pools/p/workers/w","from":"STATE_AVAILABLE","to":"STATE_BUSY","epoch":"9","jobId":"j"}],"digest":"aa"}"#,
+        r#""worker":"pools/p/workers/w","from":"STATE_AVAILABLE","to":"STATE_BUSY","#,
+        r#""epoch":"9","jobId":"j"}],"digest":"aa"}"#,
         "\n",
         r#"{"revision":"6","events":[{"revision":"6","kind":"WAITER_QUEUED","jobId":"k","detail":"waiter 5"}]}"#,
         "\n",
@@ -399,8 +400,10 @@ mod tests {
     #[test]
     fn extracts_failures_from_accepted_receipt() {
         let text = concat!(
-            r#"{"revision":"5","commands":[{"kind":"COMPLETE_CLEANING","result":{"verdict":"CLEAN","worker":"pools/p/workers/w"},"#,
-            r#""receipt":{"steps":[{"name":"stop","observed":true,"outcome":"OUTCOME_DONE"},{"name":"files","outcome":"OUTCOME_DONE"}],"#,
+            r#"{"revision":"5","commands":[{"kind":"COMPLETE_CLEANING","#,
+            r#""result":{"verdict":"CLEAN","worker":"pools/p/workers/w"},"#,
+            r#""receipt":{"steps":[{"name":"stop","observed":true,"outcome":"OUTCOME_DONE"},"#,
+            r#"{"name":"files","outcome":"OUTCOME_DONE"}],"#,
             r#""probes":[{"name":"check","outcome":"OUTCOME_FAILED"}]}},"#,
             r#"{"kind":"COMPLETE_CLEANING","result":{"verdict":"UNCLEAN"},"receipt":{"steps":[{"name":"files"}]}}]}"#,
             "\n"

@@ -160,6 +160,7 @@ impl Page<'_> {
         if self.evidence.is_empty() {
             return String::new();
         }
+
         let mut text = String::from(
             "<section id=\"wrong\">\n<h2>What went wrong</h2>\n<p class=\"dim\">For each broken promise the fewest \
              calls that show it, and what the committed log says around them.</p>\n",

@@ -8,7 +8,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use crate::args::value_parsers;
 
 const CREATE_HELP_FOOTER: &str = "\
-An invite contains the cluster's endpoints, its CA certificate and the access token, so it is as secret as the token. Pass it to
+An invite contains the cluster's endpoints, its CA certificate and the access token, \
+so it is as secret as the token. Pass it to
 `remuda login`, or to `remuda join` if its role is `join`.
 
 Create the first account on a replica's host. If no cluster is selected, --invite uses that replica's admin socket:

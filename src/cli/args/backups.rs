@@ -14,14 +14,16 @@ Example:
   sudo -u remuda remuda backup restore --config /etc/remuda/server.toml - < backup.tar";
 
 const CHECK_HELP_FOOTER: &str = "\
-File names and timestamps do not reliably show which backup has the newest state. Given a directory, this command shows the newest
+File names and timestamps do not reliably show which backup has the newest state. Given a directory, \
+this command shows the newest
 backup of each cluster.
 
 Example:
   sudo remuda backup check /srv/backups";
 
 pub(super) const RECOVER_HELP_FOOTER: &str = "\
-Stop all replicas first, and run this command as the user that the replica runs as. If several replicas survive, inspect each of
+Stop all replicas first, and run this command as the user that the replica runs as. If several replicas survive, \
+inspect each of
 them and recover the one with the highest Raft term. If the terms are equal, choose the highest log index.
 
 Example:

@@ -9,11 +9,14 @@ use remuda_wire::convert::limits::SESSION_WORKERS_MAX;
 use crate::args::value_parsers;
 
 const SERVE_HELP_FOOTER: &str = "\
-The provider is a program that creates, lists and deletes machines. It speaks the external provider protocol of GARM, version 0.1.0,
-and gets its credentials from its configuration file or from this command's environment. Each machine runs `remuda join` when it
+The provider is a program that creates, lists and deletes machines. \
+It speaks the external provider protocol of GARM, version 0.1.0,
+and gets its credentials from its configuration file or from this command's environment. \
+Each machine runs `remuda join` when it
 boots, so its image must contain Remuda.
 
-The pool's `hosts` settings determine how many hosts there are. The command keeps no state, so you can restart it at any time and run
+The pool's `hosts` settings determine how many hosts there are. The command keeps no state, \
+so you can restart it at any time and run
 several copies with the same options.
 
 Examples:
@@ -23,8 +26,10 @@ Examples:
     --image ami-0123456789 --flavor m7i.xlarge --workers 4";
 
 const ADOPT_HELP_FOOTER: &str = "\
-A restored cluster leaves managed hosts alone, because the original cluster may still be using them. After this command, it deletes
-every machine that was created after the backup, and replaces those whose agents do not connect to it. Never run it in a drill.";
+A restored cluster leaves managed hosts alone, because the original cluster may still be using them. \
+After this command, it deletes
+every machine that was created after the backup, and replaces those whose agents do not connect to it. \
+Never run it in a drill.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostsCommand {

@@ -5,7 +5,8 @@ use clap::Args;
 use crate::args::value_parsers;
 
 pub(super) const JOBS_HELP_FOOTER: &str = "\
-Finished jobs are kept for a day, up to 100,000 of them. If several jobs have the same name, the name refers to the newest one,
+Finished jobs are kept for a day, up to 100,000 of them. If several jobs have the same name, \
+the name refers to the newest one,
 and `remuda jobs NAME` shows how to refer to the others.
 
 Examples:
@@ -14,10 +15,12 @@ Examples:
   remuda jobs make-k3f9";
 
 pub(super) const LOGS_HELP_FOOTER: &str = "\
-The job's host keeps the output for a day. On a terminal, control sequences other than colors are removed. A pipe or a file
+The job's host keeps the output for a day. On a terminal, control sequences other than colors are removed. \
+A pipe or a file
 receives the output unchanged.
 
-With -f, the exit status is the job's, or 125 if the job was stopped, was lost or expired. Press Ctrl-C to stop following the
+With -f, the exit status is the job's, or 125 if the job was stopped, was lost or expired. \
+Press Ctrl-C to stop following the
 output. The job keeps running.
 
 Examples:

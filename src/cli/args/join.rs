@@ -10,11 +10,14 @@ use remuda_wire::convert::limits::SESSION_WORKERS_MAX;
 use crate::args::value_parsers;
 
 pub(super) const JOIN_HELP_FOOTER: &str = "\
-A bundle from `remuda cluster init` makes this machine a replica. An invite from `remuda account create --role join --invite` makes
-it a worker host. The command writes ordinary settings and keys to /etc/remuda, then enables and starts the systemd service. Without
+A bundle from `remuda cluster init` makes this machine a replica. \
+An invite from `remuda account create --role join --invite` makes
+it a worker host. The command writes ordinary settings and keys to /etc/remuda, \
+then enables and starts the systemd service. Without
 systemd, it prints the command that starts the daemon.
 
-A replica of an existing cluster is added to it, and the command waits until it can vote. On a host, the command waits until the agent
+A replica of an existing cluster is added to it, and the command waits until it can vote. On a host, \
+the command waits until the agent
 serves a worker.
 
 It is safe to repeat, and keeps your edits to the settings. Options that you omit keep their previous values.

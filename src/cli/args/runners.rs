@@ -9,8 +9,10 @@ use clap::{Args, Subcommand, ValueEnum, ValueHint};
 use crate::args::{RootArgs, value_parsers};
 
 pub(super) const RUNNERS_HELP_FOOTER: &str = "\
-This command leases a worker for each job queued in the CI system, starts that system's own runner on it for a single job, and
-then returns the worker. It runs until you stop it. Running jobs survive a restart of this command that takes up to 5 minutes.
+This command leases a worker for each job queued in the CI system, \
+starts that system's own runner on it for a single job, and
+then returns the worker. It runs until you stop it. \
+Running jobs survive a restart of this command that takes up to 5 minutes.
 
 Examples:
   remuda runners gitea https://git.example/web --gitea-token-file token --software ./gitea-runner

@@ -8,11 +8,14 @@ use crate::args::value_parsers;
 use crate::invite::ReplicaAddress;
 
 pub(super) const INIT_HELP_FOOTER: &str = "\
-Run this on your own machine. It contacts no other machine. The CA and its key are kept in ~/.config/remuda/ca/NAME. Each bundle
+Run this on your own machine. It contacts no other machine. \
+The CA and its key are kept in ~/.config/remuda/ca/NAME. Each bundle
 contains one replica's private key, so delete the bundles once the replicas have joined.
 
-Repeat the command to renew the certificates, reinstall a replica, change the replicas or restore a backup, and pass the new bundles
-to `remuda join`. It remembers the replicas and the names from --tls-name. Once the cluster has run, its bundles cannot create another.
+Repeat the command to renew the certificates, reinstall a replica, change the replicas or restore a backup, \
+and pass the new bundles
+to `remuda join`. It remembers the replicas and the names from --tls-name. Once the cluster has run, \
+its bundles cannot create another.
 
 Examples:
   remuda cluster init prod 10.0.0.1 10.0.0.2 10.0.0.3
@@ -20,7 +23,8 @@ Examples:
   remuda cluster init prod 10.0.0.1 10.0.0.2 10.0.0.4 --change";
 
 pub(super) const LOGIN_HELP_FOOTER: &str = "\
-The invite is checked with the cluster and then saved in ~/.config/remuda/clusters, where only you can read it. The command line and
+The invite is checked with the cluster and then saved in ~/.config/remuda/clusters, where only you can read it. \
+The command line and
 the client libraries use a saved login only when you select it with --cluster or REMUDA_CLUSTER.
 
 Example:

@@ -152,10 +152,12 @@ async fn detect_mixed_clusters(context: &Context, client: &Client) -> Option<Str
             (!cluster.is_empty()).then_some((cluster, url))
         });
     }
+
     let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (cluster, url) in requests.join_all().await.into_iter().flatten() {
         clusters.entry(cluster).or_default().push(url);
     }
+
     let places: Vec<_> = clusters.iter().map(|(cluster, urls)| format!("{cluster} at {}", urls.join(", "))).collect();
     (places.len() > 1).then(|| {
         let places = places.join("; ");

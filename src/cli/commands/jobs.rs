@@ -304,6 +304,7 @@ fn job_to_json(entry: &JobEntry) -> Value {
             json!({ "pool": job.worker.split("/workers/").next(), "since": time(job.ended_at.or(job.began_at)) }),
         ),
     };
+
     if let (Value::Object(fields), Value::Object(more)) = (&mut job, more) {
         fields.extend(more);
         fields.extend([

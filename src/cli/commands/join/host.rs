@@ -143,10 +143,12 @@ fn check_can_serve(config: &AgentConfig, agent_account: Option<&Account>) -> Res
             config.listen
         )));
     }
+
     let advertised = config.advertise.as_deref().map(without_scheme);
     if let Some((address, Err(error))) = advertised.map(|address| (address, address.to_socket_addrs())) {
         return Err(Failure::usage(format!("--advertise: cannot resolve {address}: {error}")));
     }
+
     // An agent from before accounts existed has no list of pools.
     let Some(account) = agent_account.filter(|account| !account.pools.is_empty()) else { return Ok(()) };
     match config.workers.iter().find(|worker| !covers(&account.pools, &worker.pool)) {

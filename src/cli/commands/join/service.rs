@@ -45,6 +45,7 @@ impl Service {
                  command"
             ))
         };
+
         let verb = if plan.needs_restart { "restart" } else { "start" };
         self.systemctl("enable")
             .and_then(|()| self.systemctl(verb))
@@ -53,6 +54,7 @@ impl Service {
             // The next command may depend on a new name in the certificate.
             tokio::time::sleep(remuda_transport::RELOAD_INTERVAL).await;
         }
+
         let check_running = || self.systemctl("is-active").map_err(|_| "it has exited".to_owned());
         plan.started.wait(check_running).await.map_err(|problem| failed(plan.started.failure(), problem))
     }
