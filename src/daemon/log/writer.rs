@@ -114,6 +114,7 @@ mod tests {
         let queue = LogQueue::new(1000);
         let report = |lost: u64| queue.push(format!("{lost} lost").as_bytes());
         let mut writer = LogWriter::new(&queue, Disk { text: Vec::new(), capacity: 6 });
+
         ["one", "two", "three"].iter().for_each(|line| queue.push(line.as_bytes()));
         writer.write(report);
         assert_eq!(
@@ -121,6 +122,7 @@ mod tests {
             (2, 3),
             "the truncated second line must count as lost"
         );
+
         queue.push(b"four");
         writer.write(report);
         assert_eq!(
@@ -128,6 +130,7 @@ mod tests {
             (3, 4),
             "losses must not be reported while writes fail"
         );
+
         writer.out.capacity = 1000;
         queue.push(b"five");
         writer.write(report);

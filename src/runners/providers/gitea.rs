@@ -331,6 +331,7 @@ impl CiSystem for Gitea {
             remedy: "give each label an image, as in \
                      --labels ubuntu-latest:docker://docker.gitea.com/runner-images:ubuntu-latest",
         };
+
         RunnerProgram {
             relative_paths,
             installed: relative_paths.map(str::to_owned).into(),

@@ -109,6 +109,7 @@ fn an_empty_replica_joins_the_cluster_that_has_its_store() {
     // The replica joins even while other peers are unreachable.
     assert_eq!(decided(answers([(2, member(2, &[(1, 11), (2, 22)]))])), Decision::Join(1));
     assert_eq!(decided(answers([(2, member(2, &[(1_342, 11), (2, 22)]))])), Decision::Join(1_342));
+
     // The disk may come from a machine image on which the replica had been started once.
     let admitted = member(2, &[(1, 11), (2, 22)]).members;
     let leads = |acknowledged| {
@@ -120,12 +121,15 @@ fn an_empty_replica_joins_the_cluster_that_has_its_store() {
         matches!(decided(leads(7)), Decision::StartAnew(_)),
         "the replica would vote without the entries that it acknowledged"
     );
+
     // The membership has a different store id for this replica, so it has lost its disk.
     let lost = decided(answers([(2, member(2, &[(1, 99), (2, 22)])), (3, empty(3))]));
     let (reason, cluster) = wait_reason(&lost);
     assert!(reason.contains("cluster add p1:1") && cluster == CLUSTER, "{reason}");
+
     let starting = peer::IdentifyResponse { empty: false, ..empty(2) };
     assert_eq!(wait_reason(&decided(answers([(2, starting)]))).1, "", "the peer does not know its cluster yet");
+
     let other = peer::IdentifyResponse { cluster_id: "other".to_owned(), ..member(3, &[(3, 33)]) };
     let torn = decided(answers([(2, member(2, &[(2, 22)])), (3, other)]));
     let (reason, cluster) = wait_reason(&torn);
