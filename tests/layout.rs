@@ -381,7 +381,7 @@ fn developer_docs_name_existing_files_and_functions() {
 /// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
 /// background loops that propose commands nor the streams depend on a service. Each module in `tasks/` is a layer of
 /// its own.
-const SERVER_LAYERS: [&str; 31] = [
+const SERVER_LAYERS: [&str; 25] = [
     "util",
     "config",
     "raft_runtime",
@@ -390,23 +390,17 @@ const SERVER_LAYERS: [&str; 31] = [
     "backups",
     "digest",
     "watchdog",
-    "client_connections",
     "hub",
     "metrics",
     "health",
     "failure",
     "access",
-    "open_acquires",
-    "pages",
-    "worker_list",
-    "waiting_calls",
-    "request_log",
-    "minutes",
-    "refused_agents",
-    "unreachable_agents",
+    "lists",
+    "diagnostics",
     "renewals",
     "liveness",
     "coordinator",
+    "waiting_calls",
     "replica",
     "watch",
     "admin",
@@ -431,7 +425,13 @@ fn the_servers_modules_import_only_those_before_them() {
     }
     let mut crossings = 0;
     for (module, path) in &imports.paths {
-        let (Some(own), Some(used)) = (layer_of(module), layer_of(path)) else { continue };
+        let Some(own) = layer_of(module) else { continue };
+        let Some(used) = layer_of(path) else {
+            // A former path that `lib.rs` keeps for compatibility would hide which layer is being imported.
+            let is_alias = imports.exports.get(&path[0]).is_some_and(|source| imports.folders.contains(source));
+            assert!(!is_alias, "{} must import crate::{} from where it is defined", module.join("::"), path[0]);
+            continue;
+        };
         assert!(used <= own, "{} must not use crate::{}", module.join("::"), path.join("::"));
         crossings += usize::from(used < own);
     }

@@ -258,8 +258,8 @@ mod tests {
     use remuda_transport::{Protocol, REPLICA_NAME};
 
     use super::*;
+    use crate::diagnostics::minute_statistics::Minutes;
     use crate::hub::Hub;
-    use crate::minutes::Minutes;
 
     /// The manual page that contains the `curl` command under test.
     const MANUAL: &str = include_str!("../../docs/operations/monitoring.md");

@@ -20,33 +20,29 @@
 
 pub mod access;
 pub mod admin;
-mod client_connections;
 pub mod config;
 pub mod console;
+mod diagnostics;
 pub mod failure;
 pub mod health;
 pub mod hub;
+mod lists;
 pub mod metrics;
-pub mod minutes;
-pub mod open_acquires;
-pub mod pages;
 pub mod raft;
 mod raft_runtime;
-pub mod refused_agents;
 pub mod replica;
-mod request_log;
 pub mod serve;
 pub mod service;
 mod tasks;
 pub mod transport;
-pub mod unreachable_agents;
 mod util;
-pub mod waiting_calls;
 pub mod watch;
-pub mod worker_list;
 
 // These are the released paths of the modules.
-pub use tasks::{backups, coordinator, liveness, renewals};
+pub use diagnostics::{minute_statistics as minutes, refused_agents, unreachable_agents};
+pub use lists::{pagination as pages, worker_list};
+pub use tasks::liveness::open_acquires;
+pub use tasks::{backups, coordinator, liveness, renewals, waiting_calls};
 
 pub use remuda_daemon::failpoint;
 
@@ -67,18 +63,18 @@ use crate::config::ServerConfig;
 use access::Access;
 use admin::Admin;
 use console::Console;
+use diagnostics::minute_statistics::Minutes;
 use health::monitor::HealthMonitor;
 use hub::Hub;
+use lists::pagination::Pages;
 use metrics::Metrics;
-use minutes::Minutes;
-use open_acquires::OpenAcquires;
-use pages::Pages;
 use raft::new_cluster::FirstReplica;
 use raft::{Hooks, Node, NodeSettings, StartError, StopReason, Timing};
 use raft_runtime::RaftRuntime;
 use replica::Replica;
 use tasks::backups::Backups;
 use tasks::liveness::Liveness;
+use tasks::liveness::open_acquires::OpenAcquires;
 use tasks::renewals::Renewals;
 use transport::Transport;
 use watch::publisher::Publisher;

@@ -31,11 +31,11 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::worker::Verdict;
 use remuda_registry::{Event, PoolId};
 
-use crate::client_connections::ClientConnections;
 use crate::raft::Node;
 use crate::raft::log::LogMetrics;
 use crate::raft::metrics::RaftMetrics;
 use crate::raft::propose::ProposeError;
+use crate::transport::connection_limit::ClientConnections;
 
 mod calls;
 mod limits;

@@ -1,6 +1,8 @@
 //! The state that a replica's gRPC services share, with helpers for proposing commands, reading state and building
 //! responses.
 
+pub(crate) mod request_spans;
+
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,22 +13,22 @@ use tonic::{Response, Status};
 
 use crate::access::{self, About, Access};
 use crate::config::ServerConfig;
+use crate::diagnostics::minute_statistics::Minutes;
+use crate::diagnostics::refused_agents::RefusedAgents;
+use crate::diagnostics::unreachable_agents::UnreachableAgents;
 use crate::failure::Failure;
 use crate::health::monitor::HealthMonitor;
 use crate::hub::Hub;
+use crate::lists::pagination::{Page, PageToken, Pages};
 use crate::metrics::Metrics;
-use crate::minutes::Minutes;
-use crate::open_acquires::OpenAcquires;
-use crate::pages::{Page, PageToken, Pages};
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
-use crate::refused_agents::RefusedAgents;
-use crate::request_log::JobSpans;
+use crate::replica::request_spans::JobSpans;
 use crate::tasks::backups::Backups;
 use crate::tasks::liveness::Liveness;
+use crate::tasks::liveness::open_acquires::OpenAcquires;
 use crate::tasks::renewals::Renewals;
-use crate::unreachable_agents::UnreachableAgents;
-use crate::waiting_calls::WaitingCalls;
+use crate::tasks::waiting_calls::WaitingCalls;
 
 /// The components of a running replica that its services share.
 pub struct Replica {

@@ -5,4 +5,5 @@ pub mod coordinator;
 pub(crate) mod digest;
 pub mod liveness;
 pub mod renewals;
+pub mod waiting_calls;
 pub(crate) mod watchdog;

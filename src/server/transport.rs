@@ -13,6 +13,8 @@
 //! * Expiry and validity are reported for the certificates in use, not for the files, because changed files may have
 //!   been rejected.
 
+pub(crate) mod connection_limit;
+
 use std::time::{Duration, SystemTime};
 
 use remuda_transport::make::{Validity, accepted};

@@ -35,12 +35,12 @@ use tokio::time::Interval;
 use super::{Console, call, files, session};
 use crate::access::{About, Caller};
 use crate::hub::{Batch, RecentEvents, is_in_scope};
+use crate::lists::worker_list;
 use crate::metrics::OpenWatch;
 use crate::replica::Replica;
 use crate::util::ticks;
 use crate::watch::resume;
 use crate::watch::routine::is_routine;
-use crate::worker_list;
 
 /// Timing and size limits of the stream.
 mod limits {

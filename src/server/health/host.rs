@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use remuda_wire::raft::v1::{HostStatus, ScheduledBackups};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::client_connections::ClientConnections;
 use crate::config::ServerConfig;
 use crate::raft::HostProbe;
 use crate::tasks::backups::Backups;
+use crate::transport::connection_limit::ClientConnections;
 
 /// Returns a function that reports the current host status. The function does not keep the replica alive.
 pub(crate) fn probe(

@@ -17,7 +17,7 @@ use super::middleware::Deadline;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::pages::query_hash;
+use crate::lists::pagination::query_hash;
 use crate::raft::wall_ms;
 use crate::replica::Replica;
 use crate::util::method::method;

@@ -28,7 +28,7 @@ use super::call::call;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::pages::query_hash;
+use crate::lists::pagination::query_hash;
 use crate::raft::Rows;
 use crate::raft::propose::Proposer;
 use crate::replica::Replica;

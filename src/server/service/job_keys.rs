@@ -14,7 +14,7 @@ use remuda_wire::{name, v1};
 use super::validate_read_options;
 use crate::access::About;
 use crate::failure::Failure;
-use crate::pages::query_hash;
+use crate::lists::pagination::query_hash;
 use crate::replica::Replica;
 
 /// The number of rows read from storage at a time.

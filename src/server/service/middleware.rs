@@ -28,7 +28,7 @@ use super::request_size::CountedRequest;
 use crate::access::{self, CallClass, Caller, Newcomer, Origin, Refused, Share};
 use crate::failure::Failure;
 use crate::replica::Replica;
-use crate::request_log;
+use crate::replica::request_spans;
 
 /// Limits on call deadlines.
 mod limits {
@@ -189,7 +189,7 @@ where
                 replica.metrics.count_anonymous_call(&timer.method);
             }
             timer.caller = Some(caller.clone());
-            timer.span = request_log::request_span(&timer.method, &caller, is_fast_method(&timer.method));
+            timer.span = request_spans::request_span(&timer.method, &caller, is_fast_method(&timer.method));
 
             let request = request.map(|body| CountedRequest::new(body, &timer.method, &replica, &caller));
             let handler = async move { inner.call(request).await }.instrument(timer.span.clone());

@@ -22,7 +22,7 @@ use super::middleware::Deadline;
 use super::{job_keys, probes, queue, validate_read_options};
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::pages::query_hash;
+use crate::lists::pagination::query_hash;
 use crate::replica::{Replica, WriteResult};
 use crate::util::method::method;
 

@@ -18,7 +18,7 @@ use remuda_wire::v1;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::pages::{PageBuilder, QueueCopy, query_hash};
+use crate::lists::pagination::{PageBuilder, QueueCopy, query_hash};
 use crate::replica::Replica;
 
 /// Returns one page of the waiting acquires. The page token holds an index into the full list, which is the same for

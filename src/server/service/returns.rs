@@ -18,10 +18,10 @@ use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Inbox, Key};
-use crate::pages::{PageBuilder, key_after, key_range, query_hash};
+use crate::lists::pagination::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
-use crate::waiting_calls::ACCOUNT_CHECK_INTERVAL;
+use crate::tasks::waiting_calls::ACCOUNT_CHECK_INTERVAL;
 
 /// Limits for the calls that read the records of returned workers.
 mod limits {

@@ -19,10 +19,10 @@ use super::middleware::Deadline;
 use super::{history, validate_read_options};
 use crate::access::About;
 use crate::failure::Failure;
-use crate::pages::query_hash;
+use crate::lists::pagination::query_hash;
+use crate::lists::worker_list::{self, WorkerList};
 use crate::replica::Replica;
 use crate::util::method::method;
-use crate::worker_list::{self, WorkerList};
 
 /// The name of the protobuf message to which read masks apply.
 const WORKER_MESSAGE_NAME: &str = "remuda.v1.Worker";

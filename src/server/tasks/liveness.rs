@@ -23,12 +23,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
 use crate::metrics::Metrics;
-use crate::open_acquires::OpenAcquires;
 use crate::raft::{Node, RelaySink};
+use crate::tasks::liveness::open_acquires::OpenAcquires;
 use crate::util::ticks;
 
 pub mod failure_detector;
 mod leader_record;
+pub mod open_acquires;
 
 use failure_detector::Expired;
 use leader_record::{HeartbeatResult, LeaderFailureDetector};

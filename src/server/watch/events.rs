@@ -31,10 +31,10 @@ use super::resume;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Batch, Interest, NextEvent, RecentEvents, is_in_scope};
+use crate::lists::worker_list::WorkerList;
 use crate::raft::Rows;
 use crate::replica::Replica;
 use crate::util::message_budget::{MAX_RESPONSE_BYTES, MessageBudget};
-use crate::worker_list::WorkerList;
 
 /// Limits for event streams.
 mod limits {

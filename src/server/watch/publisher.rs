@@ -21,11 +21,11 @@ use remuda_wire::convert::word;
 
 use super::ledger::Ledger;
 use super::routine::is_routine;
+use crate::diagnostics::minute_statistics::Minutes;
+use crate::diagnostics::refused_agents::RefusedAgents;
 use crate::hub::Hub;
 use crate::metrics::Metrics;
-use crate::minutes::Minutes;
 use crate::raft::{AppliedEntry, Sink};
-use crate::refused_agents::RefusedAgents;
 use crate::util::ring::Ring;
 
 /// The number of recent revisions whose state checksums are kept for `/digest`.

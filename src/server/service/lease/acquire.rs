@@ -25,7 +25,7 @@ use crate::failure::Failure;
 use crate::hub::Key;
 use crate::replica::{Replica, WriteResult};
 use crate::tasks::renewals;
-use crate::waiting_calls::ACCOUNT_CHECK_INTERVAL;
+use crate::tasks::waiting_calls::ACCOUNT_CHECK_INTERVAL;
 
 /// A validated acquire call.
 pub(super) struct AcquireCall {

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::health::monitor::HealthMonitor;
-use crate::open_acquires::OpenAcquires;
+use crate::tasks::liveness::open_acquires::OpenAcquires;
 use crate::util::ticks;
 
 /// The interval at which the replica checks its contact with the leader.

@@ -16,7 +16,7 @@ use remuda_wire::v1;
 
 use crate::access;
 use crate::failure::Failure;
-use crate::pages::{PageBuilder, key_after, key_range};
+use crate::lists::pagination::{PageBuilder, key_after, key_range};
 use crate::raft::{Node, Rows};
 
 /// The number of rows read from storage at a time.

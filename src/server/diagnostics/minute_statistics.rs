@@ -26,7 +26,7 @@ use remuda_wire::convert::{duration, timestamp};
 use remuda_wire::v1;
 
 use crate::failure::Failure;
-use crate::pages::key_after;
+use crate::lists::pagination::key_after;
 use crate::raft::{Node, wall_ms};
 
 /// The number of minutes of history that are reported.

@@ -75,7 +75,11 @@ impl ClientConnections {
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(Instant::now());
             let limit = self.limit();
-            tracing::warn!(limit, "connection limit reached: refusing new clients; raise the limit on open files");
+            tracing::warn!(
+                target: "remuda_server::client_connections",
+                limit,
+                "connection limit reached: refusing new clients; raise the limit on open files"
+            );
         }
         None
     }
