@@ -485,7 +485,7 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
     });
 }
 
-/// Returns `true` if a frame of `requests` only advances the replicated clock.
+/// Returns `true` if this batch of requests does nothing but advance the replicated clock.
 fn is_tick(requests: &[EncodedRequests]) -> bool {
     let mut tick = EncodedRequests::default();
     tick.push(&Request::unmarked(Command::Tick));

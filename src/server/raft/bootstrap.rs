@@ -190,7 +190,8 @@ fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
     })
 }
 
-/// Returns a reason to wait if an empty peer knows of a cluster from which no member has responded.
+/// Returns a reason not to create a new cluster: a peer without data is waiting to join an existing cluster or was
+/// removed from one, although no member of that cluster has responded.
 ///
 /// A replica that waits for this reason does not advertise the cluster itself. Otherwise two replicas could keep
 /// telling each other about a cluster that is gone.

@@ -44,7 +44,7 @@ pub struct Clock {
 struct Inner {
     leading: Option<LogTimeAccumulator>,
     contact: Option<LeaderContact>,
-    /// How long the entries that this replica has yet to apply have made no progress.
+    /// How long this replica has had unapplied log entries without making progress on them.
     commit_stall: Duration,
 }
 
@@ -115,12 +115,12 @@ impl Clock {
         age.map(|age| age.max(inner.commit_stall))
     }
 
-    /// Returns how long the entries that this replica has yet to apply have made no progress.
+    /// Returns how long this replica has had unapplied log entries without making progress on them.
     pub(crate) fn commit_stall(&self) -> Duration {
         self.inner.lock().commit_stall
     }
 
-    /// Records how long the entries that this replica has yet to apply have made no progress.
+    /// Records how long this replica has had unapplied log entries without making progress on them.
     pub(crate) fn set_commit_stall(&self, duration: Duration) {
         self.inner.lock().commit_stall = duration;
     }

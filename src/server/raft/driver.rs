@@ -85,11 +85,13 @@ struct Driver {
     proposed_at: Option<Instant>,
     /// The latest term in which a leader was seen.
     last_leader_term: Option<u64>,
-    /// The applied index at the last tick, if later entries were waiting.
+    /// The index of the last applied log entry at the previous tick, or `None` if no entries were waiting to be applied
+    /// then.
     waiting_at: Option<u64>,
     /// How long entries have been waiting without any being applied.
     entry_wait: Duration,
-    /// How long committed entries have been waiting, which depends on this replica alone.
+    /// How long committed entries have been waiting to be applied. Such a delay is caused by this replica, not by the
+    /// leader or the network.
     apply_delay: Duration,
 }
 
@@ -122,8 +124,8 @@ impl Driver {
         self.stop_if_failed();
     }
 
-    /// Measures how long entries have been waiting without any being applied, which is the last step that clients wait
-    /// for. It counts ticks, so that a process that was suspended does not look stalled.
+    /// Updates the measurements of how long log entries have been waiting without any being applied. It counts ticks
+    /// instead of elapsed time, so that a process that was suspended does not look stalled.
     fn measure_progress(&mut self) {
         let (committed, last_known) = {
             let metrics = self.node.raft().data_metrics();

@@ -1,5 +1,5 @@
-//! Replaces a faulty leader without waiting for Raft's election timeout, which would not even expire while heartbeats
-//! arrive.
+//! Replaces a faulty leader without waiting for Raft's election timeout. This also covers a leader that is broken but
+//! still sends heartbeats, for which that timeout would never expire.
 //!
 //! 1. Each follower watches its leader's messages, and probes it if its streams close or a call to it is overdue.
 //!    `monitor` decides whether the leader is faulty. If so, the follower reports the leader as *lost* in its status.
@@ -40,18 +40,20 @@ pub(super) use link::{LeaderLink, OpenStream};
 use monitor::{Fault, LeaderMonitor};
 pub(super) use split_vote::yield_to_rival;
 
-/// The shortest pause between two probes or polls. The pause grows while the fault lasts.
+/// The shortest delay before probing a suspect leader again, or asking the other voters about it again. The delay grows
+/// while the fault lasts.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(3);
-/// The longest pause between two probes or polls.
+/// The longest delay before probing a suspect leader again, or asking the other voters about it again.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a majority waits for the remaining voters, so that two replicas do not each believe that they have the
-/// longest log.
+/// How long to wait for the remaining voters' statuses once a majority has responded. Without the wait, two replicas
+/// could each conclude that they have the longest log, and both start an election.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a leader gets to hand over, as a multiple of the failover timeout. Leaders before release 0.3.0 ignore the
 /// request.
 const HANDOVER_TIMEOUTS: u32 = 2;
 
-/// Watches each leader in turn, and hands over this replica's own leadership on request, until the node stops.
+/// Runs fast failover until the node stops. As a follower, this replica monitors the leader and helps to replace it if
+/// it fails. As the leader, it transfers leadership when a follower requests that.
 pub(super) async fn run(node: Node) {
     let link = &node.inner.leader_link;
     let watching = async {
@@ -79,7 +81,8 @@ pub(super) async fn run(node: Node) {
     }
 }
 
-/// Probes the leader of `term` whenever the monitor asks for it. Returns if the term is over.
+/// Sends status requests to the leader of `term` whenever its health is in doubt, and records the results. Returns once
+/// the term is over.
 async fn probe_leader(node: &Node, term: u64) {
     let link = &node.inner.leader_link;
     loop {
@@ -188,8 +191,8 @@ async fn read_vote_and_log(node: &Node, term: u64) -> Option<(Vote, Option<LogId
     }
 }
 
-/// Polls the other voters. Returns the replica that should replace the leader that `vote` names, or `None` unless a
-/// majority has lost it.
+/// Asks the other voters whether they also consider the leader faulty. Returns the replica that should replace the
+/// leader, or `None` if no majority agrees.
 async fn find_successor(node: &Node, vote: Vote, fault: Fault, lost_at: Instant) -> Option<ReplicaId> {
     let me = node.replica_id().0;
     let term = vote.leader_id.term;
@@ -219,8 +222,8 @@ async fn find_successor(node: &Node, vote: Vote, fault: Fault, lost_at: Instant)
     choose_successor(&reports, membership.get_joint_config())
 }
 
-/// Tells `voters` that this replica has lost the leader of `term`, and returns their statuses. Once `needed` of them
-/// have responded, the rest get only a short time.
+/// Tells `voters` that this replica considers the leader of `term` faulty, and returns their statuses. Once `needed` of
+/// them have responded, the rest get only [`STRAGGLER_TIMEOUT`].
 async fn poll_voters(
     node: &Node,
     voters: BTreeSet<ReplicaId>,
@@ -243,8 +246,9 @@ async fn poll_voters(
     statuses
 }
 
-/// Chooses the voter with the longest log among those that have lost the leader, and of equal logs the lowest id.
-/// Returns `None` unless they are a majority of each set of voters. There are two sets during a membership change.
+/// Chooses the next leader among the voters that report the current one as faulty. The longest log wins, and the lowest
+/// id breaks a tie. Returns `None` unless those voters are a majority of each set in `voter_sets`, of which there are
+/// two during a membership change.
 fn choose_successor(
     reports: &BTreeMap<ReplicaId, peer::LostLeader>,
     voter_sets: &[BTreeSet<ReplicaId>],

@@ -153,8 +153,8 @@ impl Node {
         self.request_status(id, 0).await
     }
 
-    /// Asks another member for its status, and tells it that this replica has lost the leader of `lost_leader_term`,
-    /// unless that is 0.
+    /// Asks another member for its status. If `lost_leader_term` is not 0, the request also reports that this replica
+    /// considers the leader of that term faulty.
     pub(super) async fn request_status(&self, id: u64, lost_leader_term: u64) -> Result<peer::StatusResponse, String> {
         let (mut client, caller) = self.peer_client(id)?;
         let sent_at = Instant::now();

@@ -74,8 +74,8 @@ impl Introduction {
     }
 }
 
-/// The calls that a replica receives before its node runs. If its settings list no other replica, these are its only
-/// way to learn that it belongs to an existing cluster.
+/// A record of the peer calls that arrive while a replica is still starting. If its settings list no other replica,
+/// these calls are its only way to learn that it belongs to an existing cluster.
 #[derive(Debug)]
 pub(super) struct EarlyCallers {
     endpoints: PeerAddresses,

@@ -75,12 +75,13 @@ pub struct LogOptions {
     /// The size of RocksDB's write buffer in bytes. Entries that are purged before the buffer is flushed never leave
     /// the write-ahead log.
     pub write_buffer: usize,
-    /// The size of a newly created journal in bytes. Each half should hold a full batch.
+    /// The size in bytes of a newly created journal, the file in which writes are synced before they go to RocksDB. Its
+    /// two halves are used in turn, and each should hold a full write batch.
     pub journal: u64,
     /// How long batches stay only in the journal, so that they can be written to RocksDB together.
     pub gathers_for: Duration,
-    /// How long after opening RocksDB may accumulate more table files than usual before compacting them. This leaves
-    /// the CPU and disk to the startup work that clients are waiting for.
+    /// The period after the log is opened during which RocksDB may accumulate more table files than usual before
+    /// compacting them. This leaves the CPU and disk to the startup work that clients are waiting for.
     pub settles_in: Duration,
 }
 

@@ -225,7 +225,8 @@ impl Node {
         self.inner.clock.contact_age().map(|age| age.max(self.inner.leader_link.unreachable_for()))
     }
 
-    /// Returns `true` if this replica has been out of contact for so long that a faulty leader may have been replaced.
+    /// Returns `true` if this replica has been out of contact with a working leader for longer than the failover
+    /// timeout. The others may have elected a new leader since, so its state may be stale.
     pub(crate) fn may_be_outdated(&self) -> bool {
         self.contact_age().is_none_or(|age| age > self.inner.leader_link.timeout())
     }

@@ -31,8 +31,8 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const FORWARDING_TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 /// The maximum size of the commands forwarded in one call. It is the peer message limit minus room for the envelope.
 const MAX_FORWARDED_BYTES: usize = MESSAGE_BYTES_MAX - (64 << 10);
-/// The size above which a proposal uses the connection for snapshots. On a narrow link, it would otherwise delay the
-/// other proposals, the probes of the leader and the keepalive pings.
+/// The size in bytes above which a proposal is forwarded to the leader over the connection that carries snapshots. On a
+/// slow link, it would otherwise delay other proposals, health probes and keepalive pings.
 const MAX_STREAMED_PROPOSAL_BYTES: usize = 128 << 10;
 
 /// The location of the leader, relative to this replica.
@@ -207,9 +207,9 @@ impl Node {
         results
     }
 
-    /// Returns where the leader is. Waits a moment if none is known or the known one is suspected, so that an election
-    /// costs its callers no retry. A replica that has been out of contact for longer than an election takes does not
-    /// wait.
+    /// Returns whether this replica or another one is the leader. If no healthy leader is known, waits briefly for an
+    /// election so that callers need not retry. It does not wait if this replica has already been out of contact for
+    /// longer than an election takes.
     pub(super) async fn leader_location(&self, deadline: Instant) -> Option<LeaderLocation> {
         let mut leadership = self.leadership();
         let mut link = self.inner.leader_link.subscribe();
@@ -292,8 +292,8 @@ impl Node {
         }
     }
 
-    /// Waits until the leader of `term` has been replaced, but at least for as long as a healthy leader may need to
-    /// respond to a call after it has handed over.
+    /// Waits until a term after `term` has begun. Always waits for at least half of the failover timeout, so that a
+    /// leader that has just handed over can still respond to the calls in flight.
     async fn wait_until_replaced(&self, term: u64) {
         tokio::time::sleep(self.inner.leader_link.timeout() / 2).await;
         // The sender lives as long as the node.

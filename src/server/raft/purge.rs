@@ -100,7 +100,8 @@ impl PurgePolicy {
         covered.saturating_sub(self.keep).min(self.purge_limit_for_followers())
     }
 
-    /// Returns the highest index that no follower needs after the snapshot that it has been sent.
+    /// Returns the highest log index that can be purged without removing entries that a follower needs to catch up
+    /// after a snapshot.
     pub(super) fn purge_limit_for_followers(&self) -> u64 {
         self.followers.lock().catching_up.values().map(|catch_up| catch_up.covered).min().unwrap_or(u64::MAX)
     }

@@ -40,7 +40,8 @@ pub struct Answers {
     newest: Mutex<BTreeMap<ReplicaId, Sent>>,
     /// The followers whose last response said that they cannot reach the leader, with that leader's term.
     cannot_reach_leader: Mutex<BTreeMap<ReplicaId, u64>>,
-    /// Whether a follower has confirmed a part of a large transfer since the driver last asked.
+    /// Whether a follower has acknowledged part of a large transfer of log entries since the last call to
+    /// [`Self::take_transfer_progress`].
     has_transfer_progress: AtomicBool,
     /// The last time at which a snapshot or a large transfer of entries was running.
     link_busy_at: Mutex<Option<Instant>>,
@@ -98,7 +99,8 @@ impl Answers {
         self.has_transfer_progress.swap(false, Ordering::Relaxed)
     }
 
-    /// Records that the leader is sending as much as its link or a follower will take.
+    /// Records that a large transfer is saturating the leader's network link or a follower, so that other messages may
+    /// be delayed.
     pub(super) fn record_busy_link(&self) {
         *self.link_busy_at.lock() = Some(Instant::now());
     }

@@ -41,8 +41,8 @@ use crate::raft_runtime::spawn_blocking;
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// The upper limit for the delay between rounds, which doubles each time.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a sole founder listens for calls from an existing cluster before it creates one. Leaders and candidates
-/// call a missing member at least once a second.
+/// How long a replica that is about to create a single-replica cluster first listens for calls from an existing
+/// cluster. Leaders and candidates call a missing member at least once a second.
 const SOLE_FOUNDER_QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// A data directory whose log and state have been opened.
@@ -221,7 +221,8 @@ impl RoleResolver<'_> {
         listed.chain(callers)
     }
 
-    /// Asks the members recorded in the data, because all replicas in the settings may have been replaced.
+    /// Calls `Identify` on the members in this replica's stored membership, and adds their responses to `answers`. This
+    /// finds the cluster even if all replicas in the settings have been replaced.
     async fn ask_members(&self, me: &Introduction, opened: &OpenedDataDir, answers: &mut Answers) {
         let members = find_members(&opened.log, &opened.shared).await;
         let others = members.nodes().filter(|(id, _)| **id != me.identity.replica);

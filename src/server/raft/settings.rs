@@ -95,7 +95,8 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Returns how long followers that are fast themselves tolerate a silent or stalled leader. See `failover`.
+    /// Returns how long followers tolerate a silent or stalled leader before they replace it. A follower that is slow
+    /// itself waits longer. See `failover`.
     pub(super) fn failover_timeout(self) -> Duration {
         (self.election_min / 2).max(self.heartbeat * 5)
     }

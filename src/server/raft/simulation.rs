@@ -32,7 +32,7 @@ use std::time::Duration;
 
 pub(crate) use system::is_running;
 
-/// The number of a simulated machine, counted from 1. A founder's replica id equals it.
+/// The number of a simulated machine, counted from 1. For the cluster's initial replicas, it is also the replica id.
 type HostId = u64;
 
 const fn ms(milliseconds: u64) -> Duration {

@@ -56,8 +56,8 @@ use crate::util::bounded_listener::{self, Port};
 
 /// The interval between keepalive pings on an idle peer connection. A connection that does not respond is closed.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// How much of a snapshot or of the log may be on its way to one follower. All of it can end up in a router's queue,
-/// where heartbeats wait behind it: for a tenth of a second at 10 Mbit/s.
+/// The HTTP/2 stream window in bytes, which limits the snapshot or log data in flight to one follower. It is small
+/// because this data can queue up in a router and delay heartbeats, by a tenth of a second at 10 Mbit/s.
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 
 /// The callbacks through which the node informs the rest of the server.

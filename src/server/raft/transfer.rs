@@ -26,10 +26,10 @@ mod limits {
 
     /// How long shutdown waits for append streams to end. Their outstanding requests complete at the speed of the disk.
     pub(super) const STREAM_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-    /// How long a transfer looks for a successor that keeps up. The leader may need a second to reconnect to one that
-    /// has just restarted.
+    /// How long a leadership transfer waits for a follower that is up to date enough to take over. The leader may need
+    /// a second to reconnect to one that has just restarted.
     pub(super) const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
-    /// The interval at which other replicas are asked about a handover.
+    /// The interval at which other replicas are polled during a leadership transfer.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 }
 
@@ -66,8 +66,9 @@ impl Node {
         Ok(leader)
     }
 
-    /// Writes an entry, and returns a candidate that has synced it about as soon as the majority. Heartbeats would not
-    /// show that, because followers respond to them without using their disks.
+    /// Finds a candidate that is ready to become the leader, by writing a log entry and seeing which one syncs it about
+    /// as fast as the majority. Heartbeats would not reveal a slow disk, because followers respond to them without
+    /// writing.
     async fn find_ready_successor(
         &self,
         candidates: &[u64],
@@ -131,7 +132,8 @@ impl Node {
         }
     }
 
-    /// Waits until too few other voters respond to elect a leader with this replica's vote.
+    /// Waits until this replica and the other voters that still respond no longer form a majority, so that no leader
+    /// can be elected.
     async fn wait_until_majority_is_gone(&self) {
         let others = self.other_voters();
         loop {

@@ -15,7 +15,8 @@ use super::settings::NodeSettings;
 use crate::raft_runtime::spawn_blocking;
 use crate::util::ticks;
 
-/// The size limit of a log whose disk is low. A smaller one would cause snapshots that free next to nothing.
+/// The lowest size limit for the Raft log, which applies when disk space is low. A smaller limit would cause snapshots
+/// that free almost nothing.
 const MIN_LOG_BYTES: u64 = 2 << 20;
 /// How often the log's database is checked for space that purged entries take.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,7 +89,7 @@ impl LogTrimmer {
         is_due || is_damaged || (self.purged() > covered && applied > covered)
     }
 
-    /// Returns the highest index that is no longer needed.
+    /// Returns the index of the last log entry that can be purged.
     fn purge_index(&self) -> u64 {
         let kept_bytes = self.size_limit() / 2;
         let metrics = self.node.raft().metrics();
@@ -103,7 +104,8 @@ impl LogTrimmer {
         by_count.max(by_size.min(policy.purge_limit_for_followers()))
     }
 
-    /// Returns `raft.log_max_bytes`, or half of the space that the log has above the disk reserve if that is less.
+    /// Returns the current size limit of the Raft log in bytes. This is `raft.log_max_bytes`, but at most half of the
+    /// disk space that the log could use without touching the disk reserve.
     fn size_limit(&self) -> u64 {
         if self.node.disk_is_low() {
             return MIN_LOG_BYTES;

@@ -1,4 +1,5 @@
-//! Remembers the recent delays that were not the leader's fault, and derives from them how much longer to wait for it.
+//! Tracks recent delays that were not the leader's fault, such as this follower's slow disk. They extend the timeouts
+//! after which the leader is considered faulty.
 //!
 //! A delay extends a timeout by three times its length, but only by a short grace period beyond the moment at which it
 //! ended. A delay that continues therefore keeps extending the timeout, and one that is over cannot slow down the
@@ -7,11 +8,12 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The multiple of a delay by which timeouts are extended. A commit takes a round trip and up to two syncs.
+/// The factor by which an observed delay is multiplied to get the extension of a timeout. It is three because a commit
+/// takes a round trip and up to two disk syncs.
 const DELAY_FACTOR: u32 = 3;
 /// How long a delay is remembered.
 const RETENTION: Duration = Duration::from_secs(10);
-/// Shorter delays are ignored. Under load there are thousands of them per second.
+/// The shortest delay that is recorded. Under load, there are thousands of shorter ones per second.
 const MIN_DELAY: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
@@ -23,7 +25,8 @@ struct Delay {
 #[derive(Debug)]
 pub(super) struct RecentDelays {
     grace_period: Duration,
-    /// The delays in the order of their ends. Each is longer than all later ones, or it would never matter.
+    /// The recent delays, oldest first. Their lengths decrease, because a delay is dropped once a later one is at least
+    /// as long.
     delays: VecDeque<Delay>,
 }
 

@@ -18,11 +18,13 @@ pub(in crate::raft) struct LeaderLink {
     state: watch::Sender<LinkState>,
 }
 
-/// The value behind a [`LeaderLink`].
+/// The mutable state of a [`LeaderLink`]: what this follower has observed about the leader, and how it is reacting to a
+/// fault.
 #[derive(Debug)]
 pub(in crate::raft) struct LinkState {
     monitor: LeaderMonitor,
-    /// The latest report of a faulty leader. It counts only while the fault lasts.
+    /// This follower's latest report that the leader is faulty. It is ignored once the leader has recovered or been
+    /// replaced.
     report: Option<Report>,
     /// The term of a faulty leader, and the time until which its entries are held back.
     held_entries: Option<(u64, Instant)>,
@@ -31,7 +33,7 @@ pub(in crate::raft) struct LinkState {
 /// A follower's report of a faulty leader, which the other replicas read from its status.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Report {
-    /// The part for the other followers.
+    /// The faulty leader's term and the end of this follower's log, from which the followers choose a successor.
     pub(super) lost_leader: peer::LostLeader,
     /// Whether the leader is asked to hand over to this follower.
     pub(super) wants_leadership: bool,
@@ -43,7 +45,8 @@ impl LinkState {
         self.report.filter(|report| Some(report.lost_leader.term) == term && self.monitor.fault(now).is_some())
     }
 
-    /// Returns everything that a subscriber may be waiting for.
+    /// Returns the values whose changes wake subscribers: the monitored term, the leader's fault, whether the leader
+    /// needs a probe, and whether calls to it would probably go unanswered.
     fn conclusions(&self, now: Instant) -> (Option<u64>, Option<Fault>, bool, bool) {
         let term = self.monitor.monitored_term();
         let is_suspected = term.is_some_and(|term| self.monitor.suspects(term, now));
@@ -52,7 +55,8 @@ impl LinkState {
 }
 
 impl LeaderLink {
-    /// Creates the link of a replica that starts in `stored_term`, with the given failover timeout.
+    /// Creates the leader health tracker for a starting replica. `timeout` is the failover timeout, and `stored_term`
+    /// is the Raft term found on disk.
     pub(in crate::raft) fn new(timeout: Duration, stored_term: u64) -> LeaderLink {
         let monitor = LeaderMonitor::new(timeout, stored_term, Instant::now());
         LeaderLink { timeout, state: watch::Sender::new(LinkState { monitor, report: None, held_entries: None }) }
@@ -89,17 +93,20 @@ impl LeaderLink {
         self.update(|monitor, now| monitor.peer_lost_leader(term, now));
     }
 
-    /// Records how long something took that does not depend on the leader.
+    /// Records a delay that the leader did not cause, such as a slow local disk. Such delays extend the timeouts after
+    /// which the leader is considered faulty.
     pub(in crate::raft) fn record_latency(&self, latency: Duration) {
         self.update(|monitor, now| monitor.record_latency(latency, now));
     }
 
-    /// Records that the leader's messages may be waiting behind a large transfer, as any other leader's would.
+    /// Records that the leader's network link is busy with a large transfer. The leader then gets more time before it
+    /// is considered faulty, because another leader would be just as slow.
     pub(in crate::raft) fn record_busy_link(&self) {
         self.record_latency(self.timeout / 2);
     }
 
-    /// Subscribes to changes in what is known about the leader. The mere passing of time notifies nobody.
+    /// Subscribes to changes in what is known about the leader's health. Only new observations send a notification, so
+    /// a subscriber must check for expired timeouts itself.
     pub(in crate::raft) fn subscribe(&self) -> watch::Receiver<LinkState> {
         self.state.subscribe()
     }
@@ -120,7 +127,8 @@ impl LeaderLink {
         self.state.borrow().current_report(Instant::now()).map(|report| report.lost_leader)
     }
 
-    /// Returns an append response without a body, which tells the leader about its own fault, if it has one.
+    /// Returns an append response in which only the feedback for the leader is set: whether this follower's calls to it
+    /// go unanswered, and whether this follower asks to take over.
     pub(in crate::raft) fn feedback(&self) -> peer::AppendResponse {
         let now = Instant::now();
         let state = self.state.borrow();
@@ -139,7 +147,8 @@ impl LeaderLink {
         });
     }
 
-    /// Keeps the leader of `term` from extending this replica's log before `until`. To Raft, this is a slow network.
+    /// Delays log entries from the leader of `term` until the time `until`, so that this replica's log stays unchanged
+    /// while a successor is chosen. This is safe, because Raft cannot tell it from a slow network.
     pub(super) fn hold_entries(&self, term: u64, until: Instant) {
         self.state.send_if_modified(|state| {
             state.held_entries = Some((term, until));
@@ -159,7 +168,8 @@ impl LeaderLink {
         read(&self.state.borrow().monitor, Instant::now())
     }
 
-    /// Changes the monitor, and notifies the subscribers if that changes its conclusions.
+    /// Applies `change` to the leader monitor, and notifies subscribers if the assessment of the leader's health has
+    /// changed.
     pub(super) fn update(&self, change: impl FnOnce(&mut LeaderMonitor, Instant)) {
         self.state.send_if_modified(|state| {
             let now = Instant::now();

@@ -13,30 +13,32 @@ use super::delays::RecentDelays;
 /// How many probes in a row must fail before the leader counts as crashed. The first may fail only because it used a
 /// connection that was reset together with the append streams.
 const FAILED_PROBE_THRESHOLD: u32 = 3;
-/// How many pauses within [`PAUSE_WINDOW_TIMEOUTS`] make a leader faulty.
+/// The number of long gaps between the leader's messages, within [`PAUSE_WINDOW_TIMEOUTS`], at which the leader is
+/// considered faulty.
 const PAUSE_THRESHOLD: usize = 3;
-/// The period in which pauses are counted, as a multiple of the failover timeout.
+/// The period over which long gaps between the leader's messages are counted, as a multiple of the failover timeout.
 const PAUSE_WINDOW_TIMEOUTS: u32 = 4;
-/// How long pauses are ignored after they have cost a leader its role. If its successor pauses too, the leader was not
-/// the cause.
+/// How long gaps between the leader's messages are tolerated after the previous leader was replaced for such gaps. If
+/// the new leader has them too, another election would not help.
 const PAUSE_HOLDOFF: Duration = Duration::from_secs(60);
-/// A fault recurs if it costs the next leader its role within this multiple of the failover timeout.
+/// The period after a failover in which the same fault in the new leader counts as recurring, as a multiple of the
+/// failover timeout. A recurring fault gets a longer timeout.
 const RECURRENCE_TIMEOUTS: u32 = 20;
-/// The largest factor by which a recurring fault extends its timeout.
+/// The largest factor by which the timeout for detecting a fault grows when successive leaders show that same fault.
 const MAX_BACKOFF: u32 = 8;
 
 /// The way in which a leader has failed, as one follower sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// Its append streams have closed, and probes either fail or reach a restarted process.
+    /// The leader's replication streams have closed, and probes either fail or reach a restarted process.
     Crashed,
-    /// It has sent nothing for the failover timeout.
+    /// The leader has sent no message for the length of the failover timeout.
     Silent,
-    /// It reports that its entries have made no progress for the failover timeout.
+    /// The leader reports that it has been unable to commit its log entries for the length of the failover timeout.
     Stalled,
-    /// It sends messages, but does not respond to this follower's calls.
+    /// The leader sends messages, but does not respond to this follower's calls.
     Unreachable,
-    /// It keeps falling silent for more than half of the failover timeout.
+    /// The leader repeatedly stops sending messages, each time for more than half of the failover timeout.
     Pausing,
 }
 
@@ -53,19 +55,21 @@ pub(super) struct LeaderMonitor {
     timeout: Duration,
     /// The highest term so far.
     term: u64,
-    /// `None` if this replica has not heard from a leader in `term`, or is the leader itself.
+    /// The observations of the current leader. `None` if this replica has not heard from a leader in `term`, or is the
+    /// leader itself.
     leader: Option<LeaderObservations>,
     delays: RecentDelays,
     /// The fault that ended the previous leader's term.
     last_fault: Option<PastFault>,
 }
 
-/// A fault that has cost one or more leaders in a row their role.
+/// The fault for which the previous leader was replaced. It is remembered to avoid repeated elections that do not help.
 #[derive(Debug, Clone, Copy)]
 struct PastFault {
     fault: Fault,
     replaced_at: Instant,
-    /// The factor by which its timeout is extended. It doubles each time that a new leader has not helped.
+    /// The factor by which the timeout for detecting this fault is extended. It doubles each time that the next leader
+    /// is replaced for the same fault.
     backoff: u32,
 }
 
@@ -79,7 +83,7 @@ struct LeaderObservations {
     last_heard_at: Instant,
     /// How long the leader has been unable to commit, according to its last message.
     commit_stall: Duration,
-    /// The end and the length of the latest long intervals between two messages.
+    /// The most recent long gaps between two messages from the leader, each as its end time and its length.
     pauses: VecDeque<(Instant, Duration)>,
     /// The time from which the leader is to be probed, unless it responds first.
     probe_due_at: Option<Instant>,
@@ -182,7 +186,8 @@ impl LeaderMonitor {
         }
     }
 
-    /// Records that another follower considers the leader of `term` faulty. This one may not have called it lately.
+    /// Records that another follower considers the leader of `term` faulty, and schedules an immediate probe. If this
+    /// follower is idle, it may not have noticed the fault itself.
     pub(super) fn peer_lost_leader(&mut self, term: u64, now: Instant) {
         if let Some(leader) = self.leader_of(term) {
             leader.schedule_probe(now);
@@ -215,7 +220,8 @@ impl LeaderMonitor {
         leader.failed_probes = 0;
     }
 
-    /// Records how long something took that does not depend on the leader.
+    /// Records a delay that the leader did not cause, such as a slow local disk. Such delays extend the timeouts after
+    /// which the leader is considered faulty.
     pub(super) fn record_latency(&mut self, latency: Duration, now: Instant) {
         self.delays.record(latency, now);
     }
@@ -285,18 +291,21 @@ impl LeaderMonitor {
         self.leader.as_mut().filter(|_| term == self.term)
     }
 
-    /// Returns the factor for the timeout of `fault`, or `None` unless it has just cost a leader its role.
+    /// Returns the factor by which to extend the timeout for detecting `fault`, or `None` if the previous leader was
+    /// not recently replaced for that fault.
     fn backoff(&self, fault: Fault, now: Instant) -> Option<u32> {
         let last = self.last_fault.filter(|last| last.fault == fault)?;
         (now < last.replaced_at + self.timeout * RECURRENCE_TIMEOUTS).then_some(last.backoff)
     }
 
-    /// Returns the time at which `fault` is assumed if its symptom began at `since`.
+    /// Returns the time at which the leader is considered to have `fault`, if the symptom began at `since` and
+    /// persists.
     fn deadline(&self, fault: Fault, since: Instant, timeout: Duration, now: Instant) -> Instant {
         since + timeout * self.backoff(fault, now).unwrap_or(1) + self.delays.margin(since)
     }
 
-    /// Silence does not back off, because Raft's election timeout would then replace the leader anyway.
+    /// Returns the time at which the leader is considered faulty if it sends no further message. This timeout does not
+    /// grow after repeated failovers, because Raft's election timeout would then replace the leader anyway.
     fn silence_deadline(&self, leader: &LeaderObservations) -> Instant {
         leader.last_heard_at + self.timeout + self.delays.margin(leader.last_heard_at)
     }

@@ -11,7 +11,8 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use crate::raft::node::Node;
 use crate::raft::types::{TypeConfig, Vote};
 
-/// Postpones this replica's next election if `response` has refused a better candidate of the same term.
+/// Resolves a split vote. If this replica has refused `request` because it is a candidate in the same term, it
+/// postpones its next election in favor of a rival that has a longer log, or an equal log and a lower id.
 pub(in crate::raft) fn yield_to_rival(
     node: &Node,
     request: &VoteRequest<TypeConfig>,

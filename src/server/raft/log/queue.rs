@@ -80,7 +80,8 @@ pub(super) struct Queue {
     state: Mutex<State>,
     filled: Condvar,
     freed: Notify,
-    /// Takes the place of `filled` in the simulation, whose writer is a task.
+    /// Wakes the log writer when requests arrive, in simulation tests. The writer is an async task there, so it cannot
+    /// block on `filled`.
     #[cfg(test)]
     filled_for_task: Notify,
     /// The simulation's writer. Closing the queue drops it, which closes its files at once.

@@ -109,7 +109,7 @@ impl Seal {
         self.store
     }
 
-    /// Returns the number of the last batch that the seal records as synced.
+    /// Returns the number of the last log batch that this file records as synced to disk.
     pub(super) fn number(&self) -> u64 {
         self.number
     }
@@ -212,7 +212,7 @@ struct State {
 }
 
 impl State {
-    /// Writes the latest batch number to the seal, unless a sync is in progress.
+    /// Writes the number of the last synced log batch to the seal file, unless that file is being synced.
     fn write(&mut self) -> io::Result<()> {
         if self.syncing || self.number <= self.seal.number() {
             return Ok(());
@@ -253,7 +253,8 @@ impl SealWriter {
         self.changed.notify_one();
     }
 
-    /// Runs the sync thread, which syncs the seal at most once per [`SYNC_INTERVAL`] until it is closed.
+    /// Runs the thread that syncs the seal file, which records the last synced log batch. It syncs at most once per
+    /// [`SYNC_INTERVAL`], until the log is closed.
     ///
     /// # Errors
     /// Returns the first failed write or sync, which leaves the file's content unknown.

@@ -1,11 +1,13 @@
-//! Tracks approximately how many bytes each part of the log takes, without an item for every entry.
+//! Tracks approximately how many bytes each part of the Raft log takes. To save memory, sizes are stored for ranges of
+//! entries instead of for each entry.
 
 use std::collections::VecDeque;
 
-/// The size from which a span of entries is not extended. Results are exact to about this many bytes.
+/// The maximum number of bytes of consecutive log entries whose sizes are tracked as one range. Reported sizes are
+/// accurate to about this many bytes.
 const SPAN_BYTES: u64 = 64 << 10;
 
-/// Consecutive entries, and their position among all bytes that have been appended.
+/// A range of consecutive log entries, with its start and end as byte offsets into everything that has been appended.
 #[derive(Debug, Clone, Copy)]
 struct Span {
     last_index: u64,
@@ -48,7 +50,7 @@ impl LogSizes {
         self.offset_after(u64::MAX) - self.offset_after(index)
     }
 
-    /// Returns the index up to which the log must be purged, so that at most `bytes` remain up to the entry `index`.
+    /// Returns the last index to purge so that the remaining entries up to `index` take at most `bytes`.
     pub(in crate::raft) fn purge_index_to_keep(&self, bytes: u64, index: u64) -> u64 {
         let first_kept = self.offset_after(index).saturating_sub(bytes);
         let purged_spans = self.spans.partition_point(|span| span.start < first_kept);

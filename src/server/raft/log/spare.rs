@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
 
-/// The divisor that gives the smallest disk space reservation worth making, as a fraction of the full one.
+/// Limits how far the disk space that is reserved for the next start may shrink on a nearly full disk. A reservation
+/// below the full size divided by this number is not worth making.
 const MIN_RESERVATION_DIVISOR: u64 = 16;
 
 fn spare_file_path(directory: &Path) -> PathBuf {

@@ -85,7 +85,7 @@ impl BatchSummary {
 }
 
 impl Writer {
-    /// Starts the threads that write the log and sync its seal.
+    /// Starts two threads: one writes the log, and the other syncs the seal file, which records the last synced batch.
     pub(super) fn start(self) -> io::Result<Vec<JoinHandle<()>>> {
         #[cfg(test)]
         if crate::raft::simulation::is_running() {

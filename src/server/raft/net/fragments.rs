@@ -34,7 +34,8 @@ pub(super) fn split(message: peer::AppendRequest, fragment_bytes: usize) -> impl
 pub(super) struct Fragments(BytesMut);
 
 impl Fragments {
-    /// Adds `message`, and returns it with its whole body unless it is a fragment.
+    /// Adds `message` to the append request that is being reassembled. Returns the complete request, or `None` if more
+    /// fragments must follow.
     pub(super) fn join(&mut self, message: peer::AppendRequest) -> Result<Option<peer::AppendRequest>, Status> {
         if self.0.is_empty() && !message.is_fragment {
             return Ok(Some(message));

@@ -108,7 +108,8 @@ pub(super) fn put_conflict_hint(hint: &ConflictHint<TypeConfig>) -> Bytes {
     out.into()
 }
 
-/// Decodes a conflict hint. Returns `None` for the empty field that earlier releases send.
+/// Decodes the log ids with which a follower shows the leader where its log ends. Returns `None` for the empty field
+/// that earlier releases send.
 pub(super) fn take_conflict_hint(body: Bytes) -> Result<Option<ConflictHint<TypeConfig>>, DecodeError> {
     if body.is_empty() {
         return Ok(None);

@@ -43,8 +43,9 @@ type Error = RPCError<TypeConfig>;
 /// How long a commit index may be held back to go out with the next entries. This delays reads and watchers on
 /// followers, but is short compared with a commit.
 const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(2);
-/// The maximum size of the entries in a request, unless it has only one. A link of 100 kB/s carries this much within
-/// the interval between keepalive pings, so that acknowledgements take their place.
+/// The maximum size in bytes of the entries in one append request. A single entry may be larger. Even a link of 100
+/// kB/s carries this much within the keepalive interval, so acknowledgements arrive often enough to keep the connection
+/// alive.
 const MAX_REQUEST_BYTES: usize = 32 << 10;
 /// How often a request that a failpoint delays checks whether it may be sent.
 const HELD_REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -1,4 +1,4 @@
-//! The workload, and the properties that hold in every scenario:
+//! The simulated clients, which generate the workload and check that these properties hold in every scenario:
 //!
 //! * All replicas apply the same entry at each revision, and have the same checksum afterward.
 //! * A read sees every write that was acknowledged before it began.
@@ -28,7 +28,8 @@ const POOL: &str = "ci";
 const CALL_INTERVAL: Duration = ms(100);
 const CALL_TIMEOUT: Duration = ms(3_000);
 const LEASE_TTL_MS: u64 = 5_000;
-/// The number of writes per read. It is coprime to the numbers of replicas, so that each gets its turn.
+/// The number of writes per read in the simulated workload. It is coprime to the cluster sizes, so that the reads
+/// rotate through all replicas.
 const READ_EVERY: usize = 7;
 
 /// A record of the entry that a replica applied at one revision.

@@ -35,14 +35,15 @@ pub(super) struct Replica {
 /// A replica's process.
 struct Process {
     runtime: Runtime,
-    /// How far this host's clocks are ahead. It keeps the replicas' timers from firing together.
+    /// How far this host's clocks are ahead of the simulation's time. The offset keeps the replicas' timers from firing
+    /// together.
     clock_offset: Duration,
-    /// The time at which the runtime has work next.
+    /// The simulated time at which this process next has a task to run, if any.
     wakes_at: Option<Duration>,
     is_paused: bool,
-    /// The node, as soon as Raft runs.
+    /// The process's Raft node. It is set once Raft is running.
     node: Arc<OnceLock<Node>>,
-    /// The replica, as soon as it serves clients.
+    /// The handles through which clients call this replica. They are set once it has finished starting.
     replica: Arc<OnceLock<Replica>>,
 }
 
@@ -61,7 +62,7 @@ impl Cluster {
         Cluster { directory, founders, configure: |_| (), processes: BTreeMap::new(), clients: Clients::default() }
     }
 
-    /// Starts the founders and the clients, and returns the leader and its followers.
+    /// Starts the cluster's initial replicas and the clients, and returns the leader and its followers.
     pub(super) fn start(&mut self) -> (HostId, Vec<HostId>) {
         for host in 1..=self.founders {
             with_interface(host, |interface| interface.latency = ms(rand::random_range(0..3)));

@@ -49,8 +49,8 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     })
 }
 
-/// Adapts the options of a state database. Compactions would change a snapshot's size at a moment that depends on real
-/// time. Half of the databases lose their unflushed rows in a crash, and the others happen to have just flushed them.
+/// Adapts the RocksDB options of a state database to the simulation. Automatic compactions are disabled, because their
+/// timing is not deterministic. A random half of the databases lose their unflushed rows in a crash.
 pub(in crate::raft) fn adapt_state_options(options: &mut rocksdb::Options) {
     if !system::is_running() {
         return;

@@ -84,13 +84,14 @@ pub(super) struct Interface {
     listener: Option<mpsc::UnboundedSender<usize>>,
 }
 
-/// One direction of a connection. A client writes to an even index, and the server to the following one.
+/// One direction of a simulated TCP connection. Pipes are stored in pairs: the client writes to the pipe at an even
+/// index, and the server to the next one.
 #[derive(Debug, Default)]
 struct Pipe {
     from: HostId,
     to: HostId,
     unsent: BytesMut,
-    /// Whether the writer has gone, and the reader has yet to be told.
+    /// Whether the writing end has been closed, but the end of the stream has not been sent to the reader yet.
     must_send_end: bool,
     /// The segments that are travelling, with their arrival times. An empty one ends the stream.
     in_flight: VecDeque<(Duration, Bytes)>,

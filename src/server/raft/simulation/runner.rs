@@ -20,14 +20,14 @@ use crate::raft::log::{LogOptions, LogStore};
 
 /// The variable that tells a child process where to keep its files.
 const DIRECTORY_VARIABLE: &str = "REMUDA_SIMULATION_DIRECTORY";
-/// The number of seeds that runs every scenario with three and with five replicas.
+/// The number of consecutive seeds that it takes to run every scenario once with three replicas and once with five.
 const SEEDS_PER_ROUND: u64 = 2 * SCENARIOS.len() as u64;
 
 fn number_from(variable: &str) -> Option<u64> {
     env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
 }
 
-/// Runs seeds in child processes.
+/// Runs simulations, each with its own random seed and in its own child process.
 struct Runner {
     /// Empty data directories with small journals. Copying them is much faster than creating them.
     template: TempDir,
@@ -43,7 +43,8 @@ impl Runner {
         Runner { template }
     }
 
-    /// Returns the timeline of `seed`, as an error if a check has failed. Without a `scenario`, the seed chooses it.
+    /// Runs the simulation for `seed` and returns its log, as `Err` if a check failed. If `scenario` is `None`, the
+    /// seed selects the scenario.
     fn run(&self, seed: u64, scenario: Option<&str>) -> Result<String, String> {
         let directory = TempDir::new().unwrap();
         for id in (1..=replica_count(seed)).map(|id| id.to_string()) {

@@ -41,14 +41,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 /// The scenarios that run only if they are named.
 pub(super) const LONG_SCENARIOS: &[Scenario] = &[("mature_log", links::mature_log)];
 
-/// The longest time without a successful write while a majority is healthy.
+/// The longest acceptable time without a successful write while a majority of the replicas is healthy.
 const MAX_GAP: Duration = ms(1_500);
 
 fn random_ms(range: Range<u64>) -> Duration {
     ms(rand::random_range(range))
 }
 
-/// Measures what the clients and the cluster lose from its creation on.
+/// The start of a measurement period, over which a scenario checks the number of elections and the longest write
+/// outage.
 struct Observation {
     since: Duration,
     term: u64,

@@ -31,9 +31,10 @@ thread_local! {
     /// The host whose code is running, and how far its clocks are ahead.
     static HOST: Cell<(HostId, Duration)> = const { Cell::new((0, Duration::ZERO)) };
     static RANDOM: RefCell<Option<StdRng>> = const { RefCell::new(None) };
-    /// Ends [`run_until_idle`].
+    /// The waker that makes [`run_until_idle`] return. It is woken when the runtime has no more tasks to run.
     static ON_IDLE: Cell<Option<Waker>> = const { Cell::new(None) };
-    /// The timeout with which the runtime has tried to sleep.
+    /// The timeout in milliseconds that the idle runtime passed to `epoll_wait`, which is the time until its next
+    /// timer.
     static SLEEP_TIMEOUT: Cell<Option<c_int>> = const { Cell::new(None) };
     static POLLS: Cell<u32> = const { Cell::new(0) };
 }
@@ -117,7 +118,8 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint
     length.cast_signed()
 }
 
-/// Tokio calls this when its tasks wait, with the time until its next timer.
+/// Replaces libc's `epoll_wait`, which Tokio calls when it is idle. In a simulation, it records `timeout` (the time
+/// until the next timer) and returns immediately instead of sleeping.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event, count: c_int, timeout: c_int) -> c_int {
     if !is_running() {

@@ -244,7 +244,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.write_rows().await
     }
 
-    /// Skips a snapshot that would fill the disk, because a failed build stops the replica. `trim` asks again.
+    /// Returns a snapshot builder, or `None` if the snapshot would fill the disk and `force` is not set. A failed build
+    /// would stop the replica, whereas the `trim` module requests a skipped snapshot again later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let has_room = self.shared.has_room_for(run_blocking(|| self.shared.unflushed_bytes()));
         (force || has_room).then(|| Builder::new(Arc::clone(&self.shared)))

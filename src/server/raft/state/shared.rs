@@ -358,7 +358,8 @@ impl Shared {
     }
 }
 
-/// Returns the number of changes to buffer next, given that collecting `taken` changes needed the time `took`.
+/// Returns the number of row changes to buffer before the next database write, given that collecting the previous
+/// `change_count` changes took `elapsed`.
 fn next_buffer_limit(change_count: usize, elapsed: Duration) -> usize {
     let in_time = change_count as f64 * limits::CHANGE_COLLECTION_TIME_TARGET.as_secs_f64() / elapsed.as_secs_f64();
     (in_time as usize).clamp(*limits::BUFFERED_CHANGES_RANGE.start(), *limits::BUFFERED_CHANGES_RANGE.end())

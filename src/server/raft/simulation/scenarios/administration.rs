@@ -1,4 +1,5 @@
-//! Scenarios with administrative calls, whose responses must match what happened.
+//! Simulation scenarios for leadership transfers and membership changes. They check that the operator's response
+//! matches what actually happened.
 
 use std::time::Instant;
 
@@ -10,7 +11,8 @@ use crate::raft::simulation::faults::Fault;
 use crate::raft::simulation::network::endpoint_of;
 use crate::raft::simulation::{HostId, disk, ms};
 
-/// An operator transfers the leadership while the old leader's disk is slow, or a follower is faulty.
+/// Simulates a leadership transfer while the leader's disk is slow or a follower is faulty, and checks that the
+/// response matches the outcome.
 pub(super) fn transfer(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let target = followers[0];
@@ -39,7 +41,8 @@ pub(super) fn transfer(cluster: &mut Cluster) {
     fault.into_iter().for_each(|fault| cluster.repair(target, fault));
 }
 
-/// A replica is added and another is removed. The leader fails during the removal, and the operator retries.
+/// Simulates adding one replica and removing another. The leader fails during the removal, and the operator's retries
+/// must complete it.
 pub(super) fn membership(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let newcomer = cluster.founders + 1;

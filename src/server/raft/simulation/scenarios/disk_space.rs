@@ -9,7 +9,8 @@ use crate::raft::simulation::network::with_interface;
 
 const LOG_MAX_BYTES: u64 = 2 << 20;
 
-/// A few large entries exceed the log's size limit while a follower is down, which then has no room for the snapshot.
+/// Checks that the leader builds no snapshot, and a lagging follower accepts none, while their disks are full. Both
+/// must recover once space is free again.
 pub(super) fn short_of_space(cluster: &mut Cluster) {
     cluster.configure = |settings| settings.log_max_bytes = LOG_MAX_BYTES;
     let (leader, followers) = cluster.start();

@@ -16,7 +16,8 @@ use crate::raft::simulation::{HostId, disk, ms};
 /// How long a leader that has lost its quorum deliberately sends nothing, so that the others can elect a successor.
 const QUORUM_LOSS_SILENCE: Duration = ms(2_400);
 
-/// Gives `leader` a random fault, checks that it costs at most one election and a short gap, and returns the fault.
+/// Injects a random fault into `leader`, and checks that it causes at most one election and a short write outage.
+/// Returns the fault.
 fn fail_leader(cluster: &mut Cluster, leader: HostId) -> Fault {
     let observation = Observation::begin(cluster);
     let fault = Fault::random();
@@ -28,7 +29,7 @@ fn fail_leader(cluster: &mut Cluster, leader: HostId) -> Fault {
     fault
 }
 
-/// The leader fails for any length of time, and its return causes no second election.
+/// Simulates a leader that fails for a random length of time, and checks that its recovery causes no second election.
 pub(super) fn faulty_leader(cluster: &mut Cluster) {
     let (leader, _) = cluster.start();
     let observation = Observation::begin(cluster);
@@ -44,7 +45,8 @@ pub(super) fn faulty_leader(cluster: &mut Cluster) {
     observation.expect_at_most(cluster, 1, MAX_GAP);
 }
 
-/// A paused leader resumes and sends more entries just as a follower starts an election, which must still succeed.
+/// Checks that an election still succeeds if the paused leader resumes and sends more entries just as the election
+/// starts.
 pub(super) fn leader_recovers_too_late(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     followers.iter().for_each(|host| with_interface(*host, |interface| interface.latency = ms(10)));
@@ -60,7 +62,8 @@ pub(super) fn leader_recovers_too_late(cluster: &mut Cluster) {
     observation.expect_at_most(cluster, 1, MAX_GAP);
 }
 
-/// The leader fails soon after a minority of the followers has recovered.
+/// Checks that failover is still fast if the leader fails soon after some followers have recovered from a fault of
+/// their own.
 pub(super) fn second_fault(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let minority = &followers[..followers.len() / 2];
@@ -76,7 +79,8 @@ pub(super) fn second_fault(cluster: &mut Cluster) {
     cluster.repair(leader, second_fault);
 }
 
-/// The leader's successor fails too. With five replicas, the first leader is still faulty then.
+/// Checks that failover works twice in a row, when the leader fails and then its successor does. With five replicas,
+/// the first leader is still faulty during the second failover.
 pub(super) fn two_faulty_leaders(cluster: &mut Cluster) {
     let (first, followers) = cluster.start();
     let first_fault = fail_leader(cluster, first);
@@ -93,7 +97,8 @@ pub(super) fn two_faulty_leaders(cluster: &mut Cluster) {
     cluster.repair(first, first_fault);
 }
 
-/// Faulty followers, a cut between the leader and one of them, and connection resets cause no election.
+/// Checks that a healthy leader stays in place when its connections are reset, and when a minority of the replicas
+/// fails or is partitioned from it.
 pub(super) fn faulty_minority(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let observation = Observation::begin(cluster);
@@ -119,7 +124,8 @@ pub(super) fn faulty_minority(cluster: &mut Cluster) {
     observation.expect_at_most(cluster, 0, ms(600));
 }
 
-/// A majority is down, paused or cut off for longer than the lease lasts. Nothing is written or read meanwhile.
+/// Simulates a majority that is down, paused or partitioned for longer than the clients' lease lasts. Checks that no
+/// read or write succeeds meanwhile, and that writes resume once a majority is back.
 pub(super) fn lost_majority(cluster: &mut Cluster) {
     let (leader, mut hosts) = cluster.start();
     hosts.insert(rand::random_range(0..=hosts.len()), leader);
@@ -153,7 +159,8 @@ pub(super) fn lost_majority(cluster: &mut Cluster) {
     remaining.iter().for_each(|host| cluster.repair(*host, fault));
 }
 
-/// All disks or all links are slow, so no other leader would do better.
+/// Checks that the leader is not replaced when all disks or all network links are slow, because no other leader would
+/// do better.
 pub(super) fn slow_cluster(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let observation = Observation::begin(cluster);
@@ -182,7 +189,8 @@ pub(super) fn slow_cluster(cluster: &mut Cluster) {
     }
 }
 
-/// All followers campaign at once, over links that take longer than their election timeouts differ.
+/// Checks that a split vote is resolved within a few elections. All followers campaign at once, over links that are too
+/// slow for Raft's randomized timeouts to separate them.
 pub(super) fn split_vote(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let observation = Observation::begin(cluster);

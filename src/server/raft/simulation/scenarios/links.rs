@@ -1,5 +1,5 @@
-//! Scenarios in which much data crosses narrow links. A busy link must not be taken for a faulty replica, and a
-//! follower must receive at most twice the bytes that it lacks.
+//! Simulation scenarios that send a lot of data over slow network links. A busy link must not be mistaken for a faulty
+//! replica, and a follower must receive at most twice the bytes that it lacks.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use crate::raft::simulation::system::now;
 use crate::raft::simulation::{HostId, ms};
 use crate::raft::types::Payload;
 
-/// An upper bound for what a replica receives without catching up: heartbeats, small entries and status calls.
+/// An upper bound on the traffic that an up-to-date replica receives: heartbeats, small entries and status calls.
 const BACKGROUND_BYTES_PER_SECOND: f64 = 20_000.0;
 
-/// Returns a narrow link whose queue is either as short as a host's or as long as a router's.
+/// Returns a link with a random low bandwidth. Its packet queue is randomly either small, as in a host, or large, as in
+/// a router.
 fn narrow_link(min_megabits: u64) -> Link {
     let queue_bytes = if rand::random() { 70_000 } else { 1_500_000 };
     let link = Link::new(rand::random_range(min_megabits..=20), queue_bytes);
@@ -42,7 +43,8 @@ fn expect_little_traffic(host: HostId, lacking: usize, catch_up: impl FnOnce()) 
     assert!(received <= 2 * lacking + background, "host {host} lacked {lacking} bytes, but received {received}");
 }
 
-/// One large entry is proposed, at the leader or through a follower.
+/// Checks that replicating one large log entry over slow links causes no election and little extra traffic. The entry
+/// is proposed at the leader or through a follower.
 pub(super) fn large_entry(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let link = narrow_link(10);
@@ -59,7 +61,8 @@ pub(super) fn large_entry(cluster: &mut Cluster) {
     observation.expect_at_most(cluster, 0, link.time_for(bytes * followers.len()) + MAX_GAP);
 }
 
-/// A follower behind a narrow link has missed many small entries or a few large ones.
+/// Checks that a restarted follower catches up over a slow link without disrupting the cluster. It has missed either
+/// many small entries or a few large ones.
 pub(super) fn catch_up(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let observation = Observation::begin(cluster);
@@ -75,7 +78,8 @@ pub(super) fn catch_up(cluster: &mut Cluster) {
     observation.expect_at_most(cluster, 0, ms(600));
 }
 
-/// A minority needs a snapshot, which shares the leader's narrow uplink with the heartbeats.
+/// Checks that sending snapshots to lagging followers causes no election, although the snapshots share the leader's
+/// slow uplink with its heartbeats.
 pub(super) fn snapshot(cluster: &mut Cluster) {
     cluster.configure = |settings| settings.log_keep = 0;
     let (leader, followers) = cluster.start();
@@ -97,14 +101,16 @@ pub(super) fn snapshot(cluster: &mut Cluster) {
     observation.expect_at_most(cluster, 0, MAX_GAP);
 }
 
-/// The leader crashes while the followers that its successor needs lack the last entries of a long log.
+/// Checks that failover is fast when the new leader must first bring lagging followers up to date to get a quorum. They
+/// lack only the last few entries of a long log.
 pub(super) fn lagging_survivor(cluster: &mut Cluster) {
     let (leader, _) = cluster.start();
     append_entries(cluster, leader, rand::random_range(100..300), 2_000);
     crash_leader_while_followers_lag(cluster);
 }
 
-/// The same crash costs at most twice as much with 300,000 entries as with a short log.
+/// Checks that a failover with lagging followers takes at most twice as long with 300,000 log entries as with a short
+/// log.
 pub(super) fn mature_log(cluster: &mut Cluster) {
     cluster.configure = |settings| settings.log_keep = 1_000_000;
     cluster.start();

@@ -1,4 +1,5 @@
-//! Scenarios that try to break the properties which `clients` checks. The majority may be unhealthy in them.
+//! Simulation scenarios that try to violate the safety properties that the `clients` module checks, such as
+//! linearizable reads. They may make a majority of the replicas fail.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use crate::raft::simulation::faults::Fault;
 use crate::raft::simulation::ms;
 use crate::raft::simulation::network::with_interface;
 
-/// Any replicas fail and recover at any time, while snapshots keep the log short.
+/// Simulates random replicas failing and recovering at random times, while frequent snapshots keep the log short.
 pub(super) fn overlapping_faults(cluster: &mut Cluster) {
     cluster.configure = |settings| (settings.snapshot_threshold, settings.log_keep) = (20, 2);
     cluster.start();
@@ -29,7 +30,8 @@ pub(super) fn overlapping_faults(cluster: &mut Cluster) {
     cluster.run_for(ms(1_000));
 }
 
-/// The followers commit entries that the leader has not synced. It loses them, and is back before they miss it.
+/// Simulates a leader that loses power before it has synced entries that its followers already store. It restarts
+/// without those entries, before the followers have noticed the failure.
 pub(super) fn leader_loses_unsynced_entries(cluster: &mut Cluster) {
     let (leader, _) = cluster.start();
     cluster.inject(leader, Fault::SlowSync);
@@ -42,7 +44,8 @@ pub(super) fn leader_loses_unsynced_entries(cluster: &mut Cluster) {
     cluster.run_for(ms(1_000));
 }
 
-/// A leader is asked for a read after it was replaced, and then receives acknowledgements from before that.
+/// Checks that a deposed leader does not serve a stale read when it receives delayed acknowledgements from the time
+/// when it still led.
 pub(super) fn late_acknowledgements(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     cluster.clients.unreachable.extend(cluster.serving());
