@@ -10,7 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value, json};
 
-/// The key of the scripts in the extra specs.
+/// The key under which a machine's boot scripts are stored in `extra_specs`, the JSON object of additional provider
+/// options.
 const SCRIPTS_KEY: &str = "pre_install_scripts";
 /// The name of the script that joins the cluster. Scripts run in the order of their names, so it follows the user's.
 const JOIN_SCRIPT_NAME: &str = "zz-remuda-join";
@@ -22,9 +23,9 @@ pub struct MachineTemplate {
     pub workers: u32,
     /// The labels of the workers, which must be valid. The `host` label is a placeholder for each machine's name.
     pub labels: BTreeMap<String, String>,
-    /// The image, as the provider names it.
+    /// The machine image to boot, under the name that the cloud provider uses.
     pub image: String,
-    /// The size or type, as the provider names it.
+    /// The machine size or instance type, under the name that the cloud provider uses.
     pub flavor: String,
     /// The architecture, `amd64` or `arm64`.
     pub arch: &'static str,

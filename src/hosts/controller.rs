@@ -1,4 +1,5 @@
-//! The loop of `remuda hosts serve`, which makes the calls that the reconciler decides on.
+//! The main loop of `remuda hosts serve`. In each round it asks the reconciler what to do, and then calls the cluster
+//! and the cloud provider to do it.
 //!
 //! Nothing here outlives the process except through the cluster, and any step may be delayed or never happen.
 //!
@@ -26,7 +27,8 @@ use crate::reconciler::{Action, Listing, Reconciler};
 const MAX_CONCURRENT_CREATIONS: usize = 32;
 /// How long calls to the provider may continue after a signal to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
-/// The longest pause between two readings of the hosts, by which the cluster knows that the pool has a controller.
+/// The longest interval between two requests for the pool's host list. These requests also tell the cluster that the
+/// pool's controller is still running.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// The settings and connections of a controller.
@@ -35,9 +37,9 @@ pub struct Settings {
     pub client: Client,
     /// The resource name of the pool.
     pub pool: String,
-    /// The name under which drains appear in events.
+    /// The name that the cluster's events show as the requester when this controller drains a host.
     pub actor: String,
-    /// The pause between two rounds.
+    /// The pause between two rounds of the control loop.
     pub interval: Duration,
     /// The program that creates, lists and deletes machines.
     pub provider: Provider,
@@ -47,12 +49,12 @@ pub struct Settings {
     pub encode_invite: Box<dyn Fn(&AccessToken) -> String + Send + Sync>,
 }
 
-/// The controller of one pool's managed hosts.
+/// The autoscaler of one pool, which creates and deletes the pool's machines through a cloud provider.
 pub struct Controller {
     settings: Arc<Settings>,
     reconciler: Reconciler,
     started_at: Instant,
-    /// The running creations, each of which returns its host's name if it fails.
+    /// The tasks that are creating machines. A task returns the name of its host if the creation fails.
     creations: JoinSet<Option<String>>,
     deletions: JoinSet<(Machine, Result<(), String>)>,
 }
@@ -76,8 +78,8 @@ impl Settings {
         self.write(v1::ReportProviderRequest { pool: self.pool.clone(), host, error }).await.map(drop)
     }
 
-    /// Calls the provider once to create the machine of the host that `token` invites. After a failure, reports it and
-    /// returns the host's name.
+    /// Asks the provider, without retrying, to create a machine that joins the cluster with `token`. Returns `None` on
+    /// success. On failure, reports the error to the cluster and returns the host's name.
     async fn create_machine(self: Arc<Self>, fleet_id: String, token: AccessToken) -> Option<String> {
         let host = token.account().as_str();
         let parameters = self.template.bootstrap_parameters(&fleet_id, host, &(self.encode_invite)(&token));
@@ -95,7 +97,7 @@ impl Settings {
 }
 
 impl Controller {
-    /// Creates a controller. `pool` is a recent reading of the pool's hosts.
+    /// Creates a controller. `pool` is a recent response to `ListHosts` for the pool to manage.
     pub fn new(settings: Settings, pool: &v1::ListHostsResponse) -> Self {
         Self {
             reconciler: Reconciler::new(settings.template.workers, settings.template.labels.clone(), pool),
@@ -198,7 +200,8 @@ impl Controller {
         }
     }
 
-    /// Drains a host unless the etag of `fleet` is outdated, and then updates it.
+    /// Asks the cluster to drain a host, and stores the new etag in `fleet`. The cluster refuses if `fleet.etag` is
+    /// outdated, because the decision was then based on stale data.
     async fn drain_host(&self, fleet: &mut v1::Fleet, drain: Drain) -> Result<(), Error> {
         let request = v1::DrainHostRequest {
             pool: self.settings.pool.clone(),
@@ -213,7 +216,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Adds a host unless the etag of `fleet` is outdated, and then updates it and starts to create the machine.
+    /// Registers a new host with the cluster, stores the new etag in `fleet`, and starts creating the host's machine in
+    /// the background. The cluster refuses if `fleet.etag` is outdated.
     async fn add_host(&mut self, fleet: &mut v1::Fleet) -> Result<(), Error> {
         let secret = rand::random();
         let request = v1::AddHostRequest {

@@ -1,23 +1,23 @@
-//! Turns what a failing provider prints into an entry of the log, and into a summary for `remuda needs`. Neither
-//! contains anything that looks like a secret.
+//! Turns the error output of a cloud provider program into a log entry and a short summary for `remuda needs`. Anything
+//! that looks like a secret is removed from both.
 
 use remuda_wire::convert::limits::REASON_MAX;
 use serde::Deserialize as _;
 
-/// The length from which a word of letters and digits is taken for a secret.
+/// The minimum length at which a word of letters and digits is treated as a secret and redacted.
 const MIN_SECRET_LENGTH: usize = 40;
 /// The most characters of one error that are logged, which keeps the entry below journald's limit for a line.
 const MAX_LOGGED_CHARACTERS: usize = 32_000;
-/// Replaces the characters that are cut from a long text.
+/// The marker that replaces the omitted middle of a long text.
 const ELLIPSIS: [char; 3] = ['.'; 3];
 
-/// Logs the whole problem, and returns its summary.
+/// Logs a provider's error in full, and returns a short summary of it. `action` says what failed.
 pub(crate) fn log_and_summarize(action: &str, problem: &str) -> String {
     tracing::error!("{action}: {}", shorten(&sanitize(problem), MAX_LOGGED_CHARACTERS, MAX_LOGGED_CHARACTERS / 2));
     summarize(action, problem)
 }
 
-/// Builds an error that fits into a report to the cluster.
+/// Shortens a provider's error to a message that is small enough to report to the cluster. `action` says what failed.
 pub(crate) fn summarize(action: &str, problem: &str) -> String {
     let whole = format!("{action}: {}", sanitize(problem));
     match api_message(problem).filter(|_| whole.chars().count() > REASON_MAX) {
@@ -27,7 +27,8 @@ pub(crate) fn summarize(action: &str, problem: &str) -> String {
     }
 }
 
-/// Returns the last `message` of a JSON response that an error quotes, which is the most specific one.
+/// Extracts the last `message` field from a JSON API response that is quoted in a provider's error. The last one is the
+/// most specific.
 fn api_message(problem: &str) -> Option<String> {
     let (_, rest) = problem.rsplit_once("\"message\":")?;
     String::deserialize(&mut serde_json::Deserializer::from_str(rest)).ok().filter(|message| !message.is_empty())

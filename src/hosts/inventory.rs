@@ -1,4 +1,5 @@
-//! Compares successive listings with the hosts, to find lost machines and listings that cannot be right.
+//! Compares the cloud provider's machine lists with the cluster's hosts over time, to detect machines that have been
+//! lost and lists that are incomplete.
 //!
 //! Neither silence nor a listing is proof on its own: networks fail, and some providers print an empty list when their
 //! cloud returns an error. A machine is lost when both agree.
@@ -11,20 +12,23 @@ use remuda_wire::v1::{Host, ListHostsResponse};
 use crate::diagnosis::summarize;
 use crate::machine::{Machine, Status};
 
-/// The number of successive listings that must agree, because a single one may lag behind the cloud.
+/// The number of consecutive machine lists from the provider that must show a problem before it is believed. A single
+/// list may be out of date.
 const LISTINGS_TO_CONFIRM: u32 = 2;
 
-/// For each host, the number of successive listings in which something was observed.
+/// Maps a host's name to the number of consecutive machine lists in which a condition held, such as its machine being
+/// absent.
 type Streaks = BTreeMap<String, u32>;
 
 /// The state of the hosts according to the provider's recent listings.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory {
-    /// The silent hosts whose machines are absent or not running.
+    /// The hosts whose agents are unresponsive, and whose machines the provider does not list as running.
     down: Streaks,
-    /// The connected hosts whose machines are absent.
+    /// The hosts whose agents are connected although the provider does not list their machines.
     omitted: Streaks,
-    /// A listed machine whose name no fleet would have given it.
+    /// A machine in the provider's list whose name does not have the format that Remuda gives to the hosts that it
+    /// creates.
     unknown: Option<Machine>,
 }
 
@@ -45,7 +49,7 @@ impl Inventory {
         self.unknown = machines.iter().find(|machine| !is_host_name(&machine.name, prefix)).cloned();
     }
 
-    /// Returns the names of the silent hosts whose machines have stopped or no longer exist.
+    /// Returns the names of the hosts whose agents are unresponsive and whose machines have stopped or no longer exist.
     pub(crate) fn lost_hosts(&self) -> BTreeSet<&str> {
         confirmed(&self.down).collect()
     }
@@ -55,7 +59,8 @@ impl Inventory {
         !self.omitted.is_empty()
     }
 
-    /// Describes why machines might be left behind, if the listings give a reason.
+    /// Returns a warning if the provider lists a machine with an unknown name, or keeps omitting a connected host. In
+    /// both cases a machine might never be deleted.
     pub(crate) fn problem(&self) -> Option<String> {
         let unknown = self.unknown.as_ref().map(|machine| {
             let machine = format!("{} ({})", machine.name, machine.id());
@@ -66,7 +71,8 @@ impl Inventory {
     }
 }
 
-/// Returns the streaks after a listing in which `holds` is true of some of the hosts that have joined.
+/// Updates the per-host counts of consecutive observations. The count of each running or draining host for which
+/// `holds` returns `true` grows by one, and all other hosts are dropped.
 fn extend_streaks(streaks: &Streaks, pool: &ListHostsResponse, holds: impl Fn(&Host) -> bool) -> Streaks {
     let joined = pool.hosts.iter().filter(|host| matches!(host.state(), State::Running | State::Draining));
     let extend = |host: &Host| (host.name.clone(), streaks.get(&host.name).unwrap_or(&0).saturating_add(1));
@@ -77,7 +83,8 @@ fn confirmed(streaks: &Streaks) -> impl Iterator<Item = &str> {
     streaks.iter().filter(|(_, count)| **count >= LISTINGS_TO_CONFIRM).map(|(host, _)| host.as_str())
 }
 
-/// Returns `true` if a name is that of a host of this fleet or of another one, which a provider may list as well.
+/// Returns `true` if `name` looks like the name of a host that Remuda created, either for this pool (it starts with
+/// `own_prefix`) or for another pool whose machines the provider also lists.
 fn is_host_name(name: &str, own_prefix: &str) -> bool {
     let is_hex = |part: &str, length| part.len() == length && part.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_of_other_fleet = match name.rsplitn(3, '-').collect::<Vec<_>>()[..] {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 pub struct Machine {
     /// The provider's own ID of the machine, if it has one.
     pub provider_id: String,
-    /// The machine's name, which is its host's unless someone has changed it.
+    /// The machine's name. It equals the host's name in the cluster, unless someone has renamed the machine.
     pub name: String,
     /// The machine's status.
     pub status: Status,
@@ -38,7 +38,8 @@ pub enum Status {
 }
 
 impl Machine {
-    /// Returns the ID by which the machine is deleted. Some providers find nothing by name.
+    /// Returns the identifier to pass to the provider when deleting this machine. The provider's own ID is preferred,
+    /// because some providers cannot look up a machine by name.
     pub(crate) fn id(&self) -> &str {
         if self.provider_id.is_empty() { &self.name } else { &self.provider_id }
     }

@@ -13,11 +13,13 @@ use remuda_wire::v1::{Fleet, Host, HostSettings, ListHostsResponse};
 use crate::duration;
 use crate::retry::backoff;
 
-/// If more than one in this many running hosts are silent, and more than one, the network is suspected.
+/// Sets the threshold for suspecting a network outage instead of failed hosts: at least two hosts, and more than
+/// `1 / MASS_SILENCE_DIVISOR` of all running hosts, are unresponsive.
 const MASS_SILENCE_DIVISOR: usize = 4;
-/// The number of boot timeouts for which hosts may be silent while the network is suspected.
+/// How long an unresponsive host is kept during a suspected network outage, as a multiple of the pool's boot timeout.
 const MASS_SILENCE_TIMEOUTS: u32 = 3;
-/// How long a host must be silent before listings can show it to be lost, so that a restart of its agent cannot.
+/// How long a host must be unresponsive before it is drained because the provider reports its machine as gone. The
+/// delay keeps an agent restart from being mistaken for a lost machine.
 const MIN_SILENCE: Duration = Duration::from_secs(30);
 
 /// A decision to drain a host.
@@ -27,7 +29,7 @@ pub struct Drain {
     pub host: String,
     /// Why the host is leaving.
     pub reason: String,
-    /// Whether the host waits for the results of its detached jobs to be read.
+    /// Whether to keep the host until users have read the results of the detached (background) jobs that ran on it.
     pub keep_results: bool,
 }
 
@@ -65,7 +67,7 @@ pub(crate) fn plan(
     Plan { add: hosts_for(missing_for_jobs.saturating_add(missing_for_reserve)).min(room), drain: planner.drains }
 }
 
-/// A pool, with the drains that have been decided so far.
+/// The working state of one scaling decision: the pool's hosts and settings, and the hosts chosen for draining so far.
 struct Planner<'a> {
     pool: &'a ListHostsResponse,
     settings: HostSettings,
@@ -74,7 +76,8 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Drains the hosts that cannot run jobs, and stops waiting for results that nobody can reach.
+    /// Drains the hosts that cannot run jobs. An unreachable host is not kept for the job results that it stores,
+    /// because nobody could read them.
     fn drain_faulty_hosts(&mut self, lost: &BTreeSet<&str>) {
         let hosts = &self.pool.hosts;
         let running = || hosts.iter().filter(|host| host.state() == State::Running);
@@ -96,7 +99,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Drains the hosts above the maximum, and the idle ones that neither the reserve nor a result needs.
+    /// Drains the hosts that exceed `hosts.max`. Also drains idle hosts, unless they are needed for `hosts.min_idle` or
+    /// still store job results.
     fn drain_unneeded_hosts(&mut self) {
         let mut staying: Vec<&Host> = self.pool.hosts.iter().filter(|host| !self.is_leaving(host)).collect();
         let surplus = staying.len().saturating_sub(self.settings.max as usize);
@@ -120,7 +124,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Frees places below `hosts.max` for the `wanted` hosts of waiting jobs, by giving up hosts that do less for them.
+    /// Makes room under `hosts.max` for `wanted` new hosts that waiting jobs need, by draining hosts that are of less
+    /// use to those jobs.
     fn make_room(&mut self, wanted: usize, workers_per_host: u32) {
         let occupants = self.pool.hosts.iter().filter(|host| !self.is_about_to_go(host));
         let (mut replaceable, fixed): (Vec<&Host>, Vec<&Host>) =
@@ -152,7 +157,8 @@ impl<'a> Planner<'a> {
         has_failed_to_start(host) || (self.is_leaving(host) && !is_kept)
     }
 
-    /// Returns `true` if a new host would do more for the waiting jobs than this one.
+    /// Returns `true` if `host` may be removed to make room for a new host: it is unused, has fewer usable workers than
+    /// a new host, or is only being kept for its job results.
     fn is_replaceable(&self, host: &Host, workers_per_host: u32) -> bool {
         if host.held || host.awaits_checks || self.drained.contains(host.name.as_str()) {
             return false;
@@ -227,7 +233,7 @@ fn has_results(host: &Host) -> bool {
     host.results_kept_for.is_some()
 }
 
-/// Returns the number of workers that waiting jobs lack, and that workers with these labels could provide.
+/// Returns how many more workers the waiting jobs need, counting only jobs whose selectors match `labels`.
 fn missing_workers(pool: &ListHostsResponse, labels: &BTreeMap<String, String>) -> u32 {
     let labels = labels.iter().map(|(key, value)| (Arc::from(key.as_str()), Arc::from(value.as_str()))).collect();
     let matching = pool.shortages.iter().filter(|it| selector::parse(&it.selector).is_ok_and(|it| it.matches(&labels)));

@@ -1,4 +1,5 @@
-//! Calls a provider program through version 0.1.0 of GARM's external provider protocol.
+//! Calls the provider, an external program that creates, lists and deletes cloud machines. It speaks version 0.1.0 of
+//! the external provider protocol of GARM (GitHub Actions Runner Manager).
 //!
 //! The command and its arguments are environment variables, a new machine is described on standard input, and results
 //! are JSON on standard output. Errors are logged in full, and returned as summaries.
@@ -58,7 +59,7 @@ impl Drop for Running {
 }
 
 impl Provider {
-    /// Returns the fleet's machines.
+    /// Asks the provider for the machines that were created under `fleet_id`, which identifies one pool of one cluster.
     pub(crate) async fn list(&self, fleet_id: &str) -> Result<Vec<Machine>, String> {
         let command = self.command("ListInstances", fleet_id);
         let output = run(command, Vec::new(), self.timeout.min(MAX_LIST_TIMEOUT)).await;

@@ -1,4 +1,5 @@
-//! Decides what a controller does in each round. Times are durations since any fixed moment.
+//! Decides which actions the host autoscaler takes in each round of its control loop. Times are passed in as durations
+//! since an arbitrary fixed moment.
 //!
 //! A round asks [`Reconciler::begin_round`] whether to list the machines, then reads the hosts, and then performs the
 //! actions from [`Reconciler::decide`] in order until the cluster refuses one.
@@ -17,9 +18,11 @@ use crate::plan::{Drain, has_failed_to_start, plan};
 use crate::retry::{Attempts, MIN_BACKOFF};
 use crate::sweep::Sweeper;
 
-/// The number of rounds between listings while all is well. They find stray machines.
+/// The number of control loop rounds between routine requests for the provider's machine list. These requests find
+/// machines that no longer belong to a host.
 const ROUNDS_PER_LISTING: u32 = 30;
-/// The number of rounds between listings while a decision waits for one. Clouds limit the rate of such calls.
+/// The number of control loop rounds between requests for the provider's machine list while a decision depends on that
+/// list. It is not lower because clouds rate-limit such calls.
 const ROUNDS_PER_URGENT_LISTING: u32 = 5;
 
 /// The machines that the provider listed, or its error.
@@ -32,7 +35,8 @@ pub enum Action {
     Delete(Machine),
     /// Removes the records of the named host.
     Remove(String),
-    /// Calls `ReportProvider`.
+    /// Tells the cluster, through `ReportProvider`, that the provider or one of its machines has failed, or that the
+    /// provider has recovered.
     Report {
         /// The host whose machine has failed, or an empty string for a report on the provider.
         host: String,
@@ -50,9 +54,10 @@ pub enum Action {
 pub struct Reconciler {
     workers_per_host: u32,
     labels: BTreeMap<String, String>,
-    /// The fleet that the previous round read, unless it awaits adoption.
+    /// The ID of the pool's fleet (its set of managed machines) in the previous round. `None` if there was no fleet, or
+    /// if the cluster had yet to adopt it.
     fleet_id: Option<String>,
-    /// The hosts that were Deleting in the previous round.
+    /// The names of the hosts that were in the `Deleting` state in the previous round.
     deleting: BTreeSet<String>,
     rounds_until_listing: u32,
     failed_listings: Attempts,
@@ -67,13 +72,15 @@ impl Reconciler {
         Self { workers_per_host, labels, fleet_id, ..Self::default() }
     }
 
-    /// Returns the ID of the fleet whose machines are to be listed, or `None` if this round needs no listing.
+    /// Starts a round of the control loop. Returns the fleet ID with which to request the provider's machine list, or
+    /// `None` if this round does not need the list.
     pub fn begin_round(&mut self, now: Duration) -> Option<String> {
         self.rounds_until_listing = self.rounds_until_listing.saturating_sub(1);
         self.fleet_id.clone().filter(|_| self.rounds_until_listing == 0 && self.failed_listings.is_due(now))
     }
 
-    /// Returns the actions of a round. `pool` must have been read after `listing` was made.
+    /// Decides which actions to take in this round. `listing` is the provider's machine list, if one was requested, and
+    /// `pool` must have been read from the cluster after it.
     pub fn decide(&mut self, now: Duration, listing: Option<Listing>, pool: &ListHostsResponse) -> Vec<Action> {
         let managed = pool.fleet.as_ref().filter(|fleet| !fleet.awaits_adoption);
         let Some(fleet) = managed.filter(|fleet| self.fleet_id.as_ref() == Some(&fleet.id)) else {
@@ -120,7 +127,8 @@ impl Reconciler {
         self.sweeper.record_failed_creation(host);
     }
 
-    /// Returns the actions that follow from a successful listing.
+    /// Compares the provider's machines with the cluster's hosts. Returns the actions that delete unwanted machines,
+    /// remove deleted hosts and give up on failed starts.
     fn compare(&mut self, now: Duration, machines: &[Machine], pool: &ListHostsResponse, fleet: &Fleet) -> Vec<Action> {
         self.failed_listings = Attempts::default();
         self.rounds_until_listing = ROUNDS_PER_LISTING;
@@ -135,7 +143,8 @@ impl Reconciler {
         actions
     }
 
-    /// Brings the next listing forward if a decision waits for it.
+    /// Schedules the next request for the provider's machine list sooner if a decision depends on it, for example
+    /// because a host is unresponsive or is being deleted.
     fn schedule_listing(&mut self, pool: &ListHostsResponse, has_listed: bool) {
         let is_in_doubt = |host: &Host| has_failed_to_start(host) || (host.silent_for.is_some() && !host.held);
         if pool.hosts.iter().any(is_in_doubt) || self.sweeper.has_work() || self.inventory.has_omissions() {
@@ -151,7 +160,8 @@ impl Reconciler {
     }
 }
 
-/// Returns the next step in giving up on a Starting host, or `None` if it may still join.
+/// Returns the next action for a starting host whose machine has failed: first report the failure, and later drain the
+/// host. Returns `None` if the host may still join.
 fn end_failed_start(host: &Host, machines: &[Machine], fleet: &Fleet) -> Option<Action> {
     let own = machines.iter().filter(|machine| machine.name == host.name);
     let faults: Vec<String> = own.map(Machine::fault).collect::<Option<_>>()?;

@@ -12,7 +12,7 @@ pub(crate) fn backoff(failures: u32) -> Duration {
     failures.checked_sub(1).map_or(Duration::ZERO, |doublings| MAX_BACKOFF.min(MIN_BACKOFF * (1 << doublings.min(16))))
 }
 
-/// The finished attempts at one operation that may have to be repeated.
+/// The retry state of one provider operation, from which its backoff is computed.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     pub(crate) count: u32,

@@ -14,11 +14,13 @@ use crate::retry::Attempts;
 
 /// The maximum number of provider processes that delete machines at once.
 const MAX_CONCURRENT_DELETIONS: usize = 32;
-/// How often the deletion of an unlisted machine is tried, which takes ten minutes. A provider that always fails for an
-/// unknown machine would otherwise keep the host's place for good.
+/// The maximum number of attempts to delete a machine that the provider does not list. With backoff, they take ten
+/// minutes. Without a limit, a provider that always fails for unknown machines would make the host count against
+/// `hosts.max` forever.
 const MAX_UNLISTED_ATTEMPTS: u32 = 8;
 
-/// The progress in deleting one machine. Each has its own backoff, so that it delays no other.
+/// The progress of deleting one machine. Each deletion has its own backoff, so that a failing one does not delay the
+/// others.
 #[derive(Debug, Default)]
 struct Deletion {
     machine: Machine,
@@ -27,7 +29,8 @@ struct Deletion {
 }
 
 impl Deletion {
-    /// Returns `true` if no further call is needed, provided that the machine is not listed.
+    /// Returns `true` if the deletion has succeeded or has used up its attempts. It is still repeated if the provider
+    /// continues to list the machine.
     fn is_finished(&self) -> bool {
         let has_succeeded = self.attempts.count > 0 && self.attempts.error.is_none();
         !self.is_running && (has_succeeded || self.attempts.count >= MAX_UNLISTED_ATTEMPTS)
@@ -39,16 +42,18 @@ impl Deletion {
 pub(crate) struct Sweep {
     /// The machines to delete now.
     pub(crate) delete: Vec<Machine>,
-    /// The Deleting hosts whose machines have been deleted.
+    /// The names of the hosts whose machines have been deleted, and whose records can now be removed from the cluster.
     pub(crate) remove: Vec<String>,
 }
 
-/// The deletions that a controller has begun or owes. A new controller repeats them, which is harmless.
+/// Tracks the machine deletions that are pending or in progress. This state is not persisted: a restarted controller
+/// repeats the deletions, which is harmless.
 #[derive(Debug, Default)]
 pub(crate) struct Sweeper {
     /// The deletions by the ID of their machine.
     deletions: BTreeMap<String, Deletion>,
-    /// The names whose creation has failed since the last sweep. Their hosts may already have been removed.
+    /// The names of the machines that the provider has failed to create, and whose leftovers have not been scheduled
+    /// for deletion yet. Their hosts may already have been removed from the cluster.
     failed_creations: BTreeSet<String>,
 }
 
@@ -89,8 +94,8 @@ impl Sweeper {
         Sweep { delete, remove: deleting.difference(&remaining).map(|&name| name.to_owned()).collect() }
     }
 
-    /// Tracks the deletion of each unwanted machine. An ID is used only while it is listed, because the cloud may give
-    /// it to another machine afterward. An unfinished deletion then continues by name.
+    /// Schedules the deletion of each unwanted machine that the provider lists. If a machine leaves the list before its
+    /// deletion has finished, the deletion continues by name, because the cloud may reuse the machine's ID.
     fn track_listed(&mut self, unwanted: &BTreeMap<&str, &Machine>) {
         for (&id, &machine) in unwanted {
             self.deletions.entry(id.to_owned()).or_default().machine = machine.clone();
@@ -103,8 +108,9 @@ impl Sweeper {
         names.into_iter().for_each(|name| self.track_by_name(name));
     }
 
-    /// Tracks a deletion by name for each Deleting host that has none, and after each creation that failed too late for
-    /// that deletion to cover it.
+    /// Schedules deletions by name for machines that the provider does not list, to clean up leftovers such as disks.
+    /// This covers each host in `deleting` that has no deletion yet, and each failed creation whose host is not in
+    /// `kept`.
     fn track_unlisted(&mut self, deleting: &BTreeSet<&str>, kept: &BTreeSet<&str>) {
         let tracked: BTreeSet<&str> = self.deletions.values().map(|it| it.machine.name.as_str()).collect();
         let mut names: Vec<String> = deleting.difference(&tracked).map(|&name| name.to_owned()).collect();
@@ -137,7 +143,7 @@ impl Sweeper {
         !self.deletions.is_empty() || !self.failed_creations.is_empty()
     }
 
-    /// Returns the error of a deletion that has not succeeded since.
+    /// Returns the error of a machine deletion whose latest attempt failed, if there is one.
     pub(crate) fn error(&self) -> Option<String> {
         self.deletions.values().find_map(|deletion| deletion.attempts.error.clone())
     }
