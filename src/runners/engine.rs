@@ -50,11 +50,11 @@ const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long after a runner was last seen running a job the runner software is still assumed to work. Running jobs are
 /// confirmed more often than this.
 const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
-/// How long shutdown waits for idle runners to exit or for the last ones to be unregistered, and then again for the CI
-/// server to be notified.
+/// The timeout for each step of a shutdown: first waiting for idle runners to exit or for the last runners to be
+/// unregistered, and then notifying the CI server.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the service manager is kept waiting for the CI server's first response. A server refuses a wrong token at
-/// once, but may hold a valid poll open.
+/// How long to wait for the CI server's first response before telling systemd that the service is ready. A server
+/// refuses a wrong token at once, but may hold a valid poll open.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct AutoscalingEngine<S, F> {

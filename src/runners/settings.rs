@@ -18,7 +18,8 @@ pub struct EngineSettings {
     /// The template of the request with which each runner leases its worker. Each job adds its own name, labels and
     /// priority.
     pub acquire: Acquire,
-    /// The image and network of each runner. If it has a login, the stored login is read again for each runner.
+    /// The container image and network for each runner. If the image needs a registry login, the stored credentials are
+    /// read again for each runner.
     pub root: RootOptions,
     /// The pool's resource name, `pools/{pool}`.
     pub pool: String,

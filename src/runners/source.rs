@@ -202,7 +202,7 @@ impl JobResult {
     }
 }
 
-/// A fact that a runner states in its output.
+/// An event that was recognized in a runner's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RunnerReport {
     /// The runner's job ended with this result.
@@ -255,7 +255,7 @@ pub(crate) struct LaunchSpec {
     pub(crate) command: Vec<String>,
     /// The runner's environment variables. Secrets must be passed here.
     pub(crate) env: HashMap<String, String>,
-    /// The credential in `env` that must not appear in quotes of the runner's output. Empty if there is none.
+    /// The credential in `env`, which must be redacted when the runner's output is logged. Empty if there is none.
     pub(crate) secret: String,
     /// The runner's job, if it can only take that one.
     pub(crate) job: Option<CiJob>,

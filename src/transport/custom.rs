@@ -1,4 +1,5 @@
-//! Channels over connections that the caller opens, such as those that a replica relays.
+//! Creates gRPC channels over connections that the caller opens itself, such as connections that are tunneled through a
+//! replica.
 
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};

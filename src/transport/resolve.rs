@@ -63,7 +63,8 @@ pub(crate) async fn resolve_host(host: &str) -> io::Result<Resolved> {
 pub(crate) struct Resolved {
     /// The host's addresses, with the port 0.
     pub(crate) addresses: Vec<SocketAddr>,
-    /// Whether the addresses come from a new lookup. Otherwise they may belong to another machine by now.
+    /// Whether the addresses come from a fresh DNS lookup. If `false`, they are cached from an earlier one and may
+    /// belong to another machine by now.
     pub(crate) is_current: bool,
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use super::places;
 
-/// How often a failpoint with the `hold` action checks whether its gate has been closed.
+/// How often a failpoint with the `hold` action checks whether the test has released it, which the test does through
+/// the path in `REMUDA_FAILPOINT_GATE`.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The action that a failpoint performs when it triggers.
@@ -75,7 +76,8 @@ fn triggered_action(name: &'static str) -> Option<FailpointAction> {
     failpoint.only.is_none_or(|only| only == hits).then_some(failpoint.action)
 }
 
-/// Returns `true` if there is no gate, or if it is open for the failpoint `name`.
+/// Returns `true` if the failpoint `name` may trigger now: either `REMUDA_FAILPOINT_GATE` is unset, or the path in it
+/// enables this failpoint.
 fn is_enabled_by_gate(name: &str) -> bool {
     std::env::var_os("REMUDA_FAILPOINT_GATE").is_none_or(|gate| is_gate_open(Path::new(&gate), name))
 }

@@ -1,4 +1,5 @@
-//! Marks log lines with their priority if standard error leads to systemd's journal, which removes the marks.
+//! Prefixes log lines with their syslog priority when standard error is connected to systemd's journal. The journal
+//! reads the prefix and strips it.
 
 use std::sync::LazyLock;
 

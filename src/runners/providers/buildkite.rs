@@ -42,7 +42,8 @@ const PAGE_SIZE: usize = 1_000;
 const MAX_PAGES: usize = 8;
 /// The number of times that a rate-limited call is repeated before it fails.
 const MAX_RATE_LIMIT_RETRIES: usize = 5;
-/// The longest rate limit that a call waits out. A runner keeps its worker meanwhile.
+/// The longest time that a call waits for a rate limit to reset. It is short because the runner keeps its worker while
+/// it waits.
 const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(5);
 /// The maximum number of distinct agent rules that are logged as not matching these agents.
 const MAX_LOGGED_TAG_MISMATCHES: usize = 20;
@@ -140,7 +141,8 @@ impl Buildkite {
         self.request(method, &format!("{}/{path}", self.stack))
     }
 
-    /// Sends a request with the cluster's token. Buildkite's rate limits last for a second, so they are waited out.
+    /// Sends a request with the Buildkite agent token. A rate-limited request is retried after a wait, because
+    /// Buildkite's limits reset every second.
     async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, CiServerError> {
         for attempt in std::iter::from_fn(|| request.try_clone()).take(MAX_RATE_LIMIT_RETRIES) {
             let response = self.http.send(attempt, "Token", &self.token.read()?).await;
@@ -234,8 +236,8 @@ impl Buildkite {
         Ok(true)
     }
 
-    /// Returns the `listed` jobs plus the reserved jobs whose agent failed to start and needs a retry. Buildkite does
-    /// not list a job while it is reserved.
+    /// Returns the jobs in `listing`, plus the reserved jobs whose agent failed to start and needs a retry. Buildkite
+    /// does not list a job while it is reserved.
     fn add_jobs_to_retry(&self, listing: Vec<CiJob>) -> Vec<CiJob> {
         let now = Instant::now();
         let listed_ids: HashSet<&str> = listing.iter().map(|job| job.id.as_str()).collect();

@@ -39,7 +39,7 @@ const PAGE_SIZE: usize = 50;
 const MAX_PAGES: usize = 100;
 /// The maximum number of distinct `runs-on` label sets that are logged as not matching these runners.
 const MAX_LOGGED_LABEL_MISMATCHES: usize = 20;
-/// The number of redirects to follow after a repository or organization was renamed. Each can have been renamed.
+/// The maximum number of redirects to follow: one for a renamed organization, and one for a renamed repository.
 const MAX_RENAME_REDIRECTS: usize = 2;
 
 /// The script that starts the runner. On SIGTERM, which the whole process group receives, the runner still finishes a

@@ -1,8 +1,10 @@
-//! Collects a runner's output as plain text: line by line for the CI system to interpret, and its end for log messages.
+//! Collects a runner's output as plain text. Complete lines go to the CI integration to be parsed, and the tail of the
+//! output is kept for log messages.
 
 use remuda_daemon::escape;
 
-/// The number of bytes of a line, and of the end of the output, that are kept. It leaves room for color codes.
+/// The maximum number of bytes that are buffered for the current line, and for the tail of the output. It leaves room
+/// for color codes, which are removed later.
 const KEPT_BYTES: usize = 4_096;
 /// The number of bytes at the end of a runner's output that a log message quotes.
 const QUOTED_BYTES: usize = 600;
@@ -12,7 +14,8 @@ const QUOTED_BYTES: usize = 600;
 pub(super) struct RunnerOutput {
     tail: Vec<u8>,
     unfinished_line: Vec<u8>,
-    /// The credential that the runner was started with, which is removed from quotes. Empty if there is none.
+    /// The credential that the runner was started with, which is redacted when its output is logged. Empty if there is
+    /// none.
     pub(super) secret: String,
 }
 

@@ -250,8 +250,8 @@ impl SparseFileWriter {
     }
 }
 
-/// Gives a file, symlink or directory back to this process's user and group if a job changed its owner, as root can in
-/// a fresh root. Returns `true` if it did so.
+/// Gives a file, symlink or directory back to this process's user and group if a job changed its owner, as a job that
+/// runs as root in its own root file system can. Returns `true` if the owner was restored.
 pub(super) fn restore_owner(path: &Path, metadata: &Metadata) -> bool {
     static OWNER: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
     let (user, group) = *OWNER;

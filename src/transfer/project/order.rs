@@ -11,8 +11,8 @@ use std::collections::{HashMap, HashSet};
 
 use super::send::ListedFile;
 
-/// Returns the ranks, from 1, of the files that need a later time than the others. Files are identified by their index
-/// in `listed`, and `changed` are those that will be sent.
+/// Numbers the locally edited files from 1 in the order of their modification times, so that the worker can reproduce
+/// that order. Files are identified by their index in `listed`, and `changed` are those that will be sent.
 pub(super) fn rank_edited_files(
     listed: &[ListedFile],
     changed: &[usize],

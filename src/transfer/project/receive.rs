@@ -110,9 +110,10 @@ pub(crate) fn receive(
 struct IncomingProject {
     tree: ProjectTree,
     files: HashMap<Vec<u8>, FileHashEntry>,
-    /// The modification time to give to received files of rank 0.
+    /// The base modification time for received files. Files that the user has edited get slightly later times, in the
+    /// order of the edits.
     time: SystemTime,
-    /// Whether files that an earlier job gave to another user are taken back.
+    /// Whether to restore the owner of files whose owner an earlier job has changed.
     restores_owners: bool,
 }
 
@@ -196,7 +197,8 @@ impl IncomingProject {
         }
     }
 
-    /// Returns the modification time that a file's rank stands for.
+    /// Returns the modification time to give to a received file: the base time plus `file.rank` microseconds, which
+    /// preserves the order of the user's edits.
     fn time_of(&self, file: &ProjectFile) -> SystemTime {
         self.time + Duration::from_micros(u64::from(file.rank).min(FILES_MAX as u64))
     }

@@ -1,4 +1,4 @@
-//! Finishes the git repositories that a sync has written on the worker.
+//! Prepares the git repositories that a project sync has written on the worker for use, by refreshing their indexes.
 //!
 //! The client sends a git index without `stat` data. Until it is refreshed, commands such as `git diff-index` report
 //! every file as changed.

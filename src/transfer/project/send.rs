@@ -18,7 +18,8 @@ use crate::{Report, pattern, shown, with_path};
 
 /// The number of attempts to send a file that keeps changing while it is read.
 const MAX_SEND_ATTEMPTS: u32 = 3;
-/// The maximum number of links that leave the project to warn about by name, so that the job's output stays in view.
+/// The maximum number of warnings about individual symlinks that point outside the project. More would push the job's
+/// output off the screen.
 const MAX_LINK_WARNINGS: usize = 3;
 
 /// A project on the client, ready to be sent.
@@ -54,7 +55,8 @@ pub struct Progress {
     pub sent: AtomicU64,
 }
 
-/// Statistics about a completed sync. The counts of files do not include external ones.
+/// Statistics about a completed project sync. The file counts exclude files that are stored outside the project
+/// directory ([`Source::external`]).
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Sent {
     /// The number of files in the project.
@@ -65,7 +67,8 @@ pub struct Sent {
     pub removed: usize,
     /// The number of content bytes sent, before compression.
     pub bytes: u64,
-    /// The number of further bytes that were sent for external files.
+    /// The number of additional bytes sent for files that are stored outside the project directory
+    /// ([`Source::external`]).
     pub external_bytes: u64,
     /// The worker's report on the files that earlier jobs left, or `None` if its agent runs an earlier release.
     pub outcome: Option<ProjectOutcome>,

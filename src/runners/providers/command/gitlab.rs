@@ -31,7 +31,8 @@ pub(super) struct GitlabRunner {
 }
 
 impl GitlabRunner {
-    /// Returns `None` if `argv` is any other command.
+    /// Extracts the settings of a `gitlab-runner run-single` command from its arguments and environment. Returns `None`
+    /// if `argv` is any other command.
     pub(super) fn recognize(argv: &[String], env: &HashMap<String, String>) -> Option<Self> {
         let program = Path::new(argv.first()?).file_name()?.to_str()?;
         if !program.starts_with("gitlab-runner") || !argv.iter().any(|argument| argument == "run-single") {
