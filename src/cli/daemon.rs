@@ -1,6 +1,6 @@
-//! Sets up logging and handles the shutdown signals of long-running commands, and is the boundary between the client
-//! commands and those that need the server or the agent. `included.rs` runs the latter, and `omitted.rs` replaces it in
-//! a build without the `daemons` feature.
+//! Sets up logging and shutdown signals for long-running commands, and dispatches the commands that need the server's
+//! or the agent's code. `included.rs` runs those commands, and `omitted.rs` replaces it in a build without the
+//! `daemons` feature.
 //!
 //! The first SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGHUP also starts a
 //! graceful shutdown if the process has a terminal. Without a terminal, SIGHUP conventionally asks a daemon to reopen
@@ -28,7 +28,8 @@ pub(crate) use omitted::*;
 /// and the server logs leader changes itself. Routine worker transitions are off because they are already in the
 /// cluster's events and would dominate the log.
 pub(crate) const DAEMON_LOG_FILTER: &str = "info,openraft=warn,remuda::routine=off";
-/// The default log filter for commands other than daemons. It shows why a command is waiting at one of the limits.
+/// The default log filter for commands other than daemons. It shows errors, and the warnings that a command is waiting
+/// because it has reached one of the cluster's limits.
 const COMMAND_LOG_FILTER: &str = "error,remuda_client::limits=warn";
 
 /// Returns `true` if `command` is one that runs as a service.

@@ -37,7 +37,8 @@ const VERSION: &str = "1";
 /// The format version of a bundle from which replicas have been dropped. Release 0.2.0 must refuse such a bundle,
 /// because it would create a new cluster at the new addresses.
 const CHANGED_BUNDLE_VERSION: &str = "2";
-/// How long a bundle can create a cluster or change its members. After that, it can only reinstall a member.
+/// How long after it was issued a replica's bundle can be used to create a cluster or change its members. After that,
+/// it can only reinstall an existing member.
 pub(crate) const BUNDLE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 /// The number of hexadecimal digits in the checksum, which is plenty to detect accidental damage.
 const CHECKSUM_DIGITS: usize = 16;
@@ -52,7 +53,8 @@ pub(crate) enum Credentials {
     Bundle(Bundle),
 }
 
-/// Everything that one replica needs.
+/// The certificates, private key and list of replicas that `remuda join` needs to set up one replica.
+/// `remuda cluster init` creates a bundle for each replica.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Bundle {
     /// The replica's position in `replicas`, counted from 1. It is also the ID of a founding replica.
@@ -70,10 +72,11 @@ pub(crate) struct Bundle {
     /// The addresses that are no longer among the replicas. Members at these addresses are removed.
     #[serde(default)]
     pub(crate) former_replicas: Vec<ReplicaAddress>,
-    /// The names that were deliberately dropped from the certificates.
+    /// The host names that were deliberately dropped from the certificates with `--remove-tls-name`.
     #[serde(default)]
     pub(crate) removed_tls_names: Vec<String>,
-    /// Whether a replica keeps an installed certificate that serves as well as the bundle's.
+    /// Whether the replica keeps its installed certificate, provided that it is not about to expire and has the same
+    /// host names as the bundle's.
     #[serde(default)]
     pub(crate) keeps_certificate: bool,
 }
@@ -259,7 +262,8 @@ pub(crate) fn is_same_ca(first: &str, second: &str) -> bool {
     certificates(first).iter().any(|one| second.iter().any(|other| one.fingerprint == other.fingerprint))
 }
 
-/// Asks the cluster in an invite for the invite's account, which proves that the invite works from this machine.
+/// Connects to the invite's cluster and returns the account that its token belongs to, which proves that the invite
+/// works from this machine.
 pub(crate) async fn verify(invite: &Login, timeout: Duration) -> Result<Account, Failure> {
     let response = invite.builder().build()?.request_with(CallOptions::within(timeout), WhoAmIRequest {}).await;
     let account = response.map_err(|error| explain_rejection(invite, error))?.answer.account;

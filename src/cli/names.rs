@@ -140,7 +140,7 @@ pub(crate) fn parse_qualified_worker(text: &str) -> Result<Option<WorkerId>, Fai
     }
 }
 
-/// Returns the worker in `names` whose ID is `bare`. Fails unless there is exactly one.
+/// Returns the worker in `names` whose ID is `worker_id`. Fails unless there is exactly one.
 pub(crate) fn find_unique_worker<'a>(
     worker_id: &str,
     names: impl Iterator<Item = &'a str>,

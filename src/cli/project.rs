@@ -59,7 +59,8 @@ pub(crate) struct Project {
 #[derive(Debug)]
 pub(crate) struct Listing {
     pub(crate) source: Source,
-    /// The stores that hold the external files of `source`. They must be kept until the upload has ended.
+    /// The cache directories that hold the generated `.git` files in `source`. They must stay open until the upload has
+    /// ended, so that no other command deletes those files.
     _stores: Vec<Store>,
 }
 

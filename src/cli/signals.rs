@@ -26,7 +26,8 @@ use crate::os::{is_in_foreground, is_signal_ignored};
 /// How long an interrupted command has to withdraw its request for a worker. This is enough for one call to a
 /// responsive cluster, which otherwise drops the request a little later.
 pub(crate) const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(300);
-/// How long a command waits for a final request whose loss would leave a process running or a worker leased.
+/// How long an exiting command waits for the response to a cleanup request, such as one that stops a remote process or
+/// returns a worker.
 const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The signal number of SIGHUP.
 pub(crate) const SIGHUP: i32 = SignalKind::hangup().as_raw_value();
@@ -44,11 +45,12 @@ static INTERRUPT_HANDLED: AtomicBool = AtomicBool::new(false);
 /// `make` first, the shell takes the terminal back before this process exits.
 static STARTED_IN_FOREGROUND: OnceLock<bool> = OnceLock::new();
 
-/// The final requests that are being sent in the background.
+/// The cleanup requests, such as worker returns, that an interrupted command is sending in the background before it
+/// exits.
 static FINAL_REQUESTS: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// Sends a final request from a future that a signal is cancelling. [`TerminationSignals::finish_cancellation`] waits
-/// for it.
+/// Sends a cleanup request in the background, on behalf of a future that is being dropped because of a signal.
+/// [`TerminationSignals::finish_cancellation`] waits for the request before the process exits.
 pub(crate) fn spawn_final_request(request: impl Future<Output: Send + 'static> + Send + 'static) {
     FINAL_REQUESTS.spawn(request);
 }
@@ -109,7 +111,8 @@ impl TerminationSignals {
         self.first.map_or(SIGINT, |(signal, _)| signal)
     }
 
-    /// Waits for the response to a final request, but only for a few seconds or until another signal arrives.
+    /// Waits for the response to a cleanup request before exiting, but only for a few seconds or until another signal
+    /// arrives.
     pub(crate) async fn wait_for_final_request(&mut self, request: impl Future) {
         let another_signal = async {
             // A signal that is already pending must not cancel the request before it has been sent.

@@ -104,7 +104,7 @@ fn query_cluster(query: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Er
     names.into_iter().flatten().collect()
 }
 
-/// Builds a command line that keeps only the connection flags from `words`. Bash passes `=` and `:` as separate words.
+/// Builds a command line that keeps only the connection flags from `argv`. Bash passes `=` and `:` as separate words.
 fn connection_args(argv: impl Iterator<Item = String>) -> Vec<OsString> {
     let line = argv.collect::<Vec<_>>().join(" ").replace(" = ", " ").replace('=', " ").replace(" : ", ":");
     let argv: Vec<&str> = line.split(' ').collect();
@@ -136,7 +136,7 @@ async fn list_worker_names(client: &Client) -> Result<BTreeSet<String>, Error> {
         .collect())
 }
 
-/// Returns the names of all waiting and running jobs, and of up to `ended` finished jobs.
+/// Returns the names of all waiting and running jobs, and of up to `max_finished` finished jobs.
 async fn list_job_names(client: &Client, max_finished: usize) -> Result<BTreeSet<String>, Error> {
     let jobs = find::list_jobs(client, &JobQuery { ended: max_finished, ..JobQuery::default() }).await?;
     Ok(jobs.iter().map(|job| job.name().to_owned()).collect())

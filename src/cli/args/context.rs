@@ -29,7 +29,8 @@ pub(crate) struct Context {
     endpoints: Vec<String>,
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
-    /// The file in which a saved login or a service keeps the cluster's current replicas.
+    /// The file that caches the current addresses of the cluster's replicas between runs. Only saved logins and
+    /// services have one.
     replicas_file: Option<PathBuf>,
     /// The contents of standard input, if `--ca` or `--token-file` is `-`. Cached because a command may build several
     /// clients.
@@ -83,7 +84,8 @@ impl Context {
         }
     }
 
-    /// Makes a child process use the same cluster as this one, if a flag has selected or overridden a saved login.
+    /// Sets a child process's environment so that it connects to the same cluster as this process. Does nothing unless
+    /// a saved login is selected, or was overridden by flags.
     pub(crate) fn pass_cluster_to(&self, child: &mut std::process::Command) {
         if let Ok(Some(selected)) = &self.login {
             child.env(Login::VARIABLE, &selected.name);

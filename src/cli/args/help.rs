@@ -31,7 +31,7 @@ const GLOBAL_OPTIONS_NOTE: &str = "For --cluster, --endpoints, --ca, --token-fil
 /// The description of a command that a client-only build lacks.
 const OMITTED_COMMAND_NOTE: &str = "Not included in this client-only build";
 
-/// Adapts the help and usage text of `command` to the command-line arguments in `words`.
+/// Adapts the help and usage text of `command` to the command-line arguments in `argv`.
 pub(super) fn adapt_help_to_args(command: Command, argv: &[OsString]) -> Command {
     let own_args = || argv.iter().skip(1).take_while(|word| *word != "--");
     let is_subcommand = own_args().any(|word| command.find_subcommand(word).is_some());

@@ -33,7 +33,8 @@ impl RootArgs {
         self.image.is_some() || self.network.is_some()
     }
 
-    /// Returns the options for the lease's root. Fails if `--registry-auth` was given and there is no stored login.
+    /// Returns the container image, registry login and network restriction for the job. Fails if `--registry-auth` was
+    /// given and there is no stored login.
     pub(crate) fn options(&self) -> Result<RootOptions, Failure> {
         let login = self.image.as_ref().filter(|_| self.registry_auth).map(RegistryLogin::stored_for).transpose();
         let mut options = RootOptions::default();

@@ -155,8 +155,8 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     Ok(FleetConfig { client, pool, workers, agents, connections: agents, hosts, clean_time, streamed, run })
 }
 
-/// Returns the number of connections for `agents` simulated agents: one each, unless this process may not open that
-/// many files next to those of `clients` clients.
+/// Raises this process's limit on open files, and returns how many connections the simulated agents may open. Each
+/// agent gets its own if the limit leaves enough room after the connections of the `clients`.
 fn agent_connection_count(agents: usize, clients: usize) -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_or(current, |()| maximum);

@@ -113,8 +113,8 @@ fn has_leader_view(status: &GetClusterStatusResponse) -> bool {
         || status.checks.iter().any(|check| check.name == "NO_SPARE")
 }
 
-/// Fails if the status shows too little, or shows a replica that cannot vote yet. A rolling restart must not continue
-/// then.
+/// Fails if the status lacks the leader's health checks, or shows a replica that cannot vote yet. In either case, it is
+/// not safe to continue a rolling restart.
 fn check_is_settled(status: &GetClusterStatusResponse) -> Result<(), Failure> {
     if !has_leader_view(status) {
         let problem = "the leader's view of the cluster is missing, so not all checks could run; try again";

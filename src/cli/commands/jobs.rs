@@ -149,7 +149,8 @@ pub(crate) fn describe_out_of_memory(oom: &OutOfMemory) -> String {
     format!("out of memory: the kernel killed {processes} of the job. {cause}")
 }
 
-/// Returns how many of the jobs with one name are shown in detail: all that wait or run, or else the latest one.
+/// Returns how many of `jobs`, which share a name, to describe in detail: all that are waiting or running, or one if
+/// all have finished.
 fn count_detailed_jobs(jobs: &[JobEntry]) -> usize {
     jobs.iter().filter(|job| job.is_live()).count().max(1)
 }

@@ -60,7 +60,7 @@ struct Plan {
     restore: Option<Restore>,
     /// Whether a running daemon must be restarted. It reloads certificates and tokens by itself.
     needs_restart: bool,
-    /// The sign that the daemon has started successfully.
+    /// The check that tells whether the daemon has started successfully.
     started: StartupCheck,
     /// Messages to print once the files are installed.
     notes: Vec<String>,

@@ -163,7 +163,7 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
     output::print(context.output, &answer)
 }
 
-/// Writes the files of all leases, or none.
+/// Writes a file for each lease. If one cannot be written, none is kept.
 fn write_lease_files(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
     let mut written = Vec::new();
     for (key, _) in held {

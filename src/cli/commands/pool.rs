@@ -155,7 +155,8 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
 /// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced the pool
 /// settings `faults.advisory_declarations` and `breaker.suspend_probes`.
 const AVAILABILITY_FEATURE_LEVEL: u32 = 4;
-/// The cluster feature level that introduced container images and fresh roots without a network.
+/// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced container
+/// images and jobs without network access.
 const IMAGES_FEATURE_LEVEL: u32 = 4;
 
 /// Fails if `spec` uses a pool setting from a newer release whose features the cluster has not enabled yet.

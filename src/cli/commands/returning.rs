@@ -36,7 +36,8 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
     }
 }
 
-/// Returns the worker and the job that the arguments name, unless a lease file was given or is stored for them.
+/// Returns the worker and job names from the arguments if the worker has to be returned by job name. Returns `None` if
+/// either name is missing, or if a lease file was given or is stored for that job.
 fn job_without_lease_file(args: &ReturnArgs) -> Option<(&str, &str)> {
     let worker = args.held.worker.as_deref().or(args.named.named.as_deref())?;
     let job = args.job.as_deref().filter(|_| args.held.file.lease_file.is_none())?;
@@ -83,8 +84,8 @@ async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<Be
     Ok(BegunReturn { worker: key.worker, name: begun?, holder: Holder::Stopped })
 }
 
-/// Ends the lease of a running `remuda acquire -- CMD`, which then stops CMD and confirms that itself. Returns the name
-/// of the return.
+/// Ends a lease that a running `remuda acquire -- CMD` holds. That process then stops CMD and tells the cluster that
+/// the work has stopped. Returns the resource name of the worker's return.
 async fn take_from_local_command(client: &Client, key: &LeaseKey, args: &ReturnArgs) -> Result<String, Failure> {
     match client.return_worker_by_job(&key.worker, &key.job, return_options(args).epoch(key.epoch)).await {
         Err(WorkerReturnError::Refused(error)) if is_unsupported(&error) => {}

@@ -1,4 +1,5 @@
-//! Prepares the root that `--image` and `--network` ask for on a newly leased worker, and shows the pull's progress.
+//! Prepares the job's root file system on a newly leased worker as `--image` and `--network` specify, and shows the
+//! progress of pulling the image.
 //!
 //! A pull is shown as one updating line in a terminal, and as two lines otherwise. Nothing is shown for an image that
 //! the worker's host already has.
@@ -15,7 +16,8 @@ use crate::output::streams::print_note;
 use crate::output::terminal::{StatusLine, stderr_is_terminal};
 use crate::signals::spawn_final_request;
 
-/// Prepares the root of a lease that is being renewed. Does nothing if `options` are the default.
+/// Prepares the job's root file system on a leased worker, pulling its container image if needed. The lease must
+/// already be renewed in the background. Does nothing if `options` are the default.
 pub(crate) async fn prepare_root(client: &Client, lease: &Lease, options: &RootOptions) -> Result<(), Failure> {
     let image = options.image.as_ref().map(ToString::to_string).unwrap_or_default();
     let mut status_line = StatusLine::default();
@@ -45,8 +47,8 @@ pub(crate) async fn prepare_root(client: &Client, lease: &Lease, options: &RootO
     Ok(())
 }
 
-/// Prepares the roots of leases that are not being renewed, and renews them meanwhile. If that fails or the future is
-/// dropped, all of the workers are returned.
+/// Prepares the job's root file system on each leased worker, renewing the leases in the meantime. If that fails or the
+/// future is dropped, all of the workers are returned.
 pub(crate) async fn prepare_roots_or_return(
     client: &Client,
     held: &[(LeaseKey, v1::Lease)],
@@ -69,7 +71,8 @@ pub(crate) async fn prepare_roots_or_return(
     prepared.map(drop)
 }
 
-/// Returns workers in the background when a signal interrupts the command, which waits for that before it exits.
+/// A guard that returns leased workers in the background if it is dropped, as happens when a signal interrupts the
+/// command. The process waits for those requests before it exits.
 struct ReturnOnDrop<'a> {
     client: &'a Client,
     leases: Vec<Lease>,

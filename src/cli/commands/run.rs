@@ -224,8 +224,8 @@ async fn acquire_worker(
     waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await).await
 }
 
-/// Prepares the job's root, uploads the project and runs the command. Returns `None` if the job was detached and the
-/// agent has taken it over.
+/// Prepares the job's root file system, uploads the project and runs the command. Returns `None` if the job was
+/// detached and the agent has taken it over.
 ///
 /// Sets `start_attempted` before it asks the agent to start the command.
 async fn upload_and_run(

@@ -25,9 +25,10 @@ use crate::{daemon, names};
 use collector::Collector;
 use spans::FinishedJob;
 
-/// The number of jobs that are read concurrently and held in memory. With the default plan, they fill one request.
+/// The number of jobs that are read concurrently and held in memory. With the default cleaning steps, their spans fill
+/// one request to the collector.
 const BATCH_JOBS: usize = 32;
-/// How long a finished job waits for others to share its request.
+/// How long the exporter waits for more jobs to finish, so that it can send their spans in one request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// The pause before a read is repeated while the cluster is unavailable.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -65,7 +66,8 @@ struct Exporter {
     collector: Collector,
     once: bool,
     not_before: Option<SystemTime>,
-    /// How long each running job had waited, by the epoch of its lease. The cluster forgets this after an hour.
+    /// How long each running job waited for its worker, by the epoch (fencing token) of its lease. The exporter keeps
+    /// this because the cluster forgets it after an hour.
     waits: HashMap<u64, prost_types::Duration>,
     has_skipped_jobs: bool,
 }
@@ -113,7 +115,8 @@ impl Exporter {
         }
     }
 
-    /// Remembers how long jobs have waited. Returns `Some` if this event completes a trace that should be exported.
+    /// Processes one cluster event, recording how long a job waited for its worker. Returns `Some` if the event ends
+    /// the cleaning after a job whose trace should be exported.
     fn observe(&mut self, event: Event) -> Option<EndedReturn> {
         match event.kind.as_str() {
             "WAITER_ENDED" if event.epoch != 0 => {
@@ -152,7 +155,8 @@ impl Exporter {
         }
     }
 
-    /// Reads a return and its job. Returns `None` if the return did not end a job.
+    /// Fetches the records of a finished job and of its worker's cleaning. Returns `None` if no job ran under the
+    /// lease, as when the grant was cancelled.
     async fn read_job(&self, EndedReturn { event, waited }: &EndedReturn) -> Result<Option<FinishedJob>, Error> {
         // These records no longer change, so any replica that has the event can serve them.
         let read = Some(ReadOptions { consistency: Consistency::Stale.into(), min_revision: event.revision });
@@ -185,7 +189,7 @@ impl Exporter {
     }
 }
 
-/// The event that ended a return, and how long the return's job had waited for its worker.
+/// The event that reports the end of a returned worker's cleaning, and how long the job had waited for that worker.
 struct EndedReturn {
     event: Event,
     waited: Option<prost_types::Duration>,

@@ -9,9 +9,10 @@ use tokio_util::sync::CancellationToken;
 use crate::args::Command;
 use crate::error::Failure;
 
-/// The interval at which a stopping daemon asks for more time.
+/// The interval at which a stopping daemon asks systemd to extend its stop timeout.
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(10);
-/// The time that a stopping daemon asks for. It outlasts several intervals, because the host may be overloaded.
+/// The extra time that a stopping daemon requests from systemd. It is several times [`EXTENSION_INTERVAL`], because an
+/// overloaded host may delay the next request.
 const EXTENSION: Duration = Duration::from_secs(60);
 
 /// Connects to the service manager if there is one and `command` is a daemon. Call this before any thread starts.

@@ -1,10 +1,11 @@
-//! Describes a lease-only worker whose cleaning waits for its former holder, and how to end that wait.
+//! Formats the messages for a worker that cannot be cleaned until its former holder has stopped using it, including how
+//! to end that wait. This only happens to lease-only workers, which clients use directly and not through an agent.
 
 use remuda_wire::v1;
 
 use crate::output::formatting::{format_time, short_name};
 
-/// The kind under which `remuda needs` lists waiting workers.
+/// The kind of problem that `remuda needs` reports for workers whose cleaning waits for their former holders to stop.
 pub(crate) const NEED_KIND: &str = "HANDOVER_WAITING";
 
 /// Describes a wait as a phrase without a subject, such as `waits until TIME for job build-7 to stop`.
@@ -16,12 +17,14 @@ pub(crate) fn describe_wait(handover: &v1::Handover) -> String {
     format!("waits until {} for {holder} to stop", format_time(handover.deadline))
 }
 
-/// Says how an operator ends the wait. `selection` is a worker's name, or the options that select several workers.
+/// Tells an operator how to start a cleaning that is waiting for the worker's former holder. `selection` is a worker's
+/// name, or the options that select several workers.
 pub(crate) fn describe_remedy(selection: &str) -> String {
     format!("if the work has stopped, end the wait with `remuda worker confirm-stopped {selection}`")
 }
 
-/// Describes the deadline and the remedy of a pool's waiting workers.
+/// Formats the `remuda needs` entry for workers whose cleaning waits for their former holders: when the wait ends, and
+/// how to end it sooner.
 pub(crate) fn describe_need(need: &v1::Need) -> String {
     let selection = match need.worker.as_str() {
         "" => format!("--pool {}", short_name(&need.pool)),

@@ -64,7 +64,8 @@ fn describe_host(host: &v1::Host) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// Says how much longer results keep a host, or returns `None` if they do not.
+/// Describes how much longer a host is kept so that users can read the results of its detached jobs. Returns `None` if
+/// no results delay its deletion.
 fn describe_results(host: &v1::Host) -> Option<String> {
     let time = format_rough_duration(Some(host.results_kept_for?));
     Some(match host.unread_results {

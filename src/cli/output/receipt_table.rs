@@ -45,7 +45,8 @@ fn format_skipped<'a>(kind: &str, names: impl Iterator<Item = &'a str>) -> Optio
     (!names.is_empty()).then(|| format!("\nSkipped {kind}: {}", escape::line(&names)))
 }
 
-/// Formats a command's output, which follows the first line of its evidence. Returns `None` if there is none.
+/// Formats the output of the command that a cleaning step or health probe ran. The agent reports that output after the
+/// first line of `evidence`. Returns `None` if there is none.
 fn format_output(name: &str, evidence: &str) -> Option<String> {
     let (_, output) = evidence.split_once('\n')?;
     Some(format!("\n\nLast output of {}:\n  {}", escape::line(name), escape::lines(output).replace('\n', "\n  ")))

@@ -1,4 +1,4 @@
-//! Describes a worker's share of its host, and the resources that a job has used.
+//! Describes the CPUs, memory and devices that are assigned to a worker, and the resources that a job has used.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use remuda_wire::share;
 
 use crate::output::formatting::{format_elapsed_time, format_size};
 
-/// Removes the annotations in which an agent publishes a worker's share, and describes that share. Returns an empty
-/// string if the worker has none.
+/// Describes the CPUs, memory and devices that are assigned to a worker, and removes the annotations that list them.
+/// Returns an empty string if there are no such annotations.
 pub(crate) fn take_share(annotations: &mut HashMap<String, String>) -> String {
     let memory = |bytes: String| format!("memory {}", bytes.parse().map_or(bytes.clone(), format_size));
     let parts = [

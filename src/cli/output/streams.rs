@@ -58,7 +58,7 @@ pub(crate) fn print_note(text: impl Display) {
     remuda_daemon::log::say(&lines);
 }
 
-/// Prints a note like [`print_note`], but lets the task's other futures run if nobody reads standard error.
+/// Prints a note like [`print_note`], but does not block the task's other futures while standard error is full.
 pub(crate) async fn print_note_in_background(text: String) {
     let _ = tokio::task::spawn_blocking(move || print_note(text)).await;
 }

@@ -57,8 +57,8 @@ pub(crate) fn summarize_worker_state(worker: &v1::Worker) -> String {
     worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()
 }
 
-/// Returns the handover that delays a worker's current cleaning. In other states, ending the wait would not free the
-/// worker.
+/// Returns the details of a worker's wait for its former holder to stop, but only in the Cleaning state. In other
+/// states, ending the wait would not free the worker.
 pub(crate) fn delaying_handover(worker: &v1::Worker) -> Option<&v1::Handover> {
     worker.handover.as_ref().filter(|_| worker.state() == v1::worker::State::Cleaning)
 }

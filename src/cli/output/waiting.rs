@@ -35,7 +35,8 @@ mod limits {
     pub(super) const EXPLANATION_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
     /// The delay before the status line first appears, and the interval between its updates.
     pub(super) const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(1);
-    /// The number of jobs ahead for which the status line's updates are one [`STATUS_LINE_INTERVAL`] further apart.
+    /// Slows the status line's updates for jobs far back in the queue. Each time this many jobs are ahead, the delay
+    /// between updates grows by [`STATUS_LINE_INTERVAL`].
     pub(super) const JOBS_AHEAD_PER_INTERVAL: u32 = 100;
     /// The longest interval between updates of the status line.
     pub(super) const MAX_STATUS_LINE_INTERVAL: Duration = Duration::from_secs(10);

@@ -71,7 +71,7 @@ pub(crate) fn describe_changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
 /// The values of a pool's settings in TOML, by their dotted paths.
 struct SettingValues {
     all: BTreeMap<String, String>,
-    /// The settings that a pool file has to state.
+    /// The settings that differ from their defaults, and so have to be written in a pool file.
     chosen: BTreeMap<String, String>,
 }
 
@@ -90,7 +90,8 @@ impl SettingValues {
     }
 }
 
-/// Returns `false` for `suspend_probes`. An empty `breaker` table would imply it, but no reader would guess that.
+/// Returns `true` if a setting may be left out of the output when other settings imply its value. The only exception is
+/// `suspend_probes`: an empty `breaker` table would imply it, but no reader would guess that.
 fn may_be_implied(field_path: &FieldPath) -> bool {
     field_path.last().is_none_or(|(field, _)| field.name() != "suspend_probes")
 }

@@ -37,8 +37,8 @@ impl Git {
         git
     }
 
-    /// Makes the commands use the index that git has named to a hook, if it belongs to this repository. During `git
-    /// commit -a`, only that temporary index has the changes that are being committed.
+    /// When running in a git hook, makes the commands use the index in `GIT_INDEX_FILE`, if it belongs to this
+    /// repository. During `git commit -a`, only that temporary index has the changes that are being committed.
     pub(super) fn with_index_of_hook(self) -> Self {
         let Some(index) = std::env::var_os("GIT_INDEX_FILE").and_then(|index| std::fs::canonicalize(index).ok()) else {
             return self;

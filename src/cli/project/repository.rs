@@ -40,7 +40,7 @@ pub(super) use store::Store;
 const EXPECTED_GIT_DIRECTORIES: [&str; 5] = ["hooks", "objects/info", "objects/pack", "refs/heads", "refs/tags"];
 
 /// Adds the `.git` of one repository to an upload. `prefix` is the path of its work tree in the project, which is empty
-/// or ends in `/`. Returns the store that holds the new files.
+/// or ends in `/`. Returns the cache directory that holds the generated files.
 pub(super) fn add_repository(source: &mut Source, prefix: &[u8], cache: Option<&Path>) -> Result<Store, Failure> {
     let git = Git::new(&source.top.join(as_path(prefix))).with_index_of_hook();
     let common_directory =

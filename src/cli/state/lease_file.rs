@@ -37,8 +37,8 @@ use crate::state::atomic_file;
 const USER_HELD_FILE_MODE: u32 = 0o600;
 /// The permissions of a lease file whose worker a running command, such as `remuda run`, will return itself.
 const COMMAND_HELD_FILE_MODE: u32 = 0o400;
-/// The permissions of such a file if the worker is lease-only, so that only the running command can stop the work on
-/// it.
+/// The permissions of a lease file that `remuda acquire -- CMD` holds for a lease-only worker. CMD uses such a worker
+/// directly, so only that `remuda acquire` can stop the work on it.
 const LOCAL_COMMAND_FILE_MODE: u32 = 0o500;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.

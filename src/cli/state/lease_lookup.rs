@@ -188,7 +188,8 @@ fn no_lease_held_error() -> Failure {
     Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
 }
 
-/// Explains why there is no lease file: the reason that none can be written, or else the `usual` advice.
+/// Returns a hint for a missing lease file: the error if the lease directory is not writable, and otherwise
+/// `default_hint`.
 fn missing_file_hint(default_hint: &str) -> String {
     lease_file::lease_directory_write_error().unwrap_or_else(|| default_hint.to_owned())
 }

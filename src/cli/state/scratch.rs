@@ -52,7 +52,7 @@ impl Drop for ScratchDir {
     }
 }
 
-/// Removes the files and directories in `parent` whose names satisfy `is_ours` and that no process has locked.
+/// Removes the files and directories in `parent` whose names satisfy `is_scratch_name` and that no process has locked.
 pub(crate) fn remove_abandoned(parent: &Path, is_scratch_name: impl Fn(&str) -> bool) {
     for item in fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = item.file_name();

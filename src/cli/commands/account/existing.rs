@@ -12,7 +12,8 @@ use crate::error::Failure;
 use crate::output::streams::print_note;
 use crate::output::{self, Format};
 
-/// Reports that the requested account exists already. Fails if it is unusable or has other settings.
+/// Handles `--if-missing` for an account that exists, by telling the user so. Fails if the account has expired, has no
+/// uses left, or differs from the request.
 pub(super) async fn keep(client: &Client, request: &CreateAccountRequest, format: Format) -> Result<(), Failure> {
     let name = &request.name;
     let account = find_account(client, name).await?;
@@ -38,7 +39,7 @@ pub(super) async fn keep(client: &Client, request: &CreateAccountRequest, format
 }
 
 /// Removes the account `name`, if it exists, and the file with its old token, so that it can be created again. Fails
-/// unless the account is one for joining, because nothing that runs depends on those.
+/// unless the account has the role `join`, because running programs may depend on any other account.
 pub(super) async fn remove_join_account(client: &Client, name: &str, file: Option<&Path>) -> Result<(), Failure> {
     if let Some(account) = find_account(client, name).await? {
         if account.role() != Role::Join {
@@ -54,7 +55,8 @@ pub(super) async fn remove_join_account(client: &Client, name: &str, file: Optio
         .map_err(|error| Failure::File(format!("cannot replace {}: {error}", path.display())))
 }
 
-/// Returns `true` if the file at `path` has a token of the account `name`, which was removed or is used up.
+/// Returns `true` if the file at `path` holds a token for the account `name`, but that account was removed, has expired
+/// or has no uses left.
 pub(super) async fn has_outdated_token(
     client: &Client,
     name: &str,

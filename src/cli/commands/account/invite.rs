@@ -79,8 +79,9 @@ impl InviteTemplate {
     }
 }
 
-/// Returns the endpoints for an invite. These are the caller's `own` if they all lead to the replicas indirectly, as
-/// through a load balancer. A local socket or tunnel would be useless on another machine.
+/// Chooses the endpoints to put in an invite. If the caller connects only through other addresses than the replicas',
+/// such as a load balancer's, returns the caller's `own` endpoints. Otherwise returns `replicas`. A Unix socket or
+/// loopback address in `own` is never passed on, because it would be useless on another machine.
 fn choose_endpoints(own: &[String], replicas: Vec<String>) -> Vec<String> {
     let own = own.iter().map(|url| url.split_once("://").map_or(url.as_str(), |(_, rest)| rest).trim_end_matches('/'));
     let own: Vec<String> = own.map(str::to_owned).collect();

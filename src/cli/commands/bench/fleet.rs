@@ -105,7 +105,7 @@ struct SimulatedAgent {
 /// A simulated agent's view of its workers.
 #[derive(Default)]
 struct AgentState {
-    /// The incarnation of the latest request to open a session.
+    /// A counter that grows with each request to open a session, so that the cluster can reject outdated requests.
     incarnation: u64,
     /// The number of the latest cleaning run that this agent has taken on, for each worker.
     latest_runs: HashMap<String, u64>,

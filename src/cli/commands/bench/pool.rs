@@ -1,4 +1,4 @@
-//! Creates the benchmark's pool, waits for its workers to become available, and removes it afterward.
+//! Creates the benchmark's pool, waits for its workers to become available, and removes the pool afterward.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -1,5 +1,6 @@
-//! The `remuda cluster init` command, which writes a bundle for each of a cluster's replicas. The first run creates the
-//! cluster's CA, and later runs renew the certificates or change the replicas.
+//! The `remuda cluster init` command, which writes a bundle (a certificate, its key and the list of replicas) for each
+//! of a cluster's replicas. The first run creates the cluster's CA, and later runs renew the certificates or change the
+//! replicas.
 //!
 //! The CA is kept next to the saved logins, in `ca/NAME`, together with a `record` of the replicas.
 //!
@@ -120,7 +121,8 @@ fn check_cluster_is_new(args: &ClusterInitArgs, login_path: &Path, ca_directory:
     Ok(())
 }
 
-/// Returns `true` if a saved login trusts the CA, or if the CA is too old for a cluster that is still being set up.
+/// Returns `true` if the cluster with this CA has probably been started: either a saved login trusts the CA, or the CA
+/// is too old for a cluster that is still being set up.
 fn shows_signs_of_use(ca: &Pair) -> bool {
     let trusts_ca = |name: &String| Login::load(name).is_ok_and(|login| invite::is_same_ca(login.ca(), &ca.cert));
     Login::saved_names().iter().any(trusts_ca) || invite::is_older_than_a_bundle_lasts(&ca.cert)

@@ -22,7 +22,7 @@ const FOUNDERS_FILE: &str = "replicas";
 #[serde(default)]
 pub(super) struct ClusterRecord {
     pub(super) replicas: Vec<ReplicaAddress>,
-    /// The addresses that were among the replicas once, and are not now.
+    /// The addresses of replicas that have been removed from the cluster's list.
     pub(super) former_replicas: Vec<ReplicaAddress>,
     /// The additional names in every replica's certificate.
     pub(super) tls_names: Vec<String>,
@@ -80,8 +80,9 @@ impl ClusterRecord {
         }
     }
 
-    /// Returns the validity period for the next certificates. It starts later than that of all earlier ones, even
-    /// within one second, because `remuda join` tells by the start which bundle is newer.
+    /// Returns the validity period for the next certificates. `remuda join` compares start times to tell which
+    /// certificate is newer, so each period starts later than all earlier ones, even if they are issued within one
+    /// second.
     pub(super) fn next_validity(&mut self, days: u32) -> Validity {
         let validity = Validity::days(days);
         let from = validity.from.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();

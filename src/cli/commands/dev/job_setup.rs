@@ -25,7 +25,8 @@ pub(super) struct JobSetup {
     pub(super) description: Vec<String>,
 }
 
-/// Finds the tools and network settings for jobs, if `mode` or the circumstances ask for them.
+/// Finds the user's toolchains and network settings to pass on to jobs. Without an explicit `mode`, this is only done
+/// if stdout is a terminal and jobs run on this machine's own operating system files.
 pub(super) fn prepare(mode: Option<ToolsMode>, root: &FreshRootChoice, data_directory: &Path) -> JobSetup {
     // Tools that were built for this machine may not run on another system.
     let has_other_system = root.as_ref().is_ok_and(|root| root.from != HOST);

@@ -57,8 +57,8 @@ pub(super) fn share_root_templates(directory: &Path, agents: u16) -> std::io::Re
     Ok(())
 }
 
-/// Returns `true` if an agent of the cluster in `directory` is building a template. A template has the suffix `-new`
-/// until it is complete.
+/// Returns `true` if an agent of the cluster in `directory` is building a template, the directory tree from which the
+/// jobs' root file systems are created. A template has the suffix `-new` until it is complete.
 pub(super) fn is_template_being_built(directory: &Path) -> bool {
     let mut templates = std::fs::read_dir(directory.join("templates")).into_iter().flatten().flatten();
     templates.any(|template| template.file_name().as_encoded_bytes().ends_with(b"-new"))

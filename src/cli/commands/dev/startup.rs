@@ -9,7 +9,7 @@ use super::root;
 
 /// The time allowed for a step of the startup, sized for a heavily loaded machine.
 pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
-/// The interval at which the user is told that a template is still being built.
+/// The interval at which the user is told that the jobs' root file systems are still being prepared.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The deadline for the workers' startup.
@@ -33,7 +33,8 @@ impl WorkerDeadline {
         }
     }
 
-    /// Returns the current deadline, and reports at intervals why it is being postponed.
+    /// Returns the deadline for the workers' startup. While the jobs' root file systems are still being prepared,
+    /// postpones the deadline and periodically tells the user.
     pub(super) fn update(&mut self, now: Instant) -> Instant {
         if root::is_template_being_built(&self.data_directory) {
             self.deadline = now + STARTUP_TIMEOUT;

@@ -36,8 +36,8 @@ pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Resu
     Ok(())
 }
 
-/// Returns the link that signs the user in to the console, and creates the account for it unless the cluster
-/// `is_secure`.
+/// Returns the link that signs the user in to the web console. If the cluster `is_secure`, the link carries the admin's
+/// token. Otherwise this first creates an account for it.
 pub(super) async fn sign_in_link(
     client: &Client,
     directory: &Path,

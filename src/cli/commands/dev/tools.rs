@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The directories that jobs have anyway, or that belong to another system, as `/mnt/c` does under WSL.
+/// The directories that are not mounted into jobs as toolchains. Jobs either have them already, or they belong to
+/// another operating system, as `/mnt/c` does under WSL.
 const SYSTEM_DIRECTORIES: [&str; 14] = [
     "/bin", "/dev", "/etc", "/lib", "/lib64", "/mnt", "/nix", "/opt", "/proc", "/run", "/sbin", "/snap", "/usr", "/var",
 ];
@@ -41,13 +42,14 @@ const TOOLCHAIN_VARIABLES: [&str; 3] = ["DOTNET_ROOT", "GOROOT", "JAVA_HOME"];
 /// The variables that select one of a version manager's versions.
 const VERSION_VARIABLES: [&str; 4] = ["GOENV_VERSION", "NODENV_VERSION", "PYENV_VERSION", "RBENV_VERSION"];
 
-/// The entries that show that the parent of a `bin` directory is an installation whose programs need the rest of it.
+/// The names that identify a toolchain's installation directory. If one of them exists next to a `bin` directory, the
+/// programs in `bin` need the whole parent directory.
 const INSTALLATION_MARKERS: [&str; 5] = ["conda-meta", "lib", "libexec", "pkg/tool", "pyvenv.cfg"];
 
 /// The directories to mount in jobs, and the variables that their programs need.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Tools {
-    /// The directories, none of which is inside another.
+    /// The directories to mount in jobs. None of them is inside another.
     pub(super) directories: BTreeSet<PathBuf>,
     pub(super) variables: BTreeMap<String, String>,
 }
@@ -63,7 +65,7 @@ pub(super) struct ToolSearch<'a> {
 }
 
 impl ToolSearch<'_> {
-    /// Returns the tools that `PATH` and the usual variables lead to.
+    /// Finds the user's toolchains through `PATH` and variables such as `JAVA_HOME`.
     pub(super) fn run(&self) -> Tools {
         let mut tools = Tools::default();
         let path = self.environment.get("PATH").map_or("", String::as_str);
@@ -142,7 +144,8 @@ impl ToolSearch<'_> {
         is_installation.then(|| (parent.to_owned(), None))
     }
 
-    /// Adds a directory and the variable that points to it, unless the directory must not or need not be exposed.
+    /// Adds a directory to those that are mounted in jobs, along with the environment variable that points to it. Skips
+    /// system directories and those that may hold secrets.
     fn add(&self, directory: &Path, variable: Option<&str>, tools: &mut Tools) {
         if !self.may_expose(directory) {
             return;

@@ -17,7 +17,7 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::{daemon, names};
 
-/// The range of `--interval`.
+/// The values that `--interval` accepts.
 const INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
 
 /// Manages a pool's hosts until a signal arrives. Fails only if it cannot start.
@@ -55,7 +55,8 @@ pub(super) async fn serve(context: &Context, client: Client, args: &HostsServeAr
     Ok(())
 }
 
-/// Validates the options that describe new machines, and reads the file of extra specs.
+/// Validates the options that describe new machines, and reads the provider-specific options from the `--extra-specs`
+/// file.
 fn machine_template(args: &HostsServeArgs) -> Result<MachineTemplate, Failure> {
     let (arch, arch_label) = match args.arch {
         ArchArg::Amd64 => ("amd64", "x86_64"),
@@ -104,7 +105,8 @@ fn invite_template(context: &Context, client: &Client, args: &HostsServeArgs) ->
     InviteTemplate::new(endpoints, &ca)
 }
 
-/// Checks that the caller may manage hosts, so that a mistake shows before the first one is needed.
+/// Checks that the caller's account may manage hosts, so that a wrong role is reported at startup and not when the
+/// first host is needed.
 async fn check_role(client: &Client) -> Result<(), Failure> {
     let account = client.request(v1::WhoAmIRequest {}).await?.account;
     if account.is_some_and(|account| matches!(account.role(), Role::Hosts | Role::Admin)) {

@@ -43,8 +43,8 @@ pub(crate) async fn stop_jobs(context: &Context, args: StopArgs) -> Result<(), F
     failed.map_or(Ok(()), Err)
 }
 
-/// Stops the named job, with all leases of its request. Returns their exact names, which are none if the job had
-/// already finished, along with a message for the user.
+/// Stops the named job on every worker that it holds. Returns the unambiguous names of the stopped jobs and a message
+/// for the user. The list is empty if the job had already finished.
 async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(Vec<String>, String), Failure> {
     let mut tries = 0;
     loop {

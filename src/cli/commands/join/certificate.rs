@@ -1,4 +1,4 @@
-//! Decides whether a bundle's certificate replaces the one that is installed.
+//! Decides whether `remuda join` replaces a replica's installed certificate with the one in the given bundle.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -9,7 +9,8 @@ use super::files::{Layout, NewFile, PUBLIC_FILE_MODE, SECRET_FILE_MODE, User, re
 use crate::error::Failure;
 use crate::invite::{self, Bundle};
 
-/// How long an installed certificate must remain valid to be kept. Replicas start to warn at the same time.
+/// How long an installed certificate must remain valid for `remuda join` to keep it. Replicas start to warn about a
+/// certificate's expiry at the same threshold.
 const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
 
 pub(super) fn cert_path(layout: &Layout) -> PathBuf {
@@ -71,8 +72,8 @@ fn describe(pem: &str) -> Option<make::Description> {
     make::describe_text(Path::new("the certificate"), pem).ok()?.0.into_iter().next()
 }
 
-/// Fails if the bundle's certificate lacks a name of the installed one by accident. Clients that use the name would be
-/// locked out.
+/// Fails if the bundle's certificate lacks a host name that the installed certificate has, unless the name was removed
+/// on purpose. Clients that connect by that name would be locked out.
 fn check_no_name_is_lost(installed: &str, bundle: &Bundle) -> Result<(), Failure> {
     let names = |pem: &str| describe(pem).map(|first| first.names).unwrap_or_default();
     let covered = [names(&bundle.cert), bundle.removed_tls_names.clone()].concat();

@@ -1,4 +1,4 @@
-//! Plans the files that make this machine a worker host, from an invite.
+//! Decides which settings and credentials `remuda join` writes to make this machine a worker host, given an invite.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -30,7 +30,8 @@ const DEFAULT_PORT: u16 = 7500;
 const DEFAULT_ADMIN_PORT: u16 = 7502;
 /// How long to try to reach the invite's cluster. On a host's first boot, the network may not be up yet.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the cluster to say whether it knows this host's agent. The cluster has responded just before.
+/// How long to wait for the cluster to say whether it knows this host's agent. This is short because the cluster has
+/// just responded to another request.
 const ENROLLMENT_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Result<Plan, Failure> {
@@ -104,7 +105,8 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     })
 }
 
-/// Reads the agent's settings file. Also returns it as a preset if it is one and cannot be used as it is.
+/// Reads the agent's settings file. Also returns a [`Preset`] if the file was written before the first `remuda join`
+/// and must be completed, because it is unusable as it is or because options were given.
 fn read_settings(
     layout: &Layout,
     path: &Path,
@@ -134,7 +136,8 @@ async fn find_agent_account(invite: &Login, state_dir: &Path) -> Option<Account>
     invite::verify(&login, ENROLLMENT_QUERY_TIMEOUT).await.ok()
 }
 
-/// Refuses new settings with which no client could use the host's workers.
+/// Fails if clients could not use this host's workers with these settings, because its address is unreachable or the
+/// agent's account does not cover the workers' pools.
 fn check_can_serve(config: &AgentConfig, agent_account: Option<&Account>) -> Result<(), Failure> {
     if config.is_unreachable_for_remote_clients() {
         return Err(Failure::usage(format!(
@@ -220,8 +223,8 @@ pub(super) fn is_dual_stack() -> bool {
         && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
 }
 
-/// Returns the wildcard address to listen on. The agent advertises the address from which it reaches the replicas, so
-/// it listens in both families if it can, and otherwise in theirs.
+/// Chooses between `::` and `0.0.0.0` as the agent's listen address. Prefers `::` if that also accepts IPv4. Otherwise
+/// uses the replicas' address family, because the agent advertises the address from which it reaches them.
 fn choose_wildcard(endpoints: &[String]) -> IpAddr {
     let has_ipv4 = |endpoint: &String| {
         without_scheme(endpoint).to_socket_addrs().map_or(true, |mut addresses| addresses.any(|it| it.is_ipv4()))

@@ -39,7 +39,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const LEADER_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 const LEADER_SEARCH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The membership that a bundle asks for, and the connections to the cluster's peer ports.
+/// Changes a cluster's members to match the replicas listed in a bundle, by calling the replicas' peer ports.
 pub(super) struct Membership {
     replicas: ListedReplicas,
     /// The address at which this machine's replica can be called from here, once it is known.
@@ -49,7 +49,7 @@ pub(super) struct Membership {
     _credentials: TempDir,
 }
 
-/// The peer endpoints that a bundle names.
+/// The peer endpoints of the current and former replicas, as listed in the bundle given to `remuda join`.
 struct ListedReplicas {
     own: String,
     wanted: Vec<String>,
@@ -62,7 +62,7 @@ struct ListedReplicas {
 pub(super) struct Findings {
     /// Whether this machine holds a replica's data.
     pub(super) has_data: bool,
-    /// Whether this machine's replica is running with that data.
+    /// Whether this machine's replica is running and holds a cluster's data.
     pub(super) is_running_member: bool,
     pub(super) has_leader: bool,
 }
@@ -71,7 +71,8 @@ pub(super) struct Findings {
 type Responses = BTreeMap<String, IdentifyResponse>;
 
 impl ListedReplicas {
-    /// Checks that the bundle may add and remove replicas in a cluster with these members.
+    /// Checks that the bundle is recent enough to add and remove replicas: it must not have expired, and must list each
+    /// of the cluster's current `members`.
     fn check_may_change<'a>(&self, mut members: impl Iterator<Item = &'a String>) -> Result<(), String> {
         if self.is_expired {
             let days = BUNDLE_LIFETIME.as_secs() / 86_400;
@@ -88,7 +89,8 @@ impl ListedReplicas {
         }
     }
 
-    /// Checks that the bundle may install its replica in the cluster that `member` belongs to.
+    /// Checks that the bundle's replica may join the cluster that `member` describes. Reinstalling an existing member
+    /// is always allowed, but adding a new one requires an up-to-date bundle.
     fn check_may_install(&self, member: &IdentifyResponse) -> Result<(), String> {
         let members = || member.members.iter().map(|member| &member.peer_endpoint);
         if members().any(|member| *member == self.own) { Ok(()) } else { self.check_may_change(members()) }
@@ -112,7 +114,8 @@ impl ListedReplicas {
 }
 
 impl Membership {
-    /// Prepares the calls. `listen` is the peer address in this machine's current settings, if it has any.
+    /// Sets up TLS for calls to the replicas' peer ports, using the bundle's certificate. `listen` is the peer address
+    /// in this machine's current settings, if it has any.
     pub(super) fn new(layout: &Layout, bundle: &Bundle, listen: Option<SocketAddr>) -> Result<Self, Failure> {
         let failed = |error: std::io::Error| Failure::other(format!("cannot write a temporary file: {error}"));
         let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o700);
@@ -192,7 +195,8 @@ impl Membership {
         self.identify(local).await.is_some()
     }
 
-    /// Makes the next change that the membership needs, and reports how far it has come.
+    /// Takes the next step toward the wanted membership, such as adding this machine's replica or removing a former
+    /// one. Returns whether the change is complete, still in progress or refused.
     pub(super) async fn advance(&self) -> Progress {
         let responses = self.survey().await;
         let Some(own) = self.own_response(&responses) else {
@@ -273,7 +277,8 @@ impl Membership {
         )
     }
 
-    /// Asks this machine's replica, those in the bundle, and the members that they name.
+    /// Asks every known replica for its identity and its list of members. Starts with this machine's replica and those
+    /// in the bundle, and continues with any further members in their responses.
     async fn survey(&self) -> Responses {
         let mut asked = BTreeSet::from([self.replicas.own.clone()]);
         let mut next: BTreeSet<String> = self.others().chain(&self.local).cloned().collect();
@@ -349,7 +354,7 @@ fn check_one_cluster(responses: &Responses) -> Result<(), String> {
     ))
 }
 
-/// Decides whether an error from the leader is likely to pass.
+/// Classifies an error from the leader as temporary (`Waiting`) or as one that an operator must fix (`Refused`).
 fn progress_after_error(status: &Status) -> Progress {
     if status.code() == Code::Unimplemented {
         return Progress::Refused(

@@ -1,4 +1,5 @@
-//! Plans what makes this machine a replica, from a bundle.
+//! Decides which files `remuda join` writes and which steps it takes to make this machine a replica, given a bundle
+//! from `remuda cluster init`.
 //!
 //! | Bundle | Data on this machine | Result |
 //! |---|---|---|
@@ -114,7 +115,8 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     })
 }
 
-/// Fails if this machine is another replica, or does not have the bundle's address.
+/// Fails if the bundle is meant for another machine: either this one is already a different replica, or it does not
+/// have the bundle's address and `--listen` was not given.
 fn check_is_for_this_machine(bundle: &Bundle, current: Option<&ServerConfig>, args: &JoinArgs) -> Result<(), Failure> {
     let address = bundle.address();
     match current {
@@ -141,7 +143,8 @@ fn lists_same_replicas(bundle: &Bundle, current: Option<&ServerConfig>) -> bool 
     })
 }
 
-/// Fails unless a bundle that is older than the installed one only repeats what this machine has, as a boot script may.
+/// Checks a bundle that is older than the one that this machine last joined with. Fails if it would change the list of
+/// replicas or restore a backup. It is accepted otherwise, because a boot script may pass it at every start.
 fn check_outdated_bundle_changes_nothing(
     bundle: &Bundle,
     current: Option<&ServerConfig>,
@@ -157,7 +160,8 @@ fn check_outdated_bundle_changes_nothing(
     ))
 }
 
-/// Returns the settings that will be in effect, apart from the cluster's, and the file to write if anything changes.
+/// Returns the replica's settings after the join, and the settings file to write if anything changes. If the user has
+/// edited the file, the returned settings may still have the old `cluster` and `bootstrap` values.
 fn plan_settings(
     layout: &Layout,
     bundle: &Bundle,

@@ -25,8 +25,9 @@ pub(super) struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// Applies a bundle's list of replicas to the current one. Replicas keep their IDs, because a founder's data
-    /// directory records its own. Replicas that the bundle has never heard of stay too.
+    /// Merges a bundle's list of replicas into the one in the current settings. Existing replicas keep their IDs,
+    /// because a founding replica's ID is also stored in its data directory. A replica is only dropped if the bundle
+    /// lists it as removed.
     pub(super) fn new(bundle: &Bundle, current: Option<&ServerConfig>, bootstrap: bool) -> Self {
         let mut members = current.map(|current| current.cluster.clone()).unwrap_or_default();
         let mut last_id = members.keys().next_back().copied().unwrap_or(0);

@@ -48,7 +48,8 @@ impl<C: Clone> SettingsFile<C> {
         Self { path, load, existing: None }
     }
 
-    /// Reads the file at `path`. Fails if it was edited and `uses_joined_files` returns `false` for its settings.
+    /// Reads the settings file at `path`. Fails if it is invalid, or if it was edited and no longer uses the
+    /// certificates and keys that `remuda join` installs, which `uses_joined_files` decides.
     pub(super) fn read(
         path: PathBuf,
         template: &str,
@@ -110,8 +111,8 @@ impl<C: Clone> SettingsFile<C> {
         Ok((config, is_changed.then(|| NewFile { path: self.path.clone(), text, mode: PUBLIC_FILE_MODE, owner: None })))
     }
 
-    /// Checks the `completed` text of a preset, and returns its settings and the file to write. From then on, the file
-    /// counts as an edited version of `generated`.
+    /// Validates `completed`, the user's own settings merged with the `generated` ones, and returns the settings and
+    /// the file to write. The file gets the checksum of `generated`, so later runs treat it as edited and preserve it.
     pub(super) fn plan_completion(&self, generated: &str, completed: &str) -> Result<(C, NewFile), Failure> {
         let text = format!("{}\n{completed}", header_for(generated));
         // The preset may have been made private because it contains secrets.
@@ -124,13 +125,13 @@ impl<C: Clone> SettingsFile<C> {
         self.existing.as_ref().map(|(text, _)| text.as_str()).filter(|text| !is_unedited(text))
     }
 
-    /// Checks an amended version of the edited text, and returns the file to write.
+    /// Validates `text`, an updated version of a settings file that the user has edited, and returns the file to write.
     pub(super) fn plan_amendment(&self, text: String) -> Result<NewFile, Failure> {
         self.validate(&text)?;
         Ok(NewFile { path: self.path.clone(), text, mode: PUBLIC_FILE_MODE, owner: None })
     }
 
-    /// Loads generated settings as the daemon will.
+    /// Validates the text of a settings file by loading it in the same way as the daemon.
     fn validate(&self, text: &str) -> Result<C, Failure> {
         let file = tempfile::NamedTempFile::new().and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file));
         let file = file.map_err(|error| Failure::other(format!("cannot write a temporary file: {error}")))?;
@@ -141,8 +142,8 @@ impl<C: Clone> SettingsFile<C> {
     }
 }
 
-/// Returns sources that consist of one file. This process's variables are left out, because the service will not see
-/// them.
+/// Returns settings sources that consist only of the file at `path`. This process's environment variables are left out,
+/// because the service will not see them.
 fn sources(path: &Path) -> Sources {
     Sources { file: Some(path.to_owned()), ..Sources::default() }
 }

@@ -1,4 +1,4 @@
-//! Waits until a daemon that has been started does its job, and otherwise finds out why it does not.
+//! Waits until the replica or agent that `remuda join` has started is working, and reports the reason if it is not.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,10 +13,10 @@ use super::membership::Membership;
 use crate::error::Failure;
 use crate::output::streams::print_note;
 
-/// How long a daemon may make no progress.
+/// How long to wait for a starting daemon that makes no progress before giving up.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a refusal must last to count as final. An agent whose state directory was moved is refused for about ten
-/// seconds.
+/// How long the cluster must keep refusing a starting daemon before `remuda join` gives up. Some refusals are
+/// temporary: an agent whose state directory was moved is refused for about ten seconds.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait before telling the user what the command is waiting for.
 const QUIET_TIME: Duration = Duration::from_secs(3);
@@ -24,7 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A way to tell that a daemon has started successfully.
 pub(super) enum StartupCheck {
-    /// The replica's peer port accepts connections. A founder cannot do more until the other replicas have joined.
+    /// The replica's peer port accepts connections. A replica of a new cluster cannot get any further until the other
+    /// replicas have joined.
     Listening(SocketAddr),
     /// The replica is a voter in its cluster.
     Voting(Box<Membership>),
@@ -37,7 +38,7 @@ pub(super) enum Progress {
     Done,
     /// The daemon is making progress, and may take any amount of time.
     Advancing(String),
-    /// Something has not happened yet.
+    /// The daemon is not ready and shows no progress, for example because no leader responds yet.
     Waiting(String),
     /// The cluster refuses the daemon, which an operator probably has to fix.
     Refused(String),
@@ -85,8 +86,8 @@ impl StartupCheck {
         }
     }
 
-    /// Completes the membership of a replica that the user runs without systemd, if it is running with its current
-    /// settings.
+    /// Adds a replica that the user runs without systemd to the cluster, and waits until it can vote. If the replica
+    /// must be started or restarted first, only tells the user to repeat the command afterward.
     pub(super) async fn finish_without_service(&self, needs_restart: bool) -> Result<(), Failure> {
         let Self::Voting(membership) = self else { return Ok(()) };
         if needs_restart || !membership.is_running().await {
@@ -98,7 +99,7 @@ impl StartupCheck {
         self.wait(|| Ok(())).await.map_err(|problem| Failure::other(format!("the replica cannot vote: {problem}")))
     }
 
-    /// Describes what it means that the check has not passed.
+    /// Returns the phrase that follows the service's name in the error message if this check does not pass.
     pub(super) fn failure(&self) -> &'static str {
         match self {
             Self::Listening(_) => "did not start",
@@ -119,7 +120,8 @@ impl StartupCheck {
     }
 }
 
-/// Interprets the result of an agent's readiness check, whose reasons start with the check's name.
+/// Converts the result of an agent's readiness check to its startup progress. The agent reports a failure as
+/// `CHECK: REASON`, and a reason that starts with `waiting` is temporary.
 fn agent_progress(readiness: Option<Result<(), String>>) -> Progress {
     let Some(readiness) = readiness else {
         return Progress::Waiting(

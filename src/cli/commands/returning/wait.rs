@@ -1,4 +1,5 @@
-//! Waits for the result of `remuda return`, and explains a cleaning that is delayed for the worker's former holder.
+//! Waits for the result of `remuda return`, and tells the user if cleaning cannot start until the worker's former
+//! holder has stopped using it.
 
 use std::time::Duration;
 
@@ -13,23 +14,24 @@ use crate::output::{self, Format, handover, tables};
 
 /// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
 const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// The most distant deadline of a former holder that `return` waits for.
+/// The longest time that `remuda return` waits for a worker's former holder to stop using it. If the holder's deadline
+/// is further away, the command fails instead of waiting.
 const MAX_HANDOVER_WAIT: Duration = CLEANING_TIMEOUT;
-/// How long to wait for a local command whose deadline is more distant. With the default TTL, it stops in half this
-/// time.
+/// How long to wait for a `remuda acquire -- CMD` on this machine to stop using the worker, if its deadline is beyond
+/// [`MAX_HANDOVER_WAIT`]. With the default TTL, it stops in half this time.
 const LOCAL_COMMAND_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The status of a returned worker's former holder, which decides how long the command waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Holder {
-    /// The holder made the return itself.
+    /// The lease's holder returned the worker itself, so it is no longer using it.
     Stopped,
     /// The holder is a `remuda acquire -- CMD` on this machine, which stops after its next renewal.
     LocalCommand,
     Unknown,
 }
 
-/// A return that the cluster has committed.
+/// A worker's return that the cluster has committed, but whose cleaning may not have finished.
 pub(super) struct BegunReturn {
     pub(super) worker: WorkerId,
     /// The resource name of the return.
@@ -76,7 +78,8 @@ impl BegunReturn {
         output::print_confirmation(format, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
     }
 
-    /// Tells the user if the cleaning waits for the former holder. Returns how long that can last, or zero.
+    /// Tells the user if cleaning cannot start until the worker's former holder has stopped. Returns the longest that
+    /// this can take, or zero if there is no such delay.
     async fn announce_handover(&self, client: &Client) -> Duration {
         let Some((waiting, left)) = self.fetch_handover(client).await else { return Duration::ZERO };
         let worker = short_name(self.worker.as_str());
@@ -93,7 +96,8 @@ impl BegunReturn {
         left
     }
 
-    /// Returns the handover that delays this return and the time until its deadline, or `None` if none is known.
+    /// Asks the cluster whether cleaning is waiting for the worker's former holder to stop. Returns the details of that
+    /// wait and the time until its deadline, or `None` if there is no wait or the request fails.
     async fn fetch_handover(&self, client: &Client) -> Option<(Handover, Duration)> {
         if self.holder == Holder::Stopped {
             return None;

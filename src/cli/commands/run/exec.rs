@@ -87,7 +87,8 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     Ok(ended)
 }
 
-/// Sends the signal that ends a command that this process is abandoning. `failure` is the cause, if there was one.
+/// Sends `signal` to a command on the worker that this process will no longer wait for. `failure` is the reason for
+/// giving up, if any, and determines how long to wait for the agent's response.
 pub(super) async fn end_remote_command(
     execution: &Execution,
     signal: i32,

@@ -24,16 +24,18 @@ use crate::error::Failure;
 use crate::output::formatting::{format_elapsed_time, join_names_with_limit, short_name};
 use crate::output::streams::print_note_in_background;
 
-/// The time that processes get to disappear between SIGKILL and the expiry, which allows for a busy machine.
+/// How long before a lease expires the command's processes get SIGKILL, so that they are gone in time even on a busy
+/// machine.
 const KILL_MARGIN: Duration = Duration::from_secs(2);
 /// How late a renewal may be before the user is warned. A leader election takes less.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
-/// The longest time between two checks of the leases, which bounds the delay after a suspension.
+/// The longest time between two checks of the leases. It limits how late an expiry is noticed after this machine wakes
+/// from sleep.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of workers that one warning lists.
 const MAX_LISTED_WORKERS: usize = 8;
 
-/// The times at which to act on a late renewal.
+/// The times at which to warn the user, and to stop the local command, while a lease cannot be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Margins {
     /// How long after the renewal was due to print a warning.
@@ -54,13 +56,14 @@ impl Margins {
     }
 }
 
-/// One lease of the command.
+/// A lease that is held for a local command and monitored for late renewals.
 pub(super) struct WatchedLease<'a> {
     lease: &'a Lease,
     granted: &'a v1::Lease,
     /// The command's lease file, which disappears if the command returns the worker itself.
     file: &'a Path,
-    /// The margins from the first renewal. Later renewals grant less and less as `lease.max` approaches.
+    /// The times at which to warn and to stop the command. They are computed once, from the first renewal, because
+    /// later renewals grant less and less time as the lease approaches the pool's `lease.max`.
     margins: OnceLock<Margins>,
 }
 
@@ -78,7 +81,7 @@ impl<'a> WatchedLease<'a> {
         self.granted.remaining.and_then(|remaining| remaining.try_into().ok()).unwrap_or_default()
     }
 
-    /// Returns the time for which the lease cannot expire. It is zero until the first renewal.
+    /// Returns how much longer the lease is guaranteed to last, or zero before its first renewal.
     fn time_left(&self) -> Duration {
         self.lease.status().held_until.map(|until| until.left(BootInstant::now())).unwrap_or_default()
     }
@@ -101,7 +104,8 @@ pub(super) struct ExpiryWatch<'a> {
 }
 
 impl<'a> ExpiryWatch<'a> {
-    /// Waits until every deadline that must be enforced is known, which takes one renewal.
+    /// Waits for the first renewal of each lease that the command must not outlast, because only a renewal tells how
+    /// long the lease is guaranteed to last. Fails if a lease has no time left.
     pub(super) async fn wait_for_deadlines(&self) -> Result<(), Failure> {
         for watched in self.enforced() {
             let mut lease = watched.lease.clone();

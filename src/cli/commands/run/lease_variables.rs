@@ -53,7 +53,8 @@ pub(crate) fn inherited_lease_file(key: &LeaseKey) -> Option<PathBuf> {
     files.find(|file| lease_file::read_for_worker(file, None).is_ok_and(|inherited| inherited == *key))
 }
 
-/// Returns the unnumbered variables of one lease.
+/// Returns the environment variables that describe one lease, named without a lease number: `REMUDA_WORKER` and not
+/// `REMUDA_1_WORKER`.
 fn describe_lease(lease: &v1::Lease, file: &Path) -> BTreeMap<String, OsString> {
     let mut variables = BTreeMap::from([
         (LEASE_FILE_VARIABLE.to_owned(), file.into()),

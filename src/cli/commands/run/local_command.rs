@@ -124,8 +124,9 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     ended
 }
 
-/// Returns every worker that is still held, and every lease-only worker, whose cleaning may be waiting for that.
-/// `result` is as for [`return_worker`].
+/// Returns the local command's workers to their pool. Leases that have already ended are skipped, except on lease-only
+/// workers (which run no commands), whose cleaning may be waiting for this return. `result` is the job's outcome and
+/// exit code, as for [`return_worker`].
 async fn return_workers(
     client: &Client,
     leases: &[CommandLease],
@@ -185,7 +186,8 @@ async fn run_with_lease_files(
     run_local_command(context, &args.command, leases, &expiry, signals, spawned).await
 }
 
-/// Fetches the worker's labels and annotations if the grant has none, as with replicas of release 0.1.0.
+/// Fetches the worker's labels and annotations if the granted lease lacks them. Replicas of release 0.1.0 do not send
+/// them.
 async fn fetch_missing_metadata(client: &Client, granted: &mut v1::Lease) -> Result<(), Failure> {
     if granted.worker_labels.is_empty() && granted.worker_annotations.is_empty() {
         let request = v1::GetWorkerRequest { name: granted.worker.clone(), ..Default::default() };
@@ -285,8 +287,9 @@ async fn run_local_command(
     Err(failure)
 }
 
-/// Ends the background processes of a command that has exited, if they could still use a lease-only worker. Other
-/// workers' agents refuse them once the lease is over.
+/// Terminates the background processes that the local command has left behind, if it holds a lease-only worker: a
+/// resource that the command uses directly. Other workers are used through their agent, which refuses requests once the
+/// lease is over.
 async fn end_background_processes(processes: &LocalProcesses, leases: &[CommandLease], expiry: &ExpiryWatch<'_>) {
     let holds_resource = leases.iter().any(|held| held.granted.commands_disabled && held.file.exists());
     if holds_resource && !processes.running(Scope::ExceptDaemons).is_empty() {

@@ -20,7 +20,8 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use crate::output::streams::print_note;
 use crate::process_table::{Process, list_processes, with_descendants};
 
-/// The first argument that makes this executable a watchdog.
+/// The first argument that makes this executable run as a watchdog, which ends the processes of CMD if
+/// `remuda acquire -- CMD` is killed.
 const WATCHDOG_ARGUMENT: &str = "__acquire-watchdog";
 /// The time between SIGTERM and SIGKILL. The registry's `HOLDER_STOP_TIME_MIN` depends on it.
 pub(super) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -33,11 +34,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     All,
-    /// All except those that have started their own session, as the servers of `adb` and `ssh` do.
+    /// All of the command's processes except those that have started their own session, as the servers of `adb` and
+    /// `ssh` do.
     ExceptDaemons,
 }
 
-/// The processes of a local command. Dropping this stops the watchdog.
+/// The processes of a local command. A watchdog process ends them if this process is killed. Dropping this value stops
+/// the watchdog.
 pub(super) struct LocalProcesses {
     /// The children that this process had before the command started, such as the `tee` in `> >(tee log)`.
     unrelated: HashSet<u32>,
@@ -66,8 +69,8 @@ impl LocalProcesses {
         }
     }
 
-    /// Collects the status of adopted processes that have exited, except for `command`, whose status its owner
-    /// collects.
+    /// Reaps the orphaned processes that this process has adopted and that have exited. Skips `command`, because the
+    /// code that spawned it waits for its status.
     pub(super) fn reap_orphans(&self, command: Option<u32>) {
         let is_orphan = |process: &&Process| self.is_child(process) && Some(process.id) != command;
         for process in list_processes().iter().filter(is_orphan).filter(|process| process.has_exited) {

@@ -1,4 +1,4 @@
-//! Explains why a program that the caller has was not found on the worker.
+//! Explains why a program that is installed on the user's machine was not found on the worker.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

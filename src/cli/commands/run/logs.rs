@@ -278,8 +278,8 @@ impl JobOutputPrinter {
         Ok(())
     }
 
-    /// Makes the next reset unconditional, because Ctrl-C discards output that the terminal has not shown yet, which
-    /// may include the job's own reset. Returns `false` if we do not write to a terminal.
+    /// Forces the next [`Self::reset_style`] to reset the terminal's colors. Ctrl-C discards output that the terminal
+    /// has not shown yet, which may include the job's own reset. Returns `false` if we do not write to a terminal.
     fn assume_styled(&mut self) -> bool {
         self.filters.iter_mut().flatten().for_each(|filter| filter.is_styled = true);
         self.filters.iter().any(Option::is_some)

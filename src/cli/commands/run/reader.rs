@@ -192,7 +192,8 @@ async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Job
     }
 }
 
-/// Refuses a job on a lease-only worker, or on a managed host that is gone, because it has no output to read.
+/// Fails if the job has no output to read, because its worker runs no commands or its host has been deleted. Otherwise
+/// returns the job unchanged.
 fn require_output(job: Job) -> Result<Job, Failure> {
     if job.host_deleted {
         return Err(host_deleted_error(&job));

@@ -23,8 +23,8 @@ use crate::signals::{SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_gr
 /// Set if a Ctrl-C that the user typed in raw mode has killed the command.
 static KILLED_BY_CTRL_C: AtomicBool = AtomicBool::new(false);
 
-/// Interrupts the script that runs this command if Ctrl-C killed the remote one, since that key went only to the
-/// worker. Call this just before exiting.
+/// Sends SIGINT to the calling script if Ctrl-C killed the command on the worker. In raw mode, the key went only to the
+/// worker, so the script would otherwise continue. Call this just before exiting.
 pub(super) fn pass_on_ctrl_c() {
     if KILLED_BY_CTRL_C.load(Ordering::Relaxed) {
         interrupt_foreground_group();

@@ -21,7 +21,7 @@ use super::otlp::{self, ExportTracePartialSuccess, Span};
 /// The delay before the first retry, which doubles up to the maximum.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
-/// How much of a response is read. A valid one has only a number and a message.
+/// The maximum number of bytes to read from the collector's response. A valid response has only a number and a message.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// A client for a collector, with the numbers of spans that it has delivered and dropped.
@@ -30,14 +30,15 @@ pub(super) struct Collector {
     url: Url,
     resource: Resource,
     batch_size: usize,
-    /// The time for all attempts at one batch.
+    /// The total time allowed for sending one batch of spans, including retries.
     batch_timeout: Duration,
     pub(super) exported: usize,
     pub(super) dropped: usize,
 }
 
 impl Collector {
-    /// Reads the variables, whose defaults are those of the OpenTelemetry specification.
+    /// Configures the client from the `OTEL_*` environment variables, with the defaults of the OpenTelemetry
+    /// specification.
     pub(super) fn from_environment() -> Result<Self, String> {
         let protocol = otlp_variable("PROTOCOL");
         if read(&protocol).is_some_and(|value| value != "http/protobuf") {
@@ -90,7 +91,8 @@ impl Collector {
         }
     }
 
-    /// Repeats a request for as long as it fails temporarily. Returns `None` if the collector refuses it for good.
+    /// Sends spans to the collector, retrying after temporary failures. Returns `None` if the collector refuses them
+    /// permanently.
     async fn deliver(&self, spans: &[Span], last_error: &mut String) -> Option<ExportTracePartialSuccess> {
         let scope = Some(InstrumentationScope { name: "remuda".to_owned(), ..InstrumentationScope::default() });
         let scope_spans = vec![otlp::ScopeSpans { scope, spans: spans.to_vec() }];

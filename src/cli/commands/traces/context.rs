@@ -10,12 +10,12 @@ use opentelemetry::{SpanId, TraceId};
 use crate::error::Failure;
 use crate::names;
 
-/// The job label that carries the caller's context to the exporter.
+/// The job label that carries the caller's W3C trace context to `remuda traces export`.
 pub(super) const PARENT_LABEL: &str = "traceparent";
-/// The name of the span that is the parent of the job's own spans.
+/// The name of the span that covers a job's lease. Spans that the job's command emits become its children.
 pub(super) const LEASE_SPAN: &str = "lease";
-/// The most labels to which [`PARENT_LABEL`] is added. Of the 64 that a job can have, three are left for
-/// `job-key`, `image` and `team`.
+/// The maximum number of labels that a job may already have for [`PARENT_LABEL`] to be added. A job can have 64 labels,
+/// and three are reserved for `job-key`, `image` and `team`.
 const MAX_OTHER_LABELS: usize = 60;
 
 /// The caller's span, under which a job's trace continues.
@@ -43,7 +43,8 @@ impl TraceParent {
         (version != "00" || fields.next().is_none()).then_some(Self { trace, span, is_sampled })
     }
 
-    /// Adds this process's `TRACEPARENT` to the `--job-label` arguments unless they have one. Returns the parent.
+    /// Returns the caller's span from the `traceparent` label in the `--job-label` arguments. If there is no such
+    /// label, takes the span from the `TRACEPARENT` variable and adds the label.
     pub(crate) fn inherit(label_arguments: &mut Vec<String>) -> Result<Option<Self>, Failure> {
         let labels = names::parse_labels(label_arguments)?;
         if let Some(label) = labels.get(PARENT_LABEL) {
@@ -60,7 +61,7 @@ impl TraceParent {
     }
 }
 
-/// The source of the ids in one job's trace.
+/// Derives the trace id and span ids of one job from its lease and its caller's span.
 pub(crate) struct JobTrace {
     lease: String,
     pub(super) parent: Option<TraceParent>,

@@ -18,7 +18,7 @@ use super::otlp::{SPAN_KIND_INTERNAL, STATUS_CODE_ERROR, Span, Status};
 /// The names of the entries in a return's timeline that end a cleaning run.
 const RUN_ENDINGS: [&str; 5] = ["REPORTED", "TIMED_OUT", "REPLACED", "OVERTAKEN", "LOST"];
 
-/// The records of a job whose worker's return has ended.
+/// The cluster's records of a finished job and of its worker's cleaning, from which the job's trace is built.
 pub(super) struct FinishedJob {
     pub(super) cluster: String,
     pub(super) job: v1::Job,
@@ -120,8 +120,8 @@ impl TraceBuilder {
         }
     }
 
-    /// Adds the steps and checks that ran. A receipt has only their durations, so they are placed one after another,
-    /// and moved back where steps that really overlapped would end too late.
+    /// Adds a span for each cleaning step and health check in the agent's report. The report has durations but no start
+    /// times, so the spans are placed one after another. A span that would end after `time` is moved earlier.
     fn add_receipt(&mut self, run: &str, receipt: &v1::CleaningReceipt, time: Range<u64>) {
         let mut end = time.start;
         let mut place = |took| {

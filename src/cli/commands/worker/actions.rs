@@ -175,8 +175,8 @@ async fn send_action_to_workers(
     Ok((responses, first))
 }
 
-/// Returns the workers that the action should be applied to, by their full names. Of a worker that the user has named,
-/// only the name is set.
+/// Returns the workers to apply the action to, keyed by their full names. For workers that the user named explicitly,
+/// only the `name` field is filled in.
 async fn resolve_target_workers(
     client: &Client,
     args: &WorkerOperationArgs,

@@ -1,4 +1,4 @@
-//! Reads the user's git configuration, and writes the job's from a fixed list of harmless settings.
+//! Reads the user's git configuration, and builds the job's `.git/config` by copying a fixed list of harmless settings.
 
 use super::refs::Refs;
 use crate::error::Failure;

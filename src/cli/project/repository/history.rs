@@ -1,4 +1,5 @@
-//! Packs the git objects of a job's repository, so that a worker that has the previous run's packs needs few new bytes.
+//! Packs the git objects of a job's repository incrementally, so that little has to be uploaded to a worker that still
+//! has the previous run's pack files.
 //!
 //! The commits are packed in *layers*. Each layer has the objects that its commits reach and earlier layers lack, so a
 //! new commit adds one small pack. Tag objects and staged files get one pack each.
@@ -27,18 +28,21 @@ use crate::project::git::Git;
 
 /// The git setting that replaces [`DEFAULT_SIZE_LIMIT`]. A value of 0 means no limit.
 const SIZE_LIMIT_SETTING: &str = "remuda.historyLimit";
-/// The size in bytes above which the history is cut. Few projects reach it, and more would delay every cold run.
+/// The size of the git history in bytes above which the job gets a shallow clone. Few projects reach it, and a larger
+/// history would delay every run on a worker that has not cached it.
 const DEFAULT_SIZE_LIMIT: u64 = 500 << 20;
 /// The numbers of recent commits to try, in turn, for a history that exceeds the limit.
 const CUT_COMMIT_COUNTS: [usize; 5] = [10_000, 1000, 100, 10, 0];
-/// The number of layers at which all but the first are packed again, because git searches every pack for each object.
+/// The number of layers (incremental pack files) at which all but the first are repacked, because git searches every
+/// pack for each object.
 const MAX_LAYERS: usize = 64;
-/// The number of recent commits that are kept out of the first, large layer, so that a rebase does not invalidate it.
+/// The number of recent commits that are kept out of the first, large pack file, so that a rebase does not invalidate
+/// it.
 const RECENT_COMMITS: u32 = 20;
 /// The file in the store that holds the [`PackRecord`].
 const RECORD_FILE: &str = "history.json";
 
-/// The packs of the previous run.
+/// A description of the git pack files that a run has built, which is saved so that the next run can reuse them.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 struct PackRecord {
     /// The `shallow` file of the user's repository, and the size limit. If either changes, all packs are rebuilt.
@@ -63,9 +67,9 @@ struct CachedPack {
     pack: Option<String>,
 }
 
-/// The packs of a job's repository.
+/// The git pack files that hold the history to upload for a job.
 pub(super) struct History {
-    /// Runs commands that see the history as the job will.
+    /// Runs git commands that see only the commits that the job will get.
     pub(super) git: Git,
     record: PackRecord,
     previous: PackRecord,
@@ -74,7 +78,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Packs the commits that `refs` reach, reusing the layers of earlier runs.
+    /// Packs the commits that are reachable from `refs`, reusing the pack files of earlier runs.
     pub(super) fn pack(
         git: &Git,
         common_directory: &Path,
@@ -128,8 +132,8 @@ impl History {
         self.record.layers.iter().flat_map(|layer| layer.tips.iter().cloned()).collect()
     }
 
-    /// Drops the first layer that is missing from the store or has a commit that `tips` do not reach, and all later
-    /// ones.
+    /// Forgets the layers (incremental pack files) that cannot be reused. A layer is unusable if its file is missing,
+    /// if it has a commit that is no longer reachable from `tips`, or if it follows an unusable layer.
     fn drop_unusable_layers(&mut self, tips: &BTreeSet<String>, store: &Store) {
         let packed = self.packed_tips();
         // Git fails if it has pruned one of the commits. The abandoned layers are then found one by one.
@@ -158,7 +162,7 @@ impl History {
         commits.map(|commit| format!("{commit}\n")).collect()
     }
 
-    /// Makes `self.git` see the history only down to the cut.
+    /// Makes `self.git` treat the repository as a shallow clone, if the size limit has truncated the history.
     fn apply_cut(&mut self, uncut: &Git, store: &Store) -> Result<(), Failure> {
         if !self.record.cut.is_empty() {
             let file = store.write_work_file("shallow", self.shallow_commits().as_bytes())?;
@@ -185,7 +189,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns `true` if the objects that `tips` add to the layers exceed the size limit. Git before 2.31 cannot tell.
+    /// Returns `true` if the objects that are reachable from `tips` and not yet packed exceed the size limit. Returns
+    /// `false` with git before 2.31, which cannot measure them.
     fn exceeds_limit(&self, tips: &BTreeSet<String>) -> bool {
         let limit = self.record.conditions.1;
         let args = ["rev-list", "--stdin", "--objects", "--disk-usage", self.missing_option()];
@@ -195,7 +200,8 @@ impl History {
         limit > 0 && measure().is_some_and(|bytes| bytes > limit)
     }
 
-    /// Packs the new commits. The less likely a commit is to be abandoned, the earlier its layer.
+    /// Packs the new commits into layers (incremental pack files). The commits that are least likely to be amended or
+    /// rebased go first, because replacing a layer invalidates all later ones.
     fn add_layers(&mut self, refs: &Refs, store: &Store) -> Result<(), Failure> {
         let ancestor = |commit: &String, distance: u32| {
             self.git.value(&["rev-parse", "--quiet", "--verify", &format!("{commit}~{distance}")])
@@ -229,8 +235,8 @@ impl History {
         Ok(())
     }
 
-    /// Packs the objects that the index needs and no layer has. These are the staged files, and in a partial clone
-    /// whatever git fetched for `head` after its layer was packed.
+    /// Packs the objects that the git index refers to and the history's pack files lack. These are the staged files
+    /// and, in a partial clone, any objects that git fetched for `head` after that commit was packed.
     pub(super) fn pack_index_objects(
         &mut self,
         index: &Index,
@@ -332,7 +338,8 @@ fn read_size_limit(git: &Git, config: &Config) -> Result<u64, Failure> {
     })
 }
 
-/// Formats the input with which `git rev-list --stdin` lists what `included` reach and `excluded` do not.
+/// Formats the input for `git rev-list --stdin` that selects everything reachable from `included` but not from
+/// `excluded`.
 fn revisions(included: &BTreeSet<String>, excluded: &BTreeSet<String>) -> String {
     included.iter().map(|id| format!("{id}\n")).chain(excluded.iter().map(|id| format!("^{id}\n"))).collect()
 }

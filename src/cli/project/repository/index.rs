@@ -30,7 +30,8 @@ pub(super) struct Index {
     entries: Vec<u8>,
     /// The paths that were added with `git add --intent-to-add`.
     intended: Vec<u8>,
-    /// The paths that git must not miss on the worker, because a sparse checkout or `.remudaignore` leaves them out.
+    /// The paths that git must not report as deleted on the worker. They are absent because a sparse checkout or
+    /// `.remudaignore` leaves them out.
     skipped: Vec<u8>,
     /// The paths that git must not compare on the worker. These include unchanged files that need a filter such as Git
     /// LFS, which the job does not have.

@@ -81,7 +81,7 @@ impl Refs {
         self.commits.keys().filter_map(|name| name.strip_prefix("refs/heads/"))
     }
 
-    /// Returns the commits at which the job's history ends.
+    /// Returns the commits that `HEAD` and the selected branches point to.
     pub(super) fn tips(&self) -> BTreeSet<String> {
         self.commits.values().chain(&self.head).cloned().collect()
     }
@@ -107,8 +107,8 @@ impl Refs {
         Ok(tags.map(|(object, name)| Tag { name: name.to_owned(), object: object.to_owned() }).collect())
     }
 
-    /// Adds the refs to the job's repository. Each branch gets a file of its own, so that a later sync of the same
-    /// lease also undoes a commit that a command has made.
+    /// Adds the refs to the job's repository. Each branch is written as a loose ref, so that uploading the project
+    /// again under the same lease resets a branch that a command has committed to.
     pub(super) fn add_files(&self, tags: &[Tag], store: &mut Store) -> Result<(), Failure> {
         let head = self.current.as_ref().map(|name| format!("ref: {name}")).or_else(|| self.head.clone());
         let head = head.ok_or_else(|| Failure::other("git's HEAD is neither a branch nor a commit"))?;

@@ -15,20 +15,23 @@ use remuda_transfer::shown;
 use crate::error::Failure;
 use crate::state::scratch::ScratchDir;
 
-/// The time after which an unused store is deleted, since its project may be gone. It covers a vacation.
+/// The time after which a project's unused cache of git files is deleted, since the project may be gone. It is long
+/// enough for the cache to survive a vacation.
 const MAX_UNUSED_TIME: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// The file that a command locks exclusively while it adds files. Its modification time is that of the last use.
 const WRITE_LOCK: &str = "write.lock";
-/// The file that each command locks, shared, until its upload has ended.
+/// The file on which each command holds a shared lock until its upload has ended, so that no other command deletes the
+/// cached files meanwhile.
 const READ_LOCK: &str = "read.lock";
-/// The subdirectory for finished files.
+/// The subdirectory for cached files that are complete and are never modified again.
 const FILES_DIRECTORY: &str = "files";
 /// The subdirectory for files that are being built.
 const WORK_DIRECTORY: &str = "work";
-/// A subdirectory that stays empty, and stands for each empty directory of the repository.
+/// An empty subdirectory, which is uploaded wherever the job's repository needs an empty directory.
 const EMPTY_DIRECTORY: &str = "empty";
 
-/// An open store. Locking is best effort, because some file systems do not support it.
+/// A local cache directory that holds the `.git` files generated for a project's jobs. Locking is best effort, because
+/// some file systems do not support it.
 pub(in crate::project) struct Store {
     directory: PathBuf,
     write_lock: File,
@@ -77,30 +80,30 @@ impl Store {
         Ok(Self { directory, write_lock, read_lock, files: Vec::new(), _scratch: scratch })
     }
 
-    /// Returns the path of a record that describes the store's files.
+    /// Returns the path of the metadata file `name`, which describes the cached files and is not uploaded.
     pub(super) fn record_path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
-    /// Returns the location of a finished file.
+    /// Returns the path of the cached file `name`.
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.directory.join(FILES_DIRECTORY).join(name)
     }
 
-    /// Returns a path at which a file can be built.
+    /// Returns a temporary path at which a file can be built before [`Self::keep`] moves it into the cache.
     pub(super) fn work_path(&self, name: &str) -> PathBuf {
         self.directory.join(WORK_DIRECTORY).join(name)
     }
 
-    /// Writes a file at a work path, and returns that path.
+    /// Writes a temporary file in the store's work directory, and returns its path.
     pub(super) fn write_work_file(&self, name: &str, content: &[u8]) -> Result<PathBuf, Failure> {
         let path = self.work_path(name);
         let written = fs::create_dir_all(path.parent().unwrap_or(&path)).and_then(|()| fs::write(&path, content));
         written.map_err(|error| failure(&path, &error)).map(|()| path)
     }
 
-    /// Makes a built file the finished file `name`, unless that exists. The content is synced first, because a file
-    /// that a power cut had emptied would be trusted from then on.
+    /// Moves the file `built` into the cache as `name`, unless that exists. The content is synced to disk first,
+    /// because later runs would reuse a file that a power cut had left empty.
     pub(super) fn keep(&self, built: &Path, name: &str) -> Result<(), Failure> {
         let path = self.path(name);
         if path.exists() {
@@ -110,7 +113,7 @@ impl Store {
         kept.map_err(|error| failure(&path, &error))
     }
 
-    /// Adds the finished file `name` to the job's repository at `path`.
+    /// Adds the cached file `name` to the job's repository at `path`.
     pub(super) fn add(&mut self, path: &str, name: &str) {
         self.files.push((path.to_owned(), self.path(name)));
     }
@@ -148,7 +151,7 @@ impl Store {
     }
 }
 
-/// Returns the name of the file of some kind that is built from `input`.
+/// Returns the name under which to cache a file that is built from `input`: `kind`, followed by a hash of `input`.
 pub(super) fn name_for(kind: &str, input: &[u8]) -> String {
     format!("{kind}-{}", &blake3::hash(input).to_hex()[..32])
 }

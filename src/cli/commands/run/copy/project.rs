@@ -164,7 +164,8 @@ impl JobFiles {
         Ok(Some(summary))
     }
 
-    /// Tells a user at a terminal that a failed job had files of earlier jobs, if it did.
+    /// Lists the cached files that a failed job reused from earlier jobs, and suggests `--no-cache`. Prints nothing if
+    /// there are none or stderr is not a terminal.
     pub(in crate::commands::run) fn print_cache_hint(&self, lease: &Lease) {
         if let Some(uploaded) = self.uploaded.as_ref().filter(|uploaded| !uploaded.outcome.kept.is_empty()) {
             let kept = format_paths(&uploaded.outcome.kept, "");
@@ -172,8 +173,8 @@ impl JobFiles {
         }
     }
 
-    /// Tells a user at a terminal which project files the command has changed, unless they are fetched. Fails only if
-    /// it is interrupted.
+    /// Lists the project files that the command changed on the worker and that `--fetch` does not download, if stderr
+    /// is a terminal. Fails only if a signal interrupts it.
     async fn print_dropped_changes(
         &self,
         client: &Client,
@@ -334,8 +335,8 @@ async fn upload_project(
         .await
 }
 
-/// Starts the worker's side of a project sync, and runs `exchange` as ours. Returns `None` if the agent is too old to
-/// support projects.
+/// Starts a project sync on the worker, and runs `exchange` in a thread as the local side of the protocol. Returns
+/// `None` if the agent is too old to support projects.
 async fn exchange_project<T: Send + 'static>(
     execution: &Execution,
     exchange: impl FnOnce((ChunkReader, ChunkWriter), &mut Report) -> std::io::Result<T> + Send + 'static,
