@@ -1,0 +1,40 @@
+//! Changes accounts, and keeps the index of their expiry times in sync.
+
+use super::State;
+use crate::id::{AccountId, AgentId};
+use crate::model::account::Account;
+use crate::time::LogTime;
+
+impl State {
+    /// Sets the expiry time of an agent's account, if it has one. The account must not expire while the agent has a
+    /// row.
+    pub(crate) fn set_agent_account_expiry(&mut self, id: &AgentId, expires_at: Option<LogTime>) {
+        // Most clusters have no accounts.
+        if self.accounts.len() > 0 {
+            self.set_account_expiry(&AccountId::of_agent(id), expires_at);
+        }
+    }
+
+    /// Sets the expiry time of an account, if it exists.
+    pub(crate) fn set_account_expiry(&mut self, id: &AccountId, expires_at: Option<LogTime>) {
+        let Some(account) = self.accounts.edit(id) else { return };
+        if let Some(at) = std::mem::replace(&mut account.expires_at, expires_at) {
+            self.index.account_ends.remove(&(at, id.clone()));
+        }
+        self.index.account_ends.extend(expires_at.map(|at| (at, id.clone())));
+    }
+
+    /// Inserts or replaces an account.
+    pub(crate) fn put_account(&mut self, id: &AccountId, account: Account) {
+        self.remove_account(id);
+        self.index.account_ends.extend(account.expires_at.map(|at| (at, id.clone())));
+        self.accounts.put(id.clone(), account);
+    }
+
+    pub(crate) fn remove_account(&mut self, id: &AccountId) {
+        self.teams.remove(id);
+        if let Some(at) = self.accounts.remove(id).and_then(|account| account.expires_at) {
+            self.index.account_ends.remove(&(at, id.clone()));
+        }
+    }
+}
