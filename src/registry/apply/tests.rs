@@ -5,12 +5,15 @@
 
 mod accounts;
 mod bounds;
+mod cancellations;
+mod digests;
 mod edge_cases;
 mod failures;
 mod handover;
 mod hosts;
 mod jobs;
 mod large_pools;
+mod loading;
 mod multi_acquire;
 mod needs;
 mod new_cluster;
@@ -67,6 +70,14 @@ impl Group {
         let bootstrap = Bootstrap { cluster: ClusterId::from("test"), unix_ms: 1, voters };
         group.ok(Command::Bootstrap(bootstrap));
         group.ok(Command::CreatePool { pool: PoolId::from("ci"), spec: Box::new(spec), actor: "test".into() });
+        group
+    }
+
+    /// Creates a cluster whose worker `w1` is Available.
+    pub(super) fn with_worker() -> Self {
+        let mut group = Self::new(PoolSpec::default());
+        group.open(&[("w1", Labels::new())]);
+        group.report("w1");
         group
     }
 

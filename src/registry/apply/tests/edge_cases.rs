@@ -1,40 +1,27 @@
 //! Tests edge cases that arise when two rules interact.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Group, acquire, named, worker};
 use crate::command::{Command, Operation};
 use crate::event::{EventKind, ReturnResult};
-use crate::id::{ReplicaId, Revision, SecretHash};
-use crate::limits;
+use crate::id::{Revision, SecretHash};
 use crate::model::lease::{Declaration, JobOutcome, Renewal};
 use crate::model::plan::Receipt;
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StateKind, StopOnly, TargetState, WorkerState};
-use crate::outcome::{Outcome, PriorState};
+use crate::outcome::Outcome;
 use crate::refusal::{Refusal, RefusalCode};
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
-use crate::store::digest::Digest;
-use crate::store::row;
-use crate::store::state::{LoadError, State};
 use crate::time::{LogTime, Millis};
 
 fn reason(group: &Group) -> Option<&MaintenanceReason> {
     if let WorkerState::Maintenance(maintenance) = &group.row("w1").state { Some(&maintenance.reason) } else { None }
 }
 
-/// Creates a cluster whose worker `w1` is Available.
-fn with_worker() -> Group {
-    let mut group = Group::new(PoolSpec::default());
-    group.open(&[("w1", Labels::new())]);
-    group.report("w1");
-    group
-}
-
 #[test]
 fn broken_worker_gets_stop_only_run_after_reconnecting() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     let (id, epoch) = group.acquire("j1");
     group.return_worker(&id, epoch, JobOutcome::Broken).expect("the holder's return is accepted");
     assert_eq!(group.row("w1").declared(), Some(Declaration::Broken));
@@ -50,7 +37,7 @@ fn broken_worker_gets_stop_only_run_after_reconnecting() {
 
 #[test]
 fn a_held_worker_that_was_lost_keeps_its_evidence() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     group.acquire("j1");
     group.operate("w1", Operation::Hold { now: true });
     let session = group.row("w1").session.expect("the worker has an agent session");
@@ -66,7 +53,7 @@ fn a_held_worker_that_was_lost_keeps_its_evidence() {
 
 #[test]
 fn no_renewal_moves_a_deadline_back() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     let (id, epoch) = group.acquire("j1");
     let mut renew = |ttl| {
         let renewal = Renewal { worker: id.clone(), epoch, secret: SecretHash([1; 32]), ttl };
@@ -86,100 +73,8 @@ fn no_renewal_moves_a_deadline_back() {
 }
 
 #[test]
-fn cancelled_grant_does_not_shorten_probation() {
-    let mut group = with_worker();
-    // Put the worker through one retry out of Maintenance.
-    group.operate("w1", Operation::Maintain { now: false });
-    group.operate("w1", Operation::Resume);
-    let mut receipt = group.receipt("w1");
-    receipt.measures.disk_free_bytes = Some(1);
-    group.report_with("w1", receipt).expect("a failing receipt is accepted");
-    group.wait(Millis::mins(2));
-    group.report("w1");
-    assert_eq!((group.kind("w1"), group.row("w1").retries), (StateKind::Available, 1));
-
-    let mark = named(&group, "r", 0);
-    group.marked(mark.clone(), acquire("j1", Millis(0))).expect("w1 is free");
-    let was = group.ok(Command::CancelAcquire { request: mark.id, not_after: mark.not_after });
-    assert_eq!(was, Outcome::AcquireCancelled { was: PriorState::Unclaimed { worker: worker("w1") } });
-    group.report("w1");
-    assert_eq!(
-        (group.row("w1").retries, group.row("w1").failures().probation),
-        (1, 3),
-        "a cancelled lease must not count toward probation"
-    );
-    for left in [2, 1, 0] {
-        let (id, epoch) = group.acquire("j2");
-        group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
-        assert_eq!(
-            (group.row("w1").retries, group.row("w1").failures().probation),
-            (1, left + 1),
-            "a lease must not count until its health check passes"
-        );
-        group.report("w1");
-        assert_eq!(group.row("w1").failures().probation, left);
-    }
-    assert_eq!(group.row("w1").retries, 0, "completing probation must reset the retries");
-}
-
-#[test]
-fn writes_stay_refused_while_a_later_mark_is_disputed() {
-    let mut group = with_worker();
-    let mut marks = Vec::new();
-    for _ in 0..2 {
-        group.now += limits::DIGEST_MARK_EVERY.0;
-        group.ok(Command::Tick);
-        marks.push(Revision(group.state.revision().0));
-    }
-
-    let report = |group: &mut Group, mark: usize, replica, value| {
-        let digest = Digest([value; 16]);
-        group.ok(Command::ReportDigest { mark: marks[mark], replica: ReplicaId(replica), digest });
-    };
-    for mark in 0..2 {
-        report(&mut group, mark, 1, 1);
-        report(&mut group, mark, 2, 2);
-    }
-    assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark: marks[0] }));
-    assert_eq!(crate::due(&group.state), []);
-
-    report(&mut group, 0, 3, 1);
-    assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark: marks[1] }));
-
-    report(&mut group, 1, 3, 2);
-    assert!(group.events.iter().any(|event| {
-        matches!(&event.fact, EventKind::DigestAgreed { differing, .. } if *differing == [ReplicaId(1)])
-    }));
-    group.acquire("j");
-    assert_eq!(group.state.reported(marks[1]), Some(Digest([2; 16])));
-}
-
-#[test]
-fn later_mark_resolves_dispute_after_lost_report() {
-    let mut group = with_worker();
-    group.now += limits::DIGEST_MARK_EVERY.0;
-    group.ok(Command::Tick);
-    let report = |group: &mut Group, replica, value| {
-        let mark = group.state.newest_mark().unwrap();
-        group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest: Digest([value; 16]) });
-    };
-    // Replica 2 agrees with replica 1, but its report is lost.
-    report(&mut group, 1, 1);
-    report(&mut group, 3, 3);
-    let mark = group.state.newest_mark().unwrap();
-    assert_eq!(group.run(acquire("j", Millis(0))), Err(Refusal::Diverged { mark }));
-    assert_eq!(group.state.newest_mark(), Some(mark), "a refused report makes no mark");
-    // Log time is frozen, but ticks still create marks.
-    group.ok(Command::Tick);
-    assert!(group.state.newest_mark() > Some(mark), "a tick must create a new mark");
-    report(&mut group, 1, 7);
-    report(&mut group, 2, 7);
-    group.acquire("j");
-}
-
-#[test]
 fn resume_clears_the_recovery_margin() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     let bound = PoolSpec::default().thresholds.disk_free_bytes_min.unwrap();
     let (id, epoch) = group.acquire("j");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
@@ -197,7 +92,7 @@ fn resume_clears_the_recovery_margin() {
 
 #[test]
 fn agent_is_removed_once_it_has_no_workers_or_session() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     group.operate("w1", Operation::Retire { now: false });
     let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::AcknowledgeRetired { worker: worker("w1"), session });
@@ -270,56 +165,10 @@ fn recorded_refusal_is_repeated_even_if_request_would_succeed() {
 }
 
 #[test]
-fn late_cancellation_ends_lease_that_was_never_renewed() {
-    let mut spec = PoolSpec::default();
-    spec.lease.ttl = Millis::hours(1);
-    let mut group = Group::new(spec);
-    group.open(&[("w1", Labels::new())]);
-    group.report("w1");
-    let mark = named(&group, "lost answer", 0);
-    let request = mark.id.clone();
-    let not_after = mark.not_after;
-    group.marked(mark, acquire("j1", Millis(0))).expect("w1 is free");
-    group.wait(Millis::mins(5));
-    let cancel = || Command::CancelAcquire { request: request.clone(), not_after };
-    let cancelled = group.ok(cancel());
-    assert_eq!(cancelled, Outcome::AcquireCancelled { was: PriorState::Unclaimed { worker: worker("w1") } });
-    assert_eq!(group.kind("w1"), StateKind::Cleaning);
-    assert_eq!(group.ok(cancel()), Outcome::AcquireCancelled { was: PriorState::Over });
-}
-
-#[test]
-fn cancellation_result_does_not_depend_on_trimming() {
-    for trimmed in [false, true] {
-        let mut group = with_worker();
-        let mark = named(&group, "claimed", 0);
-        let request = mark.id.clone();
-        let not_after = mark.not_after;
-        let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else {
-            panic!("expected a grant, since w1 is free")
-        };
-        for _ in 0..9 {
-            let worker = grant.worker.clone();
-            let epoch = grant.epoch;
-            let secret = SecretHash([1; 32]);
-            group.ok(Command::RenewLeases { renewals: vec![Renewal { worker, epoch, secret, ttl: None }] });
-            group.now += Millis::secs(15).0;
-            group.ok(Command::Tick);
-        }
-        if trimmed {
-            group.settle();
-        }
-        assert_eq!(group.state.outcome(&request).is_some(), !trimmed);
-        let cancelled = group.ok(Command::CancelAcquire { request, not_after });
-        assert_eq!(cancelled, Outcome::AcquireCancelled { was: PriorState::Over }, "trimmed: {trimmed}");
-    }
-}
-
-#[test]
 fn retired_worker_is_removed_if_its_agent_never_returns() {
     let lost = PoolSpec::default().retention.lost;
     for while_lost in [true, false] {
-        let mut group = with_worker();
+        let mut group = Group::with_worker();
         let session = group.row("w1").session.expect("the worker has an agent session");
         if while_lost {
             group.ok(Command::EndSession { session });
@@ -380,7 +229,7 @@ fn events_match_selectors_by_labels_at_event_time() {
 
 #[test]
 fn reconnected_agent_can_acknowledge_retirement() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
     group.operate("w1", Operation::Retire { now: false });
@@ -396,7 +245,7 @@ fn reconnected_agent_can_acknowledge_retirement() {
 
 #[test]
 fn stamp_from_another_term_does_not_advance_log_time() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     group.now = 5_000;
     group.ok(Command::Tick);
     let mut apply = |term, stamp_term, stamp| {
@@ -413,7 +262,7 @@ fn stamp_from_another_term_does_not_advance_log_time() {
 
 #[test]
 fn refusal_for_detached_worker_names_agents_live_session() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     let (id, epoch) = group.acquire("j1");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     let row = group.row("w1");
@@ -437,43 +286,8 @@ fn refusal_for_detached_worker_names_agents_live_session() {
 }
 
 #[test]
-fn corruption_of_any_row_is_detected_on_load() {
-    let mut group = with_worker();
-    let (id, epoch) = group.acquire("j1");
-    group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
-    group.report("w1");
-
-    let load = |rows: &BTreeMap<Vec<u8>, Vec<u8>>| {
-        State::load(rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into())))
-    };
-    let whole = load(&group.rows).expect("the complete set of rows loads");
-    assert_eq!(whole.digest(), group.state.digest());
-    whole.check().expect("the digest matches the rows as they would be written");
-
-    let mut events = 0;
-    for (key, value) in &group.rows {
-        if row::events_revision(key).is_some() {
-            let decoded = row::decode_events(value).expect("a row of events decodes");
-            events += decoded.len();
-            assert_eq!(row::count_events(value), Ok((decoded.len() as u32, decoded[0].at)));
-        }
-        // The applied revision is not part of the digest. The server stores and compares it separately.
-        for at in (0..value.len()).filter(|_| key[0] != row::Table::Applied as u8) {
-            let mut rows = group.rows.clone();
-            rows.get_mut(key).expect("the row exists")[at] ^= 1;
-            let loaded = load(&rows);
-            assert!(
-                loaded.is_err() || loaded.is_ok_and(|state| state.digest() != group.state.digest()),
-                "{key:?} {at}"
-            );
-        }
-    }
-    assert!(events > 5, "{events} events");
-}
-
-#[test]
 fn events_share_the_workers_name_allocation() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     let own = group.row("w1").id.name.clone();
     let share = |group: &Group| {
         let named: Vec<_> = group.events.iter().filter_map(|event| event.fact.worker()).collect();
@@ -496,30 +310,8 @@ fn events_share_the_workers_name_allocation() {
 }
 
 #[test]
-fn loading_runs_out_of_key_order_fails() {
-    type Row = (Box<[u8]>, Box<[u8]>);
-    let group = Group::with_workers();
-    let mut rows: Vec<Row> = group.rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into())).collect();
-    let load = |rows: &[Row]| State::load(rows.iter().cloned());
-    let runs = row::Table::Run as u8;
-    let first = rows.partition_point(|(key, _)| key[0] < runs);
-    assert!(rows[first..first + 2].iter().all(|(key, _)| key[0] == runs), "each worker was cleaned once");
-    assert_eq!(load(&rows).expect("the complete set of rows loads").digest(), group.state.digest());
-    rows.swap(first, first + 1);
-    assert!(
-        matches!(load(&rows), Err(LoadError::Malformed { table, .. }) if table == runs),
-        "runs that are out of order must be rejected"
-    );
-    rows.reverse();
-    assert!(
-        matches!(load(&rows), Err(LoadError::Malformed { table, .. }) if table == runs),
-        "a run that precedes its return must be rejected"
-    );
-}
-
-#[test]
 fn has_deadline_while_there_is_a_waiter_or_lease() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     assert!(!crate::has_deadline(&group.state), "expected no deadline");
     let (id, epoch) = group.acquire("j1");
     assert!(
@@ -537,7 +329,7 @@ fn has_deadline_while_there_is_a_waiter_or_lease() {
 #[test]
 fn receipt_is_fresh_up_to_exactly_its_max_age() {
     for (later, kind) in [(0, StateKind::Available), (1, StateKind::Cleaning)] {
-        let mut group = with_worker();
+        let mut group = Group::with_worker();
         group.operate("w1", Operation::Cordon);
         group.now += PoolSpec::default().ready_max_age.0 + later;
         group.operate("w1", Operation::Uncordon);
@@ -563,7 +355,7 @@ fn operator_action_in_maintenance_keeps_evidence() {
 
 #[test]
 fn drain_cancels_only_moves_from_earlier_drains() {
-    let mut group = with_worker();
+    let mut group = Group::with_worker();
     group.acquire("j1");
     let drain = |then| Operation::Drain { within: Millis::hours(1), then };
     group.operate("w1", drain(TargetState::Maintenance));
@@ -586,38 +378,4 @@ fn job_started_after_a_return_is_not_suspected_of_its_residue() {
     let receipt = Receipt { shared_residue: true, ..group.receipt(&first.name) };
     group.report_with(&first.name, receipt).expect("the worker's own receipt is accepted");
     assert!(!group.row(&second.name).suspected());
-}
-
-#[test]
-fn half_of_the_voters_are_no_majority() {
-    let mut group = with_worker();
-    group.ok(Command::RaiseFeatureLevel { level: limits::MEMBER_DIGESTS_LEVEL });
-    crate::apply::apply_membership(&mut group.state, [1, 2].map(ReplicaId).into());
-    group.now += limits::DIGEST_MARK_EVERY.0;
-    group.ok(Command::Tick);
-    let mark = group.state.newest_mark().unwrap();
-    for (replica, agreed) in [(1, None), (2, Some(Digest([7; 16])))] {
-        group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest: Digest([7; 16]) });
-        assert_eq!(group.state.reported(mark), agreed);
-    }
-}
-
-#[test]
-fn mark_limit_never_evicts_the_disputed_mark() {
-    let mut group = with_worker();
-    let add_marks = |group: &mut Group| {
-        for _ in 0..limits::DIGEST_MARKS_MAX + 3 {
-            group.now += limits::DIGEST_MARK_EVERY.0;
-            group.ok(Command::Tick);
-        }
-        assert_eq!(group.state.marks.len(), limits::DIGEST_MARKS_MAX);
-    };
-    add_marks(&mut group);
-    let mark = group.state.newest_mark().unwrap();
-    for replica in [1, 2] {
-        let digest = Digest([replica as u8; 16]);
-        group.ok(Command::ReportDigest { mark, replica: ReplicaId(replica), digest });
-    }
-    add_marks(&mut group);
-    assert!(group.state.marks.get(&mark).is_some());
 }
