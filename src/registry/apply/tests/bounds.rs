@@ -202,6 +202,7 @@ fn all_trims_of_an_entry_together_remove_a_bounded_number_of_rows() {
         group.wait(Millis::secs(9));
     }
     group.checked = true;
+
     let events = group.state.events_count();
     group.now += Millis::hours(2).0;
     let trim = Request::unmarked(Command::Trim { table: TrimTable::Events });
@@ -211,6 +212,7 @@ fn all_trims_of_an_entry_together_remove_a_bounded_number_of_rows() {
     let max = limits::TRIM_ROWS_PER_ENTRY_MAX + limits::TRIM_ROWS_MAX;
     assert!((min as u64..=max as u64).contains(&trimmed), "one entry trimmed {trimmed} rows");
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), min / limits::TRIM_ROWS_MAX);
+
     let pending = crate::due(&group.state);
     assert!(
         pending.len() <= min / limits::TRIM_ROWS_MAX,

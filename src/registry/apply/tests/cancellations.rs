@@ -76,6 +76,7 @@ fn cancellation_result_does_not_depend_on_trimming() {
         let Ok(Outcome::Granted(grant)) = group.marked(mark, acquire("j1", Millis(0))) else {
             panic!("expected a grant, since w1 is free")
         };
+
         for _ in 0..9 {
             let worker = grant.worker.clone();
             let epoch = grant.epoch;
@@ -87,6 +88,7 @@ fn cancellation_result_does_not_depend_on_trimming() {
         if trimmed {
             group.settle();
         }
+
         assert_eq!(group.state.outcome(&request).is_some(), !trimmed);
         let cancelled = group.ok(Command::CancelAcquire { request, not_after });
         assert_eq!(cancelled, Outcome::AcquireCancelled { was: PriorState::Over }, "trimmed: {trimmed}");

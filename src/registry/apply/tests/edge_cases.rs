@@ -132,12 +132,14 @@ fn a_run_keeps_the_settings_with_which_it_began() {
     spec.thresholds.clock_skew_ms_max = Some(1);
     let update = Command::UpdatePool { pool: "ci".into(), spec: Box::new(spec), etag: Some(1), actor: "test".into() };
     group.ok(update);
+
     group.report("w1");
     assert_eq!(
         group.kind("w1"),
         StateKind::Available,
         "a new threshold must not apply to a run that did not measure it"
     );
+
     let (id, epoch) = group.acquire("j");
     group.return_worker(&id, epoch, JobOutcome::Success).expect("the holder's return is accepted");
     group.report("w1");

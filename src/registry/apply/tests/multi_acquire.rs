@@ -135,6 +135,7 @@ fn pending_grants_are_made_by_grant_owed() {
     let gone = enqueue(&mut group, acquire("gone", LONG_WAIT));
     enqueue(&mut group, acquire("next", LONG_WAIT));
     enqueue(&mut group, acquire("last", LONG_WAIT));
+
     // Only three workers remain in service, so `w2` no longer needs to be reserved.
     group.operate("w3", Operation::Cordon);
     group.report("w3");
@@ -144,6 +145,7 @@ fn pending_grants_are_made_by_grant_owed() {
         StateKind::Available,
         "dropping a waiter for one worker must not release a reservation"
     );
+
     group.report("w4");
     let job = |group: &Group, name: &str| group.row(name).lease().map(|lease| lease.job.clone());
     assert_eq!(
@@ -151,6 +153,7 @@ fn pending_grants_are_made_by_grant_owed() {
         (None, Some("next".into())),
         "the newly cleaned worker must be the one that is leased"
     );
+
     let granted = group.ok(Command::GrantOwed { pool: PoolId::from("ci") });
     assert_eq!(granted, Outcome::GrantsMade { granted: 1, more: false });
     assert_eq!(job(&group, "w2"), Some("last".into()));

@@ -242,17 +242,20 @@ fn a_retry_under_an_id_in_use_stays_refused_for_its_whole_window() {
     };
     group
         .ok(Command::RenewLeases { renewals: vec![Renewal { worker, epoch, secret: SecretHash([1; 32]), ttl: None }] });
+
     group.now += 30_000;
     let other = RequestMark { identity: Identity([9; 16]), ..retry(&named(&group, "r", 0)) };
     assert!(other.not_after > first.not_after);
     let reused =
         |result: Result<Outcome, Refusal>| assert_eq!(result.expect_err("in use").code(), RefusalCode::RequestIdReused);
     reused(group.marked(other.clone(), acquire("j2", Millis(0))));
+
     group.now = first.not_after.0 + 1;
     group.wait(limits::TRIM_SLACK);
     reused(group.marked(other.clone(), acquire("j2", Millis(0))));
     let earlier_copy = RequestMark { retry: false, ..other.clone() };
     reused(group.marked(earlier_copy, acquire("j2", Millis(0))));
+
     group.now = other.not_after.0 + 1;
     let late = group.marked(other, acquire("j2", Millis(0)));
     assert_eq!(late.expect_err("its window is over").code(), RefusalCode::RequestTooOld);
