@@ -30,8 +30,8 @@ use crate::error::{Error, Outcome, reason};
 use crate::execution::lease_proof;
 use crate::lease::LeaseKey;
 
-/// How long a direct connection may take before the relay is tried as well. It is enough for the TCP and TLS handshakes
-/// within a region.
+/// How long a direct connection to an agent may take before the client also tries to connect through a replica. It is
+/// enough for the TCP and TLS handshakes within a region.
 const RELAY_DELAY: Duration = Duration::from_millis(200);
 
 /// The key in an error's metadata that holds the address of an agent that could not be reached.
@@ -40,7 +40,8 @@ pub(crate) const AGENT_ADDRESS: &str = "agent_address";
 type Connected = Result<Box<dyn ByteStream>, Error>;
 
 impl Client {
-    /// Returns a channel to the agent at `endpoint`, which connects on first use. `key` authorizes the relay.
+    /// Returns a channel to the agent at `endpoint`, which connects on first use. If a replica has to relay the
+    /// connection, `key` proves to it that the client has access to the job.
     ///
     /// # Errors
     /// Returns `INVALID_FIELD` if `endpoint` is not a valid URL.
@@ -75,7 +76,8 @@ struct AgentConnector {
 }
 
 impl AgentConnector {
-    /// Returns whichever connection is established first.
+    /// Connects to the agent directly and, if that is slow or fails, also through a replica. Returns whichever
+    /// connection is established first.
     async fn connect(self) -> Connected {
         let needs_relay = &self.client.inner.needs_relay;
         let delay = if needs_relay.load(Ordering::Relaxed) { Duration::ZERO } else { RELAY_DELAY };
@@ -122,8 +124,9 @@ impl AgentConnector {
             .map_err(|error| Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, error.to_string()))
     }
 
-    /// Combines the errors of both attempts. The result is transient even if the replica refused to relay, because the
-    /// direct connection may have failed only because the agent is restarting.
+    /// Combines the errors of the direct and the relayed attempt to connect to an agent. The result is transient even
+    /// if the replica refused to relay, because the direct connection may have failed only because the agent is
+    /// restarting.
     fn unreachable_error(&self, direct: &DialError, relayed: &Error) -> Error {
         if relayed.fact("from_agent").is_some() {
             return relayed.clone();

@@ -54,7 +54,8 @@ pub(crate) struct ClientInner {
     pub(crate) leases: LeaseTable,
     /// The tasks that are cancelling abandoned acquires.
     pub(crate) cancellations: TaskTracker,
-    /// Whether the last connection to an agent went through a replica, which makes it likely that the next one must.
+    /// Whether the last connection to an agent went through a replica, which makes it likely that the next connection
+    /// needs a relay too.
     pub(crate) needs_relay: AtomicBool,
     /// A token that is cancelled when the last clone of the client is dropped, which stops the background renewal of
     /// leases.
@@ -121,7 +122,8 @@ impl Client {
         Self { inner, streams: None, holder: Arc::default(), warn, sends_token: true }
     }
 
-    /// Returns a clone of this client that sends no access token. Its calls are unary, because streams need an account.
+    /// Returns a clone of this client that sends no access token. Its calls are unary, because opening a shared stream
+    /// requires an access token.
     pub(crate) fn without_token(&self) -> Self {
         Self { streams: None, sends_token: false, ..self.clone() }
     }

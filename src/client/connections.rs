@@ -33,8 +33,8 @@ mod limits {
 
     /// The interval at which a connection is checked for calls. It is closed if it had none since the previous check.
     pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-    /// The interval between pings for an agent's calls. It is longer than the interval between progress messages, so a
-    /// healthy connection needs no pings.
+    /// The interval between keep-alive pings on an agent's connection to a replica. The replica sends progress messages
+    /// on the agent's stream more often than this, so a healthy connection needs no pings.
     pub(super) const RARE_PING_INTERVAL: Duration = Duration::from_secs(8);
     /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
     pub(super) const MAX_CONNECTIONS: usize = 8;
@@ -70,7 +70,7 @@ pub(crate) struct InFlightGuard {
 /// Counts the calls in flight on a connection: each call holds a clone of the `Arc` around this.
 #[derive(Debug, Default)]
 struct CallCounter {
-    /// Whether a call has started since the last check.
+    /// Whether the connection has been used since it was last checked for being idle.
     was_used: AtomicBool,
 }
 
@@ -91,7 +91,8 @@ pub(crate) struct ReplicaConnections {
     waits: Vec<Connection>,
     watches: Vec<Connection>,
     others: Vec<Connection>,
-    /// Whether the connections in `others` use [`limits::RARE_PING_INTERVAL`].
+    /// Whether the connections for [`Purpose::Other`] send keep-alive pings at the longer
+    /// [`limits::RARE_PING_INTERVAL`].
     pings_rarely: bool,
 }
 

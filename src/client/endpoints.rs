@@ -90,13 +90,15 @@ struct EndpointSet {
     leader_term: u64,
     /// The index at which the next round-robin choice starts when the leader cannot be used.
     next: usize,
-    /// The URL of the endpoint that was chosen at random to be tried first. A sticky client can return to it.
+    /// The URL of the endpoint that was chosen at random to be tried first. A sticky client, which keeps using one
+    /// endpoint, can move back to this one after a failover.
     home: String,
     /// A guard that keeps the connection of the latest lease call open, because the next renewal will use it.
     last_lease_call: Option<InFlightGuard>,
-    /// A guard that does the same for the other calls of a sticky client, such as an agent's heartbeats.
+    /// A guard that keeps the connection for other calls, such as an agent's heartbeats, open between calls. It is set
+    /// only if the client sticks to one endpoint.
     last_sticky_call: Option<InFlightGuard>,
-    /// The extra time that a slow replica gets before the others are probed.
+    /// The extra time that a slow replica gets to respond before the client checks whether another replica is healthy.
     extra_probe_grace: Duration,
 }
 
@@ -105,9 +107,10 @@ struct ReplicaEndpoint {
     url: String,
     connections: ReplicaConnections,
     failed: Option<Instant>,
-    /// How long to skip this endpoint, if calls have left it as faulty and it has served none since.
+    /// How long to skip this endpoint because its replica was found faulty. `None` if it never was, or has served a
+    /// call since.
     faulty_cooldown: Option<Duration>,
-    /// The time of its last response that showed it to be in contact with a leader.
+    /// The time at which a response last showed that this replica is in contact with a leader.
     served_at: Option<Instant>,
     check: Arc<ClusterCheckLock>,
     probe: Arc<ProbeLock>,

@@ -34,7 +34,8 @@ pub mod reason {
     }
 
     reasons! {
-        /// No replica could be reached, or the agent whose address is in the metadata `agent_address`.
+        /// No replica could be reached. If the error's metadata has `agent_address`, it was the agent at that address
+        /// that could not be reached.
         UNREACHABLE
         /// The TLS handshake failed, because one side does not use TLS or rejects the other's certificate. The error
         /// message has the details.

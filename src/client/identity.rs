@@ -99,8 +99,8 @@ impl ClusterIdentity {
         &self.cluster
     }
 
-    /// Starts with the cluster that an earlier process used. Until it serves a call, any cluster at a configured
-    /// endpoint replaces it.
+    /// Sets the expected cluster id to one that an earlier process saved. Until that cluster has served a call, the
+    /// client switches to any other cluster that it finds at a configured endpoint.
     pub(crate) fn expect_cluster(&mut self, cluster: String) {
         self.cluster = cluster;
     }

@@ -42,10 +42,12 @@ mod limits {
     /// The shortest time for which renewals must be denied before a lease is given up. The token file may be in the
     /// middle of being replaced.
     pub(super) const MIN_DENIAL_GRACE: Duration = Duration::from_secs(1);
-    /// The longest such time, which lets a script remove an account and create it again.
+    /// The longest time for which the client keeps trying to renew a lease while the cluster denies it access. This
+    /// gives a script time to remove an account and create it again.
     pub(super) const MAX_DENIAL_GRACE: Duration = Duration::from_secs(5);
-    /// Between those limits, the grace period is a quarter of the lease's remaining time. The holder needs the rest to
-    /// stop.
+    /// The divisor that gives how long the client keeps trying to renew a lease while it is denied access: a quarter of
+    /// the lease's remaining time, limited to between [`MIN_DENIAL_GRACE`] and [`MAX_DENIAL_GRACE`]. The holder needs
+    /// the rest of the time to stop its work.
     pub(super) const DENIAL_GRACE_DIVISOR: u32 = 4;
     /// The number of leading bytes of a lease secret that identify the cluster that it is for. The remaining 192 bits
     /// are random.
@@ -292,7 +294,7 @@ pub(crate) struct HeldLease {
 
 /// The timing of a lease's next renewal.
 struct RenewalSchedule {
-    /// The time at which the cluster asked for the renewal.
+    /// The time at which the next renewal is due, according to the cluster's last response.
     due: BootInstant,
     /// The time of the next attempt, which is later than `due` after a failure.
     next_attempt: BootInstant,

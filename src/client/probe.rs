@@ -21,9 +21,10 @@ use crate::identity::{SenderInfo, verify_cluster};
 use crate::rpc::Call as _;
 use crate::token::with_task_token;
 
-/// The longest interval between two checks of a replica, and between two probes within a check.
+/// The longest interval between two health checks of a replica that has a call pending. It also limits the delay before
+/// a failed probe request is repeated.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval before a failed probe is repeated for the first time. It doubles after each.
+/// The interval before a failed probe is repeated for the first time. It doubles after each further failure.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -34,20 +35,22 @@ const LATENCY_FACTOR: u32 = 3;
 /// How soon a replica is probed, and how quickly it must respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ProbeTiming {
-    /// How long a call is pending before the first probe. Later intervals grow with its age.
+    /// How long a call must be pending before its replica's health is first probed. The interval between later probes
+    /// grows with the age of the call.
     delay: Duration,
-    /// How long the replica has to respond before the others are probed.
+    /// How long a replica has to respond to a health probe before the client also probes the other replicas.
     grace: Duration,
 }
 
 impl ProbeTiming {
-    /// The timing for most calls.
+    /// The timing of health probes while an ordinary call is pending.
     pub(crate) const CALL: Self = Self { delay: Duration::from_millis(150), grace: Duration::from_millis(200) };
     /// The timing for the first contact with a replica, before anything has been sent that could have an effect. It is
     /// short, because leaving a healthy replica by mistake costs only a network hop, whereas a short-lived process
     /// would wait for a faulty replica every time it runs.
     pub(crate) const FIRST_CONTACT: Self = Self { delay: Duration::from_millis(10), grace: Duration::from_millis(5) };
-    /// The timing for a stream, which is often idle.
+    /// The timing of health probes while a stream is open. Probes are less frequent, because a healthy stream is often
+    /// idle.
     pub(crate) const STREAM: Self = Self { delay: MAX_INTERVAL, grace: Self::CALL.grace };
 }
 
@@ -132,7 +135,7 @@ async fn wait_until_healthy(endpoints: &Endpoints, url: &str, purpose: Purpose) 
     }
 }
 
-/// Probes a replica once. Returns `true`, and records that, if it is healthy.
+/// Probes a replica once. Returns `true` if it is healthy, and records the success in `endpoints`.
 pub(crate) async fn responds_in_time(endpoints: &Endpoints, url: &str, purpose: Purpose) -> bool {
     let responds = tokio::time::timeout(PROBE_TIMEOUT, is_healthy(endpoints, url, purpose)).await == Ok(true);
     if responds {

@@ -36,7 +36,8 @@ mod limits {
 /// The error returned when a worker could not be returned to its pool.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WorkerReturnError {
-    /// This client holds no lease of the worker for the given job. [`Client::return_worker_by_job`] needs none.
+    /// This client holds no lease of the worker for the given job. [`Client::return_worker_by_job`] can return a worker
+    /// without holding its lease.
     #[error("this client holds no lease of {worker} for job {job}")]
     NotHeld {
         /// The worker that the caller tried to return.

@@ -30,7 +30,7 @@ pub(crate) struct AgentOutage {
 }
 
 impl AgentOutage {
-    /// Starts a series of attempts that may last for `timeout`.
+    /// Starts tracking the failed attempts to reach an agent. The client gives up after `timeout`.
     pub(crate) fn begin(timeout: Duration) -> Self {
         Self { began: Instant::now(), timeout, has_warned: false, is_agent_fine: false }
     }
@@ -40,7 +40,8 @@ impl AgentOutage {
         error.fact(AGENT_CONNECTED).is_some()
     }
 
-    /// Records the cluster's view of the job's lease. `None` means that the lease has ended.
+    /// Records whether the cluster is in contact with the agent, as shown by its description of the job's lease. `None`
+    /// means that the lease has ended.
     pub(crate) fn observe(&mut self, lease: Option<&v1::Lease>) {
         let is_silent = lease.is_some_and(|lease| lease.agent_silent || lease.execution_endpoint.is_empty());
         self.is_agent_fine = !is_silent && self.began.elapsed() >= FAILURE_DETECTION_DELAY;

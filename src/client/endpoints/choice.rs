@@ -106,9 +106,9 @@ impl Endpoints {
         others.into_iter().map(|member| member.url.clone()).collect()
     }
 
-    /// Returns `true` if the client may switch from `url` to another replica when the first response is slow. A sticky
-    /// client does not. Nor does a client on the replica's own machine, because whatever slows that replica slows
-    /// the client too.
+    /// Returns `true` if the client may switch from `url` to another replica when the first response is slow. A client
+    /// that is configured to stick to one endpoint does not switch. Nor does a client on the replica's own machine,
+    /// because whatever slows that replica slows the client too.
     pub(crate) fn is_replaceable(&self, url: &str) -> bool {
         let is_local = url.split_once("://").is_none_or(|(_, address)| is_loopback(address));
         !is_local && !self.set.lock().sticky

@@ -12,8 +12,8 @@ impl Endpoints {
         self.with_member(url, |member| Arc::clone(&member.probe))
     }
 
-    /// Gives a slow replica `extra` more time before the others are probed. Each such probe opens a connection, which
-    /// matters when thousands of clients find the same replica slow.
+    /// Gives a slow replica `extra` more time to respond before the client probes the health of the other replicas.
+    /// Each such probe opens a connection, which matters when thousands of clients find the same replica slow.
     #[doc(hidden)]
     pub fn extend_probe_grace(&self, extra: Duration) {
         self.set.lock().extra_probe_grace = extra;

@@ -1,4 +1,4 @@
-//! Brings a sticky client back to the endpoint that it chose first.
+//! Moves a sticky client (one that keeps using a single replica) back to its original replica after a failover.
 //!
 //! The first choice is random, so a fleet starts out evenly spread. Failures move clients away from a replica, and
 //! nothing would move them back: after a rolling restart, the replica that was restarted last would have none.
@@ -8,8 +8,9 @@ use crate::connections::Purpose;
 use crate::probe;
 
 impl Endpoints {
-    /// Makes a sticky set choose its first endpoint again, if that replica is in contact with a leader. Returns its URL
-    /// if the set now uses it, whether or not it did before.
+    /// Moves a sticky client (one that keeps using a single replica) back to the replica that it chose first. Returns
+    /// that replica's URL if the client now uses it, even if it never left. Returns `None` if the replica does not
+    /// respond or has no leader.
     pub async fn return_home(&self) -> Option<String> {
         let (home, is_in_use) = {
             let set = self.set.lock();

@@ -1,4 +1,5 @@
-//! Follows the list of replicas that responses carry, so that a client outlives the replicas it was configured with.
+//! Updates a client's endpoints from the list of replicas that responses carry, so that the client keeps working after
+//! all the replicas that it was configured with have been replaced.
 //!
 //! # Invariants
 //! * A listed replica gets no call and no token until it has reported the id of the client's cluster.
@@ -15,15 +16,17 @@ use super::replicas_file::SavedReplicas;
 use super::{EndpointSet, Endpoints, limits};
 use crate::route::normalize_url;
 
-/// The interval at which a client that makes calls resolves the names of its endpoints and checks its file.
+/// The interval at which an active client resolves the host names of its endpoints again, and updates the file in which
+/// it saves the cluster's replicas.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A client's knowledge of its cluster's replicas.
 #[derive(Debug, Default)]
 pub(super) struct ListedReplicas {
-    /// The URLs of the replicas, or none if the client does not follow the list.
+    /// The URLs of the replicas that the cluster last listed. Empty if the client does not take endpoints from that
+    /// list.
     pub(super) urls: Vec<String>,
-    /// The last header with the list, as it was received.
+    /// The unparsed value of the last response header that listed the cluster's replicas.
     header: String,
     refreshed_at: Option<Instant>,
     file: Option<PathBuf>,
@@ -58,7 +61,7 @@ impl Endpoints {
     }
 
     /// Records the list of replicas, if any, in a response from the client's cluster. Also resolves the names of all
-    /// endpoints from time to time, because the others may first be needed during a DNS outage.
+    /// endpoints from time to time, because an endpoint that is not in use may first be needed during a DNS outage.
     pub(crate) fn record_replicas(&self, header: Option<&str>) {
         let mut set = self.set.lock();
         match header.filter(|header| *header != set.listed.header) {

@@ -7,12 +7,14 @@ use std::{fs, io};
 
 use serde_json::{Value, json};
 
-/// The contents of the file. Endpoints have the form `host:port`, and are sorted.
+/// The saved list of a cluster's replicas, which later processes read at startup. Endpoints have the form `host:port`,
+/// and are sorted.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SavedReplicas {
-    /// The id that the replicas must report before they are used.
+    /// The cluster's id. A saved replica is used only after it has reported this id.
     pub(super) cluster: String,
-    /// The endpoints that the client was configured with. A client with others may be meant for another cluster.
+    /// The configured endpoints of the client that wrote the file. A client with different endpoints ignores the file,
+    /// because it may be meant to connect to another cluster.
     pub(super) configured: Vec<String>,
     pub(super) replicas: Vec<String>,
 }
@@ -26,8 +28,9 @@ impl SavedReplicas {
         Some(Self { cluster, configured: list("configured")?, replicas: list("replicas")? })
     }
 
-    /// Replaces the file atomically if it is outdated. Creates none for a client that is configured with all replicas.
-    /// The file is not synced, because a call is waiting.
+    /// Saves the replicas at `path` atomically, unless the file is already up to date. Does not create the file if the
+    /// client's configuration already lists exactly these replicas. The file is not synced to disk, because that would
+    /// delay the current call.
     pub(super) fn update(&self, path: &Path) -> io::Result<()> {
         if Self::read(path).map_or(self.replicas == self.configured, |saved| saved == *self) {
             return Ok(());

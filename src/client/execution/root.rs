@@ -1,4 +1,5 @@
-//! Chooses the fresh root in which a lease's commands run: a container image, no network, or both.
+//! Configures the fresh root (the root file system built for each job) in which a lease's commands run. A job can
+//! choose a container image, turn off its network, or both.
 //!
 //! # Invariants
 //!
@@ -21,11 +22,12 @@ pub use logins::RegistryLogin;
 /// The job label by which the cluster prefers workers that recently ran the same image.
 const IMAGE_LABEL: &str = "image";
 
-/// The ways in which a lease's fresh root differs from its pool's. Pass it to [`Client::prepare_root`].
+/// The container image and network options of one lease, which override the pool's settings for the root file system
+/// that is built for each job. Pass them to [`Client::prepare_root`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RootOptions {
-    /// The container image, or `None` for the pool's own root.
+    /// The container image, or `None` for the pool's default root file system.
     pub image: Option<ImageName>,
     /// The login for the image's registry, or `None` for anonymous access.
     pub login: Option<RegistryLogin>,
@@ -64,8 +66,8 @@ impl Acquire {
 }
 
 impl Client {
-    /// Prepares the fresh root in which a lease's commands will run, pulling its image if the worker's host lacks it.
-    /// Call this before the lease's first command. With the default options, it does nothing.
+    /// Prepares the root file system in which a lease's commands will run, pulling its image if the worker's host lacks
+    /// it. Call this before the lease's first command. With the default options, it does nothing.
     ///
     /// `on_progress` receives each of the agent's responses, including the last, which is also returned.
     ///

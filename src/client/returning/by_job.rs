@@ -51,8 +51,9 @@ impl ReturnOptions {
         Self { epoch: epoch.into(), ..self }
     }
 
-    /// Declares whether you know that nothing uses the worker any more. If not, a lease-only worker is cleaned only
-    /// once its holder has returned it too, or has had time to stop.
+    /// Declares whether you know that nothing uses the worker any more. If you do not, a lease-only worker (one that
+    /// runs no commands, such as a database) is cleaned only once its holder has returned it too, or has had time to
+    /// stop.
     pub fn work_stopped(self, work_stopped: bool) -> Self {
         Self { work_stopped, ..self }
     }

@@ -135,8 +135,9 @@ fn login_in(config: &Value, registry: &str, repository: &str) -> Result<Option<R
     }
 }
 
-/// Returns the entry of `auths` for the narrowest namespace that contains a repository, and the length of that
-/// namespace. Among the spellings of one key, the plain one wins.
+/// Finds the login for a repository in the `auths` section of a Docker configuration. Returns the entry for the
+/// narrowest namespace that contains the repository, and the length of that namespace. If several keys name the same
+/// registry, the form that `docker login` writes wins.
 fn best_entry<'a>(config: &'a Value, registry: &str, repository: &str) -> Option<(usize, &'a Value)> {
     let matching = config["auths"].as_object()?.iter().filter_map(|(key, entry)| {
         let (is_url, location) = key.split_once("://").map_or((false, key.as_str()), |(_, rest)| (true, rest));
