@@ -590,10 +590,11 @@ pub enum Operation {
         /// Whether to end the current lease immediately.
         now: bool,
     },
-    /// Ends the wait of a lease-only worker for its former holders. Requires
-    /// [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
+    /// Confirms that the former lease holders of a worker have stopped using it, so that its cleaning need not wait for
+    /// them. Requires [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
     ConfirmStopped {
-        /// The deadline of the wait that the operator means, or `None` for any wait.
+        /// The deadline until which the operator saw the cleaning being delayed. The confirmation applies only to that
+        /// delay, or to any delay if this is `None`.
         deadline: Option<crate::time::LogTime>,
     },
 }

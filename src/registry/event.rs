@@ -230,7 +230,7 @@ pub enum EventKind {
         /// The reason that caused the outage.
         cause: MaintenanceReason,
     },
-    /// A managed host changed, or something happened to all those of a pool.
+    /// A managed host changed, or something happened that affects all the managed hosts of a pool.
     Host {
         /// The host's pool.
         pool: PoolId,

@@ -174,7 +174,7 @@ fn split_header(bytes: &[u8]) -> Option<(usize, &[u8])> {
 }
 
 impl Request {
-    /// Creates a request without a deduplication mark.
+    /// Creates a request without the metadata that deduplicates retries.
     pub fn unmarked(command: Command) -> Self {
         Self { mark: None, command }
     }

@@ -13,11 +13,12 @@ pub const DUE_MAX: usize = FRAME_COMMANDS_MAX;
 pub const GRANTS_PER_ENTRY_MAX: usize = 256;
 /// The maximum number of classes (distinct label sets) in a pool below feature level 5.
 pub const CLASSES_PER_POOL_MAX: usize = 1_000;
-/// The maximum number of classes in a pool from [`LARGE_POOLS_LEVEL`]. Every host has its own class, and each new
-/// selector is matched against every class.
+/// The maximum number of classes (distinct sets of worker labels) in a pool, from feature level [`LARGE_POOLS_LEVEL`].
+/// Every host has its own class, and each new selector is matched against every class.
 const CLASSES_PER_LARGE_POOL_MAX: usize = 20_000;
-/// The number of pairs of a wait queue and a class that it matches at which a pool accepts no new selector into its
-/// queue. Each pair takes about 60 bytes. A pool with up to 2,000 classes never reaches it.
+/// The number of recorded matches between waiting selectors and distinct sets of worker labels at which a pool stops
+/// queueing requests with new selectors. Each match takes about 60 bytes. A pool with up to 2,000 label sets never
+/// reaches this limit.
 pub(crate) const WAITING_MATCHES_PER_POOL_MAX: usize = 2_000_000;
 /// The maximum number of distinct selectors among a pool's queued requests. A freed worker is offered to the queue of
 /// each selector that matches its labels.
@@ -25,7 +26,8 @@ pub const WAITING_SELECTORS_PER_POOL_MAX: usize = 1_000;
 /// The maximum number of selectors per pool whose matching label sets are cached. The cache is cleared when it
 /// overflows.
 pub const SELECTOR_CACHE_MAX: usize = 4_096;
-/// The maximum number of class numbers in a pool's selector cache. Each takes four bytes.
+/// The maximum total number of matches between selectors and sets of worker labels that a pool caches. Each takes four
+/// bytes.
 pub(crate) const SELECTOR_CACHE_CLASSES_MAX: usize = 4_000_000;
 /// The maximum number of requirements in a selector. Each is evaluated against every distinct label set in the pool.
 pub const SELECTOR_REQUIREMENTS_MAX: usize = 64;
@@ -160,38 +162,43 @@ pub(crate) const REVOKED_TOKENS_LEVEL: u32 = 5;
 /// The feature level from which a lease-only worker is not cleaned while a former holder may still be using it, and
 /// from which a free worker is cleaned again when it is resumed or when its labels, annotations or hooks change.
 pub(crate) const HANDOVER_LEVEL: u32 = 5;
-/// The feature level that raises the limit on a pool's classes to [`CLASSES_PER_LARGE_POOL_MAX`].
+/// The feature level that raises the limit on a pool's distinct sets of worker labels to
+/// [`CLASSES_PER_LARGE_POOL_MAX`].
 const LARGE_POOLS_LEVEL: u32 = 5;
 /// The feature level from which pools can have managed hosts.
 pub const HOSTS_LEVEL: u32 = 5;
-/// The feature level from which stored pools have derived timeouts, agents honor the periods of probes, changed
-/// settings reach the workers that are already waiting, and a failed health check is repeated on the host's other
-/// free workers.
+/// The feature level from which a pool's unset timeouts are computed from its other settings, agents honor the periods
+/// of probes, changed settings reach the workers that are already waiting, and a failed health check is repeated on the
+/// host's other free workers.
 pub const SETTINGS_LEVEL: u32 = 6;
-/// The feature level from which workers can be returned by their job's ID, agents need no execution endpoint, every
-/// cleaning of a lease-only worker waits for its former holders, and such a worker is not judged by its agent's host.
+/// The feature level from which workers can be returned by their job's ID, and agents need no execution endpoint. Also
+/// from this level, every cleaning of a worker that runs no commands waits until its former holders have stopped, and
+/// the health of its agent's host is ignored.
 pub const SCHEDULERS_LEVEL: u32 = 6;
-/// The feature level from which managed hosts are filled oldest first, count as started only once a worker passes its
-/// checks and are kept for unread results, and from which a pool without a controller is reported.
+/// The feature level from which jobs go to the oldest managed hosts first, a host counts as started only once a worker
+/// passes its health checks, and a host is kept while it has unread job results. A pool whose host controller is not
+/// running is reported from this level too.
 pub const HOST_STATUS_LEVEL: u32 = 6;
 /// The feature level from which a pool's health pass rate counts only the health checks that follow a lease.
 pub(crate) const RETURN_STATISTICS_LEVEL: u32 = 6;
-/// The most unread results that are recorded for a host. Every heartbeat lists them, and only the latest one determines
-/// how long the host is kept.
+/// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and
+/// only the latest result determines how long the host is kept.
 pub const UNREAD_RESULTS_MAX: usize = 32;
 /// The maximum number of workers whose deadlines one update of a pool moves, which bounds the work of its log entry.
 /// The others follow the new settings from their next change of state.
 pub(crate) const RESCHEDULED_WORKERS_MAX: usize = 10_000;
-/// The highest `hosts.max`. A controller reads all hosts of its pool in one message.
+/// The highest allowed value of a pool's `hosts.max` setting. It is limited because the host controller reads all hosts
+/// of its pool in one message.
 pub(crate) const HOSTS_PER_POOL_MAX: u32 = 10_000;
-/// The highest `hosts.min_idle`.
+/// The highest allowed value of a pool's `hosts.min_idle` setting, which is the number of free workers to keep in
+/// reserve.
 pub(crate) const IDLE_WORKERS_MAX: u32 = 1_000_000;
-/// The shortest time that the holder of a lease-only worker gets to stop after its lease was taken away. Holders renew
-/// after a third of their granted time, so at least two thirds of this remain once they know, and `remuda acquire`
-/// needs six seconds.
+/// The shortest time that a holder gets to stop using a lease-only worker after its lease was taken away. The holder
+/// finds out at its next renewal, which comes after a third of the granted time. That leaves at least two thirds of
+/// this time, which covers the six seconds that `remuda acquire` needs to stop its command.
 pub(crate) const HOLDER_STOP_TIME_MIN: Millis = Millis::secs(10);
-/// The longest wait between retries of a worker whose failure is not held against it. This bounds how long a pool stays
-/// empty after the cause of an outage is gone.
+/// The longest wait between retries of a worker whose failure is attributed to a pool-wide outage. This bounds how long
+/// a pool stays empty after the cause of an outage is gone.
 pub const OUTAGE_RETRY_INTERVAL: Millis = Millis::mins(1);
 /// The maximum number of entries in a pool's `limits` setting, which caps the workers that certain jobs may hold. Each
 /// lease that begins or ends updates every limit that applies.

@@ -82,7 +82,8 @@ pub enum NeedKind {
     AgentUnreachable,
     /// Managed hosts cannot be started or deleted.
     HostsFailing,
-    /// The cluster was restored from a backup, and leaves the pool's managed hosts alone.
+    /// The cluster was restored from a backup, and does not add or delete the pool's managed hosts until an
+    /// administrator confirms that it owns them.
     HostsAwaitAdoption,
     /// Lease-only workers are not cleaned, because former holders may still be using them.
     HandoverWaiting,
@@ -183,7 +184,8 @@ impl State {
         found
     }
 
-    /// Reports the workers that wait for a former holder. Such a wait can last for a day unless an operator ends it.
+    /// Reports the workers whose cleaning is delayed because a former lease holder may still be using them. The delay
+    /// can last for a day unless an operator ends it.
     fn handover_problem(&self, pool: &PoolId) -> Option<Need> {
         let waiting = self.handovers_in(pool);
         let last_deadline = *waiting.values().max()?;

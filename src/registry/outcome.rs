@@ -185,9 +185,9 @@ pub enum Outcome {
     },
     /// A pool's managed hosts were changed, or were already as requested.
     HostsChanged {
-        /// The host that was added or advanced, or an empty string for other changes.
+        /// The name of the host that was added or whose deadline was handled, or an empty string for other changes.
         host: Arc<str>,
-        /// The fleet's etag after the change.
+        /// The version number (etag) of the pool's set of hosts after the change.
         etag: u64,
     },
 }

@@ -49,12 +49,13 @@ pub enum Refusal {
         /// The existing pool.
         pool: PoolId,
     },
-    /// The pool cannot be deleted because it has workers that are not Retired, or that wait for a former holder.
+    /// The pool cannot be deleted because it has workers that are not Retired, or that a former lease holder may still
+    /// be using.
     #[error("pool {pool} has {workers} workers that are not retired")]
     PoolNotEmpty {
         /// The pool that was to be deleted.
         pool: PoolId,
-        /// The number of workers that are not Retired.
+        /// The number of workers that prevent the pool's deletion.
         workers: u64,
     },
     /// The pool has been deleted.
@@ -261,7 +262,8 @@ pub enum Refusal {
         /// The fencing token of the closed cleaning run.
         run: Token,
     },
-    /// The cleaning run may not start yet because of its backoff or a former holder.
+    /// The cleaning run may not start yet, because its retry backoff has not passed or a former lease holder may still
+    /// be using the worker.
     #[error("cleaning run {run} on {worker} must not start before {not_before}")]
     RunBacksOff {
         /// The worker to be cleaned.
@@ -419,7 +421,8 @@ pub enum Refusal {
         /// The pool's `hosts.max`.
         limit: u32,
     },
-    /// The cluster was restored from a backup, and has not adopted the pool's managed hosts.
+    /// The cluster was restored from a backup, and no administrator has confirmed yet that it owns the pool's managed
+    /// hosts.
     #[error("this cluster was restored from a backup, and has not adopted the hosts of pool {pool}")]
     HostsNotAdopted {
         /// The requested pool.

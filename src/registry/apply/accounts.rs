@@ -100,8 +100,8 @@ impl Entry<'_> {
         Ok(Outcome::AccountRemoved { account: id.clone() })
     }
 
-    /// Returns `true` if the account's tokens are remembered once they stop working. An agent's are not, because its
-    /// token is its key, which it keeps when it joins again.
+    /// Returns `true` if the registry remembers this account's revoked access tokens, so that they cannot be used
+    /// again. It does not do so for agents, because an agent's token is its key, which it keeps when it joins again.
     fn remembers_tokens_of(&self, id: &AccountId) -> bool {
         self.state.feature_level() >= limits::REVOKED_TOKENS_LEVEL && id.agent().is_none()
     }
@@ -116,8 +116,8 @@ impl Entry<'_> {
         self.state.remove_account(id);
     }
 
-    /// Refuses a token that has stopped working, and a repeated request whose settings differ from the existing
-    /// account's.
+    /// Refuses to create an account if its access token was revoked earlier, or if the account already exists with
+    /// different settings.
     fn check_repeated_creation(&self, new_account: &NewAccount, team: Option<&Arc<str>>) -> Result<(), Refusal> {
         let id = &new_account.account;
         let known = self.state.accounts.get(id);

@@ -271,8 +271,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Replaces a cleaning run with one that waits only for the worker's former holders. The old run does not count as
-    /// an attempt.
+    /// Replaces the worker's cleaning run with one that starts as soon as all former lease holders have stopped using
+    /// the worker. The old run does not count as an attempt.
     pub(super) fn restart_run_at_earliest_time(&mut self, id: &WorkerId) {
         let spec = self.spec(id).clone();
         let now = self.now();

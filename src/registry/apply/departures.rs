@@ -41,7 +41,8 @@ impl State {
 }
 
 impl Entry<'_> {
-    /// Refuses a departure unless it comes from the live session of the worker's own agent.
+    /// Refuses an agent's request to give up a worker, unless it comes from the live session of the agent that owns the
+    /// worker.
     pub(super) fn check_departure(&self, worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
         match operation {
             Operation::Depart { session, .. } => match self.state.agent_of_session(*session) {

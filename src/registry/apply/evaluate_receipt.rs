@@ -58,11 +58,13 @@ pub(super) struct ReceiptCriteria<'a> {
 /// The kind of agent that wrote a receipt, which decides what the receipt must contain.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReceiptSource {
-    /// The agent runs the jobs, so its host is the worker.
+    /// The agent runs the worker's jobs on its own host, so the host's health measurements apply to the worker.
     Host,
-    /// The agent's host is not the worker, so its measurements are ignored.
+    /// The agent only leases out an external resource, such as a database, so the health measurements of its host are
+    /// ignored.
     LeaseOnlyAgent,
-    /// The agent is lease-only and the user's own. It performs no built-in steps, and may add steps and probes.
+    /// A user-written agent that only leases out external resources. It performs no built-in cleaning steps, and may
+    /// report steps and probes of its own.
     CustomAgent,
 }
 

@@ -1,4 +1,5 @@
-//! Hands a lease-only worker from one holder to the next.
+//! Hands a lease-only worker (one that runs no commands) from one lease holder to the next, so that the two never use
+//! it at the same time.
 //!
 //! Such a worker stands for a resource, such as a database, that its holder uses directly, so the agent cannot stop
 //! that holder. The worker is therefore cleaned only when everyone who may be using the resource has confirmed that it
@@ -30,7 +31,8 @@ use crate::time::{LogTime, Millis};
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// Returns `true` if the worker is lease-only and the cluster's feature level has the rules of this module.
+    /// Returns `true` if the worker's cleaning must wait until its previous holder has stopped using it. This applies
+    /// to workers that run no commands, from feature level [`limits::HANDOVER_LEVEL`].
     pub(super) fn needs_handover(&self, worker: &Worker) -> bool {
         self.state.feature_level() >= limits::HANDOVER_LEVEL
             && self.state.agents.get(&worker.agent).is_some_and(Agent::is_lease_only)
@@ -46,8 +48,9 @@ impl Entry<'_> {
         self.state.handover_deadline(id).filter(|_| self.has_feature_level(limits::SCHEDULERS_LEVEL))
     }
 
-    /// Prepares the cleaning of a worker whose lease is about to end. It waits for the holder unless `holder_stopped`
-    /// is set.
+    /// Prepares the cleaning of a worker whose lease is about to end. If the holder uses the worker directly rather
+    /// than through the agent, this delays the cleaning to give the holder time to stop, unless `holder_stopped` says
+    /// that it already has.
     pub(super) fn begin_handover(&mut self, id: &WorkerId, cause: Cause, holder_stopped: bool) {
         if self.state.awaited_holder(id).is_none() {
             self.state.former_holders.remove(id);
@@ -115,7 +118,8 @@ impl Entry<'_> {
         Some(return_id)
     }
 
-    /// Ends the worker's wait for all of its former holders, at an operator's request.
+    /// Lets a worker be cleaned without further delay, because an operator has confirmed that all its former lease
+    /// holders have stopped using it.
     pub(super) fn override_handover(&mut self, id: &WorkerId, audit: AuditInfo) {
         self.emit_worker_note(id, Note::HolderStopped { actor: audit.actor, because: audit.reason });
 
@@ -126,8 +130,8 @@ impl Entry<'_> {
         self.reschedule_cleaning(id);
     }
 
-    /// Delays the worker's cleanings for a former holder. If they already wait for another, neither can end the wait
-    /// early.
+    /// Delays the worker's cleaning until a former lease holder has stopped using it. If the worker already waits for a
+    /// different holder, it waits until the later deadline, and neither holder can end the wait early.
     fn await_holder(&mut self, id: &WorkerId, mut holder: FormerHolder) {
         if let Some(other) = self.state.awaited_holder(id) {
             holder.epoch = holder.epoch.filter(|epoch| other.epoch == Some(*epoch));
@@ -136,7 +140,7 @@ impl Entry<'_> {
         self.state.former_holders.put(id.clone(), holder);
     }
 
-    /// Stops waiting for the holder of the worker's lease with this epoch.
+    /// Stops delaying cleanings for the holder of the lease with this epoch, which no longer uses the worker.
     fn forget_holder(&mut self, id: &WorkerId, epoch: Token) {
         if self.state.former_holders.get(id).is_some_and(|holder| holder.epoch == Some(epoch)) {
             self.state.former_holders.remove(id);
@@ -152,8 +156,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Keeps the annotations that an agent reports for a leased lease-only worker until the lease ends. Returns `false`
-    /// if the annotations apply immediately.
+    /// Defers a change to the annotations of a lease-only worker until its current lease ends, because they tell the
+    /// holder which resource it has leased. Returns `false` if the reported annotations can be applied immediately.
     pub(super) fn postpone_annotations(&mut self, id: &WorkerId, reported: &Labels) -> bool {
         self.state.next_annotations.remove(id);
         let worker = self.state.workers.get(id).expect("the caller has found the worker");

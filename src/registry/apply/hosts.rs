@@ -29,7 +29,7 @@ use crate::violation::Violations;
 use super::entry::{Entry, validate_actor_and_reason};
 use super::pools::check_etag;
 
-/// The actor of the retirements that a draining host causes after the request to drain it.
+/// The actor name that events show when the registry itself retires the remaining workers of a draining host.
 const DRAIN_ACTOR: &str = "hosts";
 
 /// A drain's policy for the unread results of detached jobs.
@@ -156,7 +156,8 @@ impl Entry<'_> {
         Ok(name)
     }
 
-    /// Takes a number from the token counter as the fleet's etag, which also uses up the host name that contains it.
+    /// Sets the etag of a pool's managed hosts to the next value of the fencing token counter. Host names contain that
+    /// counter, so this also ensures that no name is used twice.
     fn renew_fleet_etag(&mut self, pool: &PoolId) {
         let etag = self.state.issue_fencing_token().0;
         self.state.change_fleet(pool, |fleet| fleet.etag = etag);
@@ -195,7 +196,8 @@ impl Entry<'_> {
     }
 
     /// Retires the workers of a Draining host, each after its lease, except those that an operator keeps out of
-    /// service. Moves the host to Deleting if no other worker is left and no result keeps it.
+    /// service. Moves the host to Deleting once all its workers are Retired and it no longer has to keep unread job
+    /// results.
     fn retire_workers_of_host(&mut self, id: &HostId, actor: &Arc<str>) {
         let host = self.state.hosts.get(id).expect("the caller has found the host");
         let agent = host.agent.clone().expect("a Draining host has an agent");
@@ -237,7 +239,8 @@ impl Entry<'_> {
         self.enter_host_state(id, HostState::Deleting, actor);
     }
 
-    /// Moves a host to a state after Starting, which revokes its invite.
+    /// Moves a managed host to Running, Draining or Deleting, and revokes the one-use credential (invite) with which it
+    /// could join the cluster.
     fn enter_host_state(&mut self, id: &HostId, state: HostState, actor: &Arc<str>) {
         let host = self.state.hosts.get(id).expect("the caller has found the host");
         let reason = host.reason.clone();
@@ -302,8 +305,8 @@ impl Entry<'_> {
         self.emit_host_event(&(pool.clone(), Arc::default()), HostChange::Adopted, actor, &Arc::default());
     }
 
-    /// Makes every pool that has or may get managed hosts wait for adoption. The restore may be a drill, in which case
-    /// the machines still belong to the original cluster.
+    /// Suspends host management after a restore from backup, until an administrator confirms that this cluster owns
+    /// each pool's machines. The restore may be a drill, in which case they still belong to the original cluster.
     pub(super) fn suspend_fleets(&mut self) {
         let pools = self.state.pools().filter(|pool| pool.closed.is_none());
         let pools = pools.filter(|pool| pool.spec.hosts.max > 0 || self.state.fleets.get(&pool.id).is_some());
@@ -321,7 +324,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns the host whose invite a joining agent is using, if it is one.
+    /// Returns the managed host for which a joining agent's credential was issued, or `None` if the credential belongs
+    /// to no managed host.
     ///
     /// # Errors
     /// Refuses an agent that the cluster already knows, because a Starting host must have no workers.
@@ -366,7 +370,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Makes a Draining host due at once, because something that it may be waiting for has changed.
+    /// Moves the deadline of the agent's host to now if the host is Draining, so that the leader checks again whether
+    /// it can be deleted.
     pub(super) fn wake_draining_host(&mut self, agent: &AgentId) {
         let now = self.now();
         let is_waiting = |host: &Host| host.state == HostState::Draining && host.deadline.is_some_and(|at| at > now);

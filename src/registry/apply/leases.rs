@@ -30,7 +30,8 @@ pub(super) struct LeaseEndDetails {
     pub(super) outcome: Option<JobOutcome>,
     pub(super) exit_code: Option<u8>,
     pub(super) audit: Option<AuditInfo>,
-    /// Whether the holder is known to have stopped using the worker. Otherwise a lease-only worker waits for it.
+    /// Whether the holder is known to have stopped using the worker. If not, and the agent cannot stop the job itself,
+    /// the cleaning is delayed to give the holder time to stop.
     pub(super) holder_stopped: bool,
 }
 

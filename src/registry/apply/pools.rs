@@ -59,8 +59,8 @@ impl Entry<'_> {
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
-    /// Replaces the fixed default timeouts of stored pools with derived ones. Suspended probes stay suspended, and no
-    /// worker is cleaned again.
+    /// Replaces the fixed default timeouts that earlier releases stored in each pool with timeouts computed from the
+    /// pool's other settings. Suspended probes stay suspended, and no worker is cleaned again.
     fn upgrade_pool_timeouts(&mut self) {
         let open_pools = self.state.pools.iter().filter(|(_, pool)| pool.closed.is_none());
         let pools: Vec<_> = open_pools.map(|(id, pool)| (id.clone(), pool.spec.clone())).collect();
@@ -78,7 +78,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Stores a pool's new settings, keeps the old ones if an open run uses them, and returns the new generation.
+    /// Stores a pool's new settings and returns their version number. Keeps the old settings if a cleaning run in
+    /// progress uses them.
     fn save_new_generation(&mut self, id: &PoolId, spec: PoolSpec, actor: &Arc<str>) -> u64 {
         let pool = self.state.pools.edit(id).expect("the caller has found the pool");
         let old = pool.generation;

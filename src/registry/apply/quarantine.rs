@@ -1,4 +1,5 @@
-//! Counts the result of a job for or against its worker, and quarantines outliers.
+//! Records whether each job succeeded on its worker, and quarantines workers on which jobs keep failing while they
+//! succeed elsewhere.
 //!
 //! The rules are in [`crate::model::failure_policy`].
 

@@ -13,10 +13,12 @@ use crate::store::index::{PoolIndex, WaitQueue};
 
 use super::entry::Entry;
 
-/// The number of teams that can each take their full part of the reserve.
+/// The number of shares into which a full queue's reserve capacity is divided. A team may still queue requests while it
+/// uses less than one share.
 const TEAMS_IN_RESERVE: usize = 10;
 
-/// Returns the size that a queue with this limit can reach, including the reserve.
+/// Returns the size that a queue with this limit can reach, including the extra capacity that is reserved for the teams
+/// that did not fill it.
 pub(crate) const fn with_reserve(limit: usize, feature_level: u32) -> usize {
     if feature_level >= limits::QUEUE_RESERVE_LEVEL { 2 * limit } else { limit }
 }
@@ -54,7 +56,8 @@ impl Entry<'_> {
         if self.has_queue_room(limit, index.waiting as usize, own_waiters) { Ok(()) } else { queue_full(limit) }
     }
 
-    /// Returns `true` if a team may add to a quantity of which all teams use `total`, and it uses `own`.
+    /// Returns `true` if one of the queue's limits lets a team add a request. `total` is the usage of all teams, and
+    /// `own` computes this team's. Once `limit` is reached, only teams that use little may add more.
     fn has_queue_room(&self, limit: usize, total: usize, own: impl FnOnce() -> usize) -> bool {
         total < limit || (total < with_reserve(limit, self.state.feature_level()) && own() < limit / TEAMS_IN_RESERVE)
     }

@@ -90,7 +90,7 @@ impl Entry<'_> {
     }
 
     /// Returns `true` if the agent reports other labels or annotations than the worker has. Hooks and probes receive
-    /// both, so the worker's last cleaning may have been of something else.
+    /// both, so the worker's last cleaning may have applied to a different resource.
     pub(super) fn is_redefined(&self, presence: &WorkerPresence) -> bool {
         let differs = |worker: &Worker| {
             *worker.annotations != presence.annotations || **self.state.labels(worker) != presence.labels

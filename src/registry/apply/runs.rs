@@ -290,7 +290,8 @@ impl Entry<'_> {
     }
 
     /// Checks the agent's other free workers after worker `id` failed a health check, so that they get no job on a host
-    /// that is known to be unhealthy. A missed threshold concerns all of them, and a probe those in the same pool.
+    /// that is known to be unhealthy. If the host missed a threshold, all of them are checked. If a probe failed, only
+    /// those in the same pool are.
     fn recheck_unhealthy_host(&mut self, id: &WorkerId, cause: Cause, reason: &MaintenanceReason) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         // The first failure has already had the siblings checked.

@@ -44,7 +44,7 @@ impl Entry<'_> {
     }
 }
 
-/// Moves a worker's deadlines from the settings `before` to the settings `after`.
+/// Recomputes a worker's deadlines after its pool's settings have changed from `before` to `after`.
 fn reschedule(worker: &mut Worker, before: &PoolSpec, after: &PoolSpec) {
     let entered = worker.entered.at;
     let next_check = next_check_time(worker, after, entered);

@@ -53,7 +53,7 @@ impl Agent {
         lacks_commands(&self.missing_capabilities)
     }
 
-    /// Returns `true` if this is a lease-only agent of the user's own, which performs none of the built-in cleaning
+    /// Returns `true` if this is a user-written agent that runs no commands and performs none of the built-in cleaning
     /// steps.
     #[doc(hidden)]
     pub fn is_custom(&self) -> bool {
@@ -61,7 +61,7 @@ impl Agent {
     }
 }
 
-/// Returns `true` if an agent with these missing capabilities is lease-only.
+/// Returns `true` if an agent with these missing capabilities is lease-only, which means that it runs no commands.
 pub(crate) fn lacks_commands(missing_capabilities: &[Arc<str>]) -> bool {
     missing_capabilities.iter().any(|name| &**name == COMMANDS_CAPABILITY)
 }

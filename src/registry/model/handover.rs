@@ -1,5 +1,5 @@
-//! The records of the holders that a lease-only worker must wait for before it is cleaned. `apply/handover.rs` has the
-//! rule.
+//! The records of former lease holders that may still be using a worker's resource, and therefore delay its cleaning.
+//! `apply/handover.rs` explains when they are created and removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,32 +12,36 @@ use crate::time::LogTime;
 /// for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FormerHolder {
-    /// The epoch of the lease whose return ends the wait early. It is `None` if the holder is not known.
+    /// The epoch of the holder's ended lease. Returning the worker under this epoch lets its cleaning start early.
+    /// `None` if the holder is not known.
     pub(crate) epoch: Option<Token>,
     /// The time by which the holder must have stopped.
     pub(crate) stops_by: LogTime,
 }
 
-/// The resources in use that an agent may have moved to other workers, when its list of workers changed.
+/// A record of the leased external resources, such as databases, that may belong to different workers since their agent
+/// changed its list of workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MovedResources {
     /// The time by which the holder of each resource must have stopped, by its epoch. `None` stands for unknown
     /// holders.
     pub(crate) holders: BTreeMap<Option<Token>, LogTime>,
-    /// The workers that may now stand for one of the resources. Each waits for all of the holders.
+    /// The workers that may now represent a resource that is still in use. None of them is cleaned until all of
+    /// `holders` have stopped.
     pub(crate) successors: BTreeSet<WorkerId>,
     /// The workers that the agent's latest session left out. They count as new when they are listed again.
     pub(crate) omitted: BTreeSet<WorkerId>,
 }
 
 impl MovedResources {
-    /// Adds a holder, or extends its time.
+    /// Adds a lease holder to wait for. If the holder is already listed, keeps the later of the two deadlines.
     pub(crate) fn add_holder(&mut self, holder: FormerHolder) {
         let stops_by = self.holders.entry(holder.epoch).or_default();
         *stops_by = holder.stops_by.max(*stops_by);
     }
 
-    /// Forgets the holders whose time has passed, and the successors if no holder remains.
+    /// Removes the lease holders whose deadline for stopping has passed. If none remains, also clears the list of
+    /// workers that were waiting for them.
     pub(crate) fn forget_stopped_holders(&mut self, now: LogTime) {
         self.holders.retain(|_, stops_by| *stops_by > now);
         if self.holders.is_empty() {
@@ -46,10 +50,11 @@ impl MovedResources {
     }
 }
 
-/// The wait of a lease-only worker for its former holders.
+/// A delay of a worker's cleaning, which gives its former lease holders time to stop using it. Only workers that run no
+/// commands need one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Handover {
-    /// The time at which the wait ends by itself.
+    /// The time at which cleaning may start even if no holder has confirmed that it stopped.
     pub deadline: LogTime,
     /// The job and epoch of the worker's last lease, if the worker waits for that lease's holder.
     pub lease: Option<(JobId, Token)>,

@@ -27,7 +27,8 @@ use crate::violation::Violations;
 
 /// The number of bytes of the pool's name that appear in a host's name, which must also be a valid account name.
 const POOL_BYTES_IN_NAME: usize = 36;
-/// How long a host stays after a result was read, so that the reader can also get the job's log or repeat a download.
+/// How long a managed host is kept after the result of one of its jobs was read, so that the reader can also get the
+/// job's log or repeat a download.
 const KEPT_AFTER_READ: Millis = Millis::mins(1);
 
 /// A host's pool and name.
@@ -46,7 +47,8 @@ pub struct HostRules {
     pub boot_timeout: Millis,
     /// How long a job may be expected to wait before the pool counts as short of workers.
     pub max_wait: Millis,
-    /// How long an unread result of a detached job keeps its host. It is stored as a separate setting of the pool.
+    /// How long a host is protected from deletion while it has an unread result of a detached job. This field is stored
+    /// as a separate setting of the pool.
     #[serde(skip, default = "default_keep_results")]
     pub keep_results: Millis,
 }
@@ -88,7 +90,7 @@ pub enum HostState {
     Starting,
     /// The host's agent has registered its workers.
     Running,
-    /// The host takes no more jobs, and waits for those that are running and for their results to be read.
+    /// The host takes no more jobs. It is kept until its running jobs have ended and their results have been read.
     Draining,
     /// The host can never run a job again, so its machine may be deleted.
     Deleting,
@@ -99,7 +101,8 @@ impl HostState {
     pub const ALL: [Self; 4] = [Self::Starting, Self::Running, Self::Draining, Self::Deleting];
 }
 
-/// The stored record of a managed host. Its invite is the join account with the same name.
+/// The stored record of a managed host. The host joins the cluster with a one-use credential (its invite), which is
+/// stored as an account with the host's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
     /// The host's state.
@@ -108,15 +111,17 @@ pub struct Host {
     pub since: LogTime,
     /// The time at which the host was added.
     pub added_at: LogTime,
-    /// The time at which `due` next advances a Starting or Draining host. No host has one until its fleet is adopted.
+    /// The time at which the leader gives up on a Starting host, or checks again whether a Draining host can be
+    /// deleted. After a restore from backup, it is `None` until an administrator adopts the pool's hosts.
     pub deadline: Option<LogTime>,
-    /// The hash of the invite's secret, by which a repeated request is recognized.
+    /// The hash of the one-use secret with which the host joins the cluster. It also identifies a repeated request to
+    /// add this host.
     pub invite: SecretHash,
     /// The number of workers that the host was created with.
     pub workers: u32,
     /// The labels that the workers will have. They are dropped when the host is no longer Starting.
     pub labels: Labels,
-    /// The agent that has used the invite.
+    /// The agent that runs on the host, once it has joined the cluster.
     pub agent: Option<AgentId>,
     /// The time at which the agent's session ended, if it has not opened another.
     pub silent_since: Option<LogTime>,
@@ -136,21 +141,23 @@ impl Host {
     }
 }
 
-/// The status that is stored next to a [`Host`], from [`limits::HOST_STATUS_LEVEL`]. The default has no row.
+/// Additional state of a [`Host`]: whether it has passed its first health checks, and which job results are unread. It
+/// is stored from [`limits::HOST_STATUS_LEVEL`], and only if it differs from the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostStatus {
     /// Whether the host has joined, but none of its workers has passed its checks yet.
     pub(crate) awaits_checks: bool,
-    /// Whether the host stays Draining for as long as results keep it.
+    /// Whether the host stays Draining until the results of its detached jobs have been read or have expired.
     pub(crate) drain_keeps_results: bool,
     /// The epochs of the detached jobs whose results are unread, each with the time at which it was first reported.
     pub(crate) unread_results: BTreeMap<Token, LogTime>,
-    /// The latest time at which a result stopped being unread.
+    /// The time at which the host's agent last stopped listing a job's result as unread.
     pub(crate) last_read_at: Option<LogTime>,
 }
 
 impl HostStatus {
-    /// Returns the time until which results keep the host, which may have passed, or `None` if it never had any.
+    /// Returns the time until which the host must be kept so that the results of its detached jobs can be read. The
+    /// time may be in the past. Returns `None` if the host never had such results.
     pub(crate) fn results_kept_until(&self, rules: &HostRules) -> Option<LogTime> {
         let unread = self.unread_results.values().max().map(|at| *at + rules.keep_results);
         let after_read = KEPT_AFTER_READ.min(rules.idle_timeout).min(rules.keep_results);
@@ -210,15 +217,16 @@ impl Fleet {
 /// A change to a pool's managed hosts that a controller or an operator requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostAction {
-    /// Adds a Starting host with a new name, and creates its one-use invite. Repeating it returns the same host.
+    /// Adds a Starting host with a new name, and creates the one-use credential (invite) with which it joins the
+    /// cluster. Repeating it returns the same host.
     Add {
-        /// The fleet's etag as the caller read it.
+        /// The version number (etag) of the pool's set of hosts, as the caller read it.
         etag: u64,
-        /// The hash of the secret that the caller generated for the invite.
+        /// The hash of the secret with which the new host will join the cluster. The caller generates the secret.
         invite: SecretHash,
         /// The number of workers that the host will have.
         workers: u32,
-        /// The labels that its workers will have.
+        /// The labels that the host's workers will have.
         labels: Labels,
     },
     /// Retires the host's workers once their jobs have finished. This cannot be undone. Unread results are deleted
@@ -226,7 +234,8 @@ pub enum HostAction {
     Drain {
         /// The host's name.
         host: Arc<str>,
-        /// The fleet's etag as the caller read it, or `None` to drain the host in any case.
+        /// The version number (etag) of the pool's set of hosts as the caller read it, or `None` to drain the host in
+        /// any case.
         etag: Option<u64>,
         /// Why the host is leaving.
         reason: Arc<str>,
@@ -255,7 +264,8 @@ pub enum HostAction {
     DrainKeepingResults {
         /// The host's name.
         host: Arc<str>,
-        /// The fleet's etag as the caller read it, or `None` to drain the host in any case.
+        /// The version number (etag) of the pool's set of hosts as the caller read it, or `None` to drain the host in
+        /// any case.
         etag: Option<u64>,
         /// Why the host is leaving.
         reason: Arc<str>,
@@ -264,10 +274,10 @@ pub enum HostAction {
     ReportResults {
         /// The host's name.
         host: Arc<str>,
-        /// The epochs of the jobs.
+        /// The lease epochs of the detached jobs whose results are unread.
         unread: BTreeSet<Token>,
     },
-    /// Records that the pool has a controller.
+    /// Records that the pool's host controller (`remuda hosts serve`) is running.
     CheckIn,
 }
 
@@ -290,7 +300,7 @@ pub enum HostChange {
     Removed,
     /// A host did not start, or the provider failed.
     Failed,
-    /// An administrator adopted the fleet.
+    /// An administrator confirmed that this cluster, which was restored from a backup, owns the pool's managed hosts.
     Adopted,
 }
 

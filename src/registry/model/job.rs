@@ -21,8 +21,8 @@ pub const HOST_LABEL: &str = "host";
 /// The job label that preserves the ID under which a job was acquired, once its holder has renamed it.
 pub const ACQUIRED_AS_LABEL: &str = "acquired-as";
 
-/// The job label by which a lease holder reports the job's result when the outcome that it returns the worker with
-/// describes only the worker.
+/// The job label by which a lease holder reports that the job failed or was cancelled. The job history prefers it to
+/// the outcome that the worker is returned with, which may describe only the worker's condition.
 pub const RESULT_LABEL: &str = "job-result";
 
 /// The exit code of a command whose output reader has gone away: 128 + SIGPIPE.

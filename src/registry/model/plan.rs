@@ -258,7 +258,8 @@ pub struct Evidence(pub String);
 impl Probe {
     /// The default interval between tries. It is short because the worker is out of service until the probe passes.
     pub const DEFAULT_PERIOD: Millis = Millis(100);
-    /// The period that releases before 0.4.0 stored if none was set. Their agents waited for [`Self::DEFAULT_PERIOD`].
+    /// The interval between a probe's tries that releases before 0.4.0 stored if none was set. Their agents actually
+    /// waited for [`Self::DEFAULT_PERIOD`] between tries.
     pub const LEGACY_DEFAULT_PERIOD: Millis = Millis::secs(10);
 
     /// Returns the default timeout of a try, which matches node-problem-detector for its plugins and Kubernetes for
@@ -321,7 +322,7 @@ impl CleaningPlan {
         self.root().is_some_and(|root| root.contains_key("allowed_images"))
     }
 
-    /// Returns `true` if the fresh roots have settings that were introduced at
+    /// Returns `true` if the root file system for jobs has settings that were introduced at
     /// [`IMAGES_LEVEL`](crate::limits::IMAGES_LEVEL), which earlier releases would ignore.
     pub fn needs_images_level(&self) -> bool {
         let has_no_network = |root: &BTreeMap<String, String>| root.get("network").is_some_and(|mode| mode == "none");
@@ -334,8 +335,8 @@ impl CleaningPlan {
         Millis(self.steps.iter().map(tries).fold(0, u64::saturating_add))
     }
 
-    /// Returns the default `check_timeout` for quick probes: two thirds of the time that the steps leave of the
-    /// cleaning run's `timeout`, and at most ten seconds.
+    /// Returns the default timeout for the health checks of a cleaning run, if its probes are quick. This is two thirds
+    /// of what remains of the run's `timeout` after the cleaning steps, and at most ten seconds.
     pub fn default_check_timeout(&self, timeout: Millis) -> Millis {
         let left = timeout.0.saturating_sub(self.budget().0);
         Millis((left - left / 3).clamp(1, Millis::secs(10).0))

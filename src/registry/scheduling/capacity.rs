@@ -17,7 +17,8 @@ use crate::time::{LogTime, Millis};
 
 /// The default of `hosts.max_wait`. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
-/// The number of free workers to sample from each end of a label class's free list when looking for a host's last job.
+/// The number of free workers that are sampled to find out when a host last ran a job. This many are read from each end
+/// of the sorted list of free workers with the same labels.
 const IDLE_HOST_SAMPLE_SIZE: usize = 64;
 
 /// A team's current leases, waiting jobs and past usage in a pool.

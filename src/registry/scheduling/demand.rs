@@ -14,7 +14,7 @@ use crate::store::state::State;
 /// The number of queued requests that are read at most, which bounds the time for which the state is locked.
 const SAMPLE_SIZE: usize = 10_000;
 
-/// The workers of each host that a controller adds.
+/// The number and labels of the workers on each host that the host controller adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostShape {
     /// The number of workers.
@@ -28,7 +28,8 @@ pub struct HostShape {
 pub struct HostDemand {
     /// The number of missing workers for each selector.
     pub shortages: Vec<(Arc<Selector>, u64)>,
-    /// The label classes whose free workers are being collected for a job that needs several.
+    /// The label classes (groups of workers with identical labels) whose free workers are reserved for a job that is
+    /// waiting for several workers.
     wanted_classes: BTreeSet<u32>,
 }
 
@@ -41,13 +42,15 @@ impl HostDemand {
 }
 
 impl State {
-    /// Returns the result of [`Outlook::short`] for the front of each of a pool's queues. Unlike a queue that is read
-    /// from storage, it is consistent with the rest of this state.
+    /// Estimates how many more workers a pool needs for each selector, by applying [`Outlook::short`] to the first
+    /// requests of each queue. The requests are read from memory rather than storage, so they are consistent with the
+    /// rest of this state.
     pub fn shortages(&self, pool: &PoolId) -> Vec<(Arc<Selector>, u64)> {
         self.host_demand(pool, None).shortages
     }
 
-    /// Returns what a pool's waiting jobs need. With a `shape`, jobs that such hosts could never serve are left out.
+    /// Returns the workers that a pool's waiting jobs need. If `shape` describes the hosts that can be added, jobs that
+    /// such hosts could never serve are left out.
     pub fn host_demand(&self, pool: &PoolId, shape: Option<&HostShape>) -> HostDemand {
         let mut queue = self.front_of_queues(pool);
         if queue.is_empty() {
@@ -83,7 +86,8 @@ impl State {
         queue
     }
 
-    /// Returns, for each kind of request, the most matching workers that the pool has or could have at `hosts.max`.
+    /// Returns, for each selector and worker name that requests are waiting for, how many matching workers the pool
+    /// could have if it grew to `hosts.max` hosts.
     fn capacity_at_maximum<'a>(
         &self,
         pool: &PoolId,
@@ -117,8 +121,9 @@ impl Outlook {
         self.filter_by_limits(queue, false)
     }
 
-    /// Implements [`Self::within_limits`]. Unless `all_can_be_served`, a request for which too few workers are in
-    /// service may wait forever, so it uses up a limit only for later requests of the same kind.
+    /// Returns the non-preemptible requests that the pool's limits would let run at the same time. A request for which
+    /// too few workers are in service may wait forever. Unless `all_can_be_served` is set, it therefore counts toward a
+    /// limit only for later requests that ask for the same workers.
     fn filter_by_limits(&self, queue: &[Wanting], all_can_be_served: bool) -> Vec<Wanting> {
         let mut used = self.used.clone();
         let mut used_by_kind = BTreeMap::<_, BTreeMap<_, u64>>::new();

@@ -17,10 +17,10 @@ use crate::time::{LogTime, Millis};
 /// How long after the boot timeout a failure to start a host is still reported. It exceeds the controller's longest
 /// backoff, so an older failure means that no host has been needed since.
 const START_FAILURE_REPORTED_FOR: Millis = Millis::mins(10);
-/// How often the calls of a controller are recorded, which takes a log entry.
+/// How often the registry records that a pool's host controller is still running. Each record takes a log entry.
 const CHECK_IN_INTERVAL: Millis = Millis::mins(1);
-/// How long after the last record a controller counts as missing. One may pause for a minute, and then wait two more
-/// for its provider.
+/// How long after its last recorded call a pool's host controller is reported as missing. A working host controller may
+/// pause for a minute, and then wait two more minutes for its provider.
 const CONTROLLER_TIMEOUT: Millis = Millis::mins(5);
 
 /// The condition of a managed host's workers.
@@ -42,7 +42,8 @@ pub struct HostUsage {
     pub spent_workers: u32,
     /// The number of detached jobs whose results nobody has read.
     pub unread_results: usize,
-    /// The time until which results keep the host, which may have passed.
+    /// The time until which the host is kept so that the results of its detached jobs can be read. It may be in the
+    /// past.
     pub results_kept_until: Option<LogTime>,
 }
 
@@ -90,7 +91,8 @@ impl State {
         HostUsage { idle_since: is_idle.then_some(last_used_at), ..usage }
     }
 
-    /// Returns the command that records an agent's unread results, or `None` if they are known or do not matter.
+    /// Returns the command that records which results of detached jobs are unread on an agent's host. Returns `None` if
+    /// they are already recorded, or if the agent is not on a managed host that can be kept for them.
     pub fn unread_results_command(&self, agent: &AgentId, unread: &BTreeSet<Token>) -> Option<Command> {
         let (id, _) = self.host_of_agent(agent).filter(|(_, host)| host.is_joined())?;
         let known = self.host_statuses.get(id).into_iter().flat_map(|status| status.unread_results.keys());
@@ -100,7 +102,8 @@ impl State {
         self.host_command(&id.0, HostAction::ReportResults { host: id.1.clone(), unread: unread.clone() })
     }
 
-    /// Returns the command that records a call by a pool's controller, or `None` if one was recorded recently.
+    /// Returns the command that records that a pool's host controller is running, or `None` if that was recorded
+    /// recently.
     pub fn check_in_command(&self, pool: &PoolId) -> Option<Command> {
         if self.controllers_seen.get(pool).is_some_and(|at| self.log_time() < *at + CHECK_IN_INTERVAL) {
             return None;
@@ -118,7 +121,8 @@ impl State {
         })
     }
 
-    /// Returns `true` if a pool needs a controller, and none has called recently.
+    /// Returns `true` if a pool has or may have managed hosts, but no host controller (`remuda hosts serve`) has called
+    /// recently.
     pub fn is_controller_missing(&self, pool: &PoolId) -> bool {
         let Some(row) = self.pool(pool) else { return false };
         let seen_at = self.controllers_seen.get(pool).copied().unwrap_or(row.created.at);

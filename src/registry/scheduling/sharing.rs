@@ -79,8 +79,8 @@ pub struct AppliedLimit {
     pub value: Arc<str>,
 }
 
-/// A group of jobs whose workers are counted together for fair sharing. Each team has two parties: its preemptible jobs
-/// and its other jobs.
+/// A group of jobs whose workers are counted together for fair sharing. Each team has two such groups, also called
+/// parties: its preemptible jobs and its other jobs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct TeamJobGroup {
     pub(crate) makes_way: bool,

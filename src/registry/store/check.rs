@@ -61,8 +61,8 @@ impl State {
         self.check_digest_marks()
     }
 
-    /// Checks that no cleaning may start while a former holder has time to stop, and that only leases postpone
-    /// annotations.
+    /// Checks that no worker can be cleaned while a former lease holder still has time to stop using it, and that only
+    /// leased workers have deferred changes to their annotations.
     fn check_handovers(&self) -> CheckResult {
         for (id, holder) in self.former_holders.iter() {
             let worker = self.workers.get(id).ok_or_else(|| format!("{id} has a former holder but is not a worker"))?;

@@ -1,4 +1,5 @@
-//! Finds the lease-only workers that wait for a former holder, and their deadlines.
+//! Finds the workers whose cleaning is delayed because a former lease holder may still be using them, and the time at
+//! which each delay ends.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use crate::time::LogTime;
 use super::state::State;
 
 impl State {
-    /// Returns the wait that keeps a worker from being cleaned, or `None` if it has none or is leased.
+    /// Returns the details of the delay if a worker's cleaning is waiting for former lease holders to stop using it.
+    /// Returns `None` if there is no such delay or the worker is leased.
     pub fn handover(&self, id: &WorkerId) -> Option<Handover> {
         let deadline = self.handover_deadline(id)?;
         let worker = self.workers.get(id).filter(|worker| worker.lease().is_none())?;
@@ -19,7 +21,8 @@ impl State {
         Some(Handover { deadline, lease: lease.map(|lease| (lease.job.clone(), lease.epoch)) })
     }
 
-    /// Returns the deadline of each worker of a pool that has a [`Self::handover`].
+    /// Returns the workers of a pool whose cleaning is waiting for former lease holders, each with the time at which
+    /// the wait ends. See [`Self::handover`].
     pub(crate) fn handovers_in(&self, pool: &PoolId) -> BTreeMap<&WorkerId, LogTime> {
         let first = WorkerId { pool: pool.clone(), name: "".into() };
         let with_holder = self.former_holders.range(first..).map(|(id, _)| id).take_while(|id| id.pool == *pool);
@@ -36,12 +39,14 @@ impl State {
         own.max(self.moved_resources_deadline(id))
     }
 
-    /// Returns the worker's own former holder, unless its time to stop has passed.
+    /// Returns the holder of an ended lease of this worker that may still be using it, or `None` if there is none or
+    /// its deadline for stopping has passed.
     pub(crate) fn awaited_holder(&self, id: &WorkerId) -> Option<FormerHolder> {
         self.former_holders.get(id).copied().filter(|holder| holder.stops_by > self.log_time())
     }
 
-    /// Returns the time until which the worker waits for holders that leased its resource as another worker.
+    /// Returns the time until which this worker's external resource may still be in use by clients that leased it
+    /// through a different worker, before the agent changed its list of workers.
     pub(crate) fn moved_resources_deadline(&self, id: &WorkerId) -> Option<LogTime> {
         let moved = self.moved_resources.get(&self.workers.get(id)?.agent)?;
         if !moved.successors.contains(id) {

@@ -14,7 +14,7 @@ use crate::time::LogTime;
 pub(crate) struct HostIndex {
     pub(crate) by_agent: BTreeMap<AgentId, HostId>,
     pub(crate) deadlines: BTreeSet<(LogTime, HostId)>,
-    /// The hosts for which [`Host::is_expected`] holds.
+    /// The hosts that are starting, and for which the provider has not reported an error. See [`Host::is_expected`].
     pub(crate) expected: BTreeSet<HostId>,
     /// The number of hosts in each pool that has any.
     pub(crate) counts: BTreeMap<PoolId, u32>,
@@ -62,7 +62,7 @@ impl State {
         Some((id, self.hosts.get(id)?))
     }
 
-    /// Returns the record that a pool's managed hosts share, or the one that they would start with.
+    /// Returns the record that a pool's managed hosts share, or a new record if the pool has none yet.
     ///
     /// # Panics
     /// Panics if the cluster has not been bootstrapped, in which case it has no pools either.
@@ -105,7 +105,8 @@ impl State {
         self.index.hosts.remove(id, &host);
     }
 
-    /// Checks the invariants in the documentation of [`crate::host`], and that no host can be forgotten in its state.
+    /// Checks the invariants in the documentation of [`crate::host`], and that Starting and Draining hosts have the
+    /// deadlines that keep them from getting stuck.
     pub(crate) fn check_hosts(&self) -> Result<(), String> {
         if let Some((pool, _)) = self.fleets.iter().find(|(pool, _)| self.pools.get(pool).is_none()) {
             return Err(format!("unknown pool {pool} has a fleet"));

@@ -108,13 +108,14 @@ pub enum Table {
     Evidence = 35,
     /// Ended jobs by return ID, newest first. This table is kept only on disk.
     Job = 36,
-    /// The resources in use that a lease-only agent may have moved between its workers, by agent.
+    /// The leased external resources, such as databases, that an agent may have reassigned to other workers, by agent.
     MovedResources = 37,
     /// The time at which the cluster was restored from a backup.
     RestoredAt = 38,
-    /// The first checks and unread results of managed hosts, by pool and name.
+    /// Whether each managed host has passed its first health checks, and which of its job results are unread, by pool
+    /// and name.
     HostStatus = 39,
-    /// The time at which a controller of managed hosts was last recorded, by pool.
+    /// The time at which each pool's host controller was last recorded as running.
     ControllerSeen = 40,
 }
 

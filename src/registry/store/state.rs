@@ -121,7 +121,8 @@ pub struct State {
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
     pub(crate) cold: HistoryRows,
     pub(crate) index: Index,
-    /// A cache of the classes that match each selector, by pool. It never affects results.
+    /// A cache of the label classes (groups of workers with identical labels) that match each selector, by pool. It
+    /// never affects results.
     pub(crate) selector_cache: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
     pub(crate) revision: Revision,
     /// The sum of all row hashes as of the last update of the state digest.

@@ -1,4 +1,5 @@
-//! Detects moved resources as release 0.3.0 did, by comparing annotations. Only clusters at feature level 5 use this.
+//! Detects that an agent has moved an external resource, such as a database, from one worker to another. It compares
+//! the workers' annotations, as release 0.3.0 did. Only clusters at feature level 5 use this.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +12,8 @@ use crate::model::worker::{AuditInfo, Cause, Worker};
 use crate::scheduling::selector::Labels;
 
 impl Entry<'_> {
-    /// Protects the resources that are in use and that a new session moves to another of the agent's workers, by
-    /// renaming a worker or exchanging annotations. Their leases end, and their new workers are not cleaned until the
+    /// Protects leased external resources that a reconnecting agent has moved to other workers, by renaming a worker or
+    /// exchanging annotations. Ends the leases of the old workers, and delays the cleaning of the new ones until the
     /// holders have stopped.
     pub(super) fn hand_over_identical_annotations(&mut self, open: &OpenSession) {
         let moves = self.moved_resources(open);
@@ -30,7 +31,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns each worker that is in use and gives up its annotations, together with a worker that takes them over.
+    /// Finds the workers in use whose annotations the agent now reports for a different worker. Returns pairs of the
+    /// old and the new worker.
     fn moved_resources(&self, open: &OpenSession) -> Vec<(WorkerId, WorkerId)> {
         let is_in_use = |worker: &&Worker| worker.lease().is_some() || self.state.awaited_holder(&worker.id).is_some();
         let in_use = self.state.workers_of(&open.agent).filter(|worker| self.needs_handover(worker)).filter(is_in_use);

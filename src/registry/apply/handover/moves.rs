@@ -1,4 +1,5 @@
-//! Protects the resources that are in use when a lease-only agent changes its list of workers.
+//! Keeps an external resource, such as a database, from being cleaned or leased again while it is in use, even if its
+//! agent renames or redefines the worker that represents it.
 //!
 //! The registry does not know which resource a worker stands for, because the pool's hooks may derive that from the
 //! worker's name, labels or annotations. It therefore assumes that the resource of any omitted or changed worker may
@@ -22,8 +23,9 @@ use crate::time::LogTime;
 type ListedWorkers<'a> = BTreeMap<&'a WorkerId, &'a WorkerPresence>;
 
 impl Entry<'_> {
-    /// Makes the new and changed workers of a session wait for the holders of the omitted and changed ones. This must
-    /// run while the state still describes the agent's previous session.
+    /// Delays the cleaning of the workers that a reconnecting agent has added or changed, because they may represent a
+    /// resource that is still leased through a worker that it has omitted or changed. This must run while the state
+    /// still describes the agent's previous session.
     pub(in crate::apply) fn hand_over_moved_resources(&mut self, open: &OpenSession) {
         if !self.has_feature_level(limits::SCHEDULERS_LEVEL) {
             return self.hand_over_identical_annotations(open);
@@ -75,16 +77,17 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns `true` if the worker may no longer stand for the same resource. Additional labels and annotations do not
-    /// count, and neither does the name of the agent's host, which changes with every container.
+    /// Returns `true` if the agent's report changes or removes a label or annotation of the worker, which may then
+    /// represent a different external resource. Additional labels and annotations do not count, and neither does the
+    /// name of the agent's host, which changes with every container.
     fn gives_up_resource(&self, worker: &Worker, presence: &WorkerPresence) -> bool {
         let mut labels = self.state.labels(worker).iter().filter(|(key, _)| &***key != HOST_LABEL);
         labels.any(|(key, value)| presence.labels.get(key) != Some(value))
             || worker.annotations.iter().any(|(key, value)| presence.annotations.get(key) != Some(value))
     }
 
-    /// Returns `true` unless the agent's previous session listed the worker in the same way, or the worker cannot be
-    /// its own.
+    /// Returns `true` if a reported worker may now represent an external resource that belonged to another worker, for
+    /// example because it is new, has changed or was missing from the agent's previous session.
     fn may_take_over_resource(
         &self,
         open: &OpenSession,
@@ -103,8 +106,8 @@ impl Entry<'_> {
             || was_lease_only != lacks_commands(&open.missing_capabilities)
     }
 
-    /// Returns the worker's former holder and its current one. Until a lease ends, its holder has the longest possible
-    /// time.
+    /// Returns the lease holders that may be using the worker: a former one that has not stopped yet, and the current
+    /// one. The current holder's deadline assumes that it renews its lease for as long as it can.
     fn holders_of(&self, worker: &Worker) -> impl Iterator<Item = FormerHolder> {
         let current = worker.lease().filter(|_| self.needs_handover(worker)).map(|lease| FormerHolder {
             epoch: Some(lease.epoch),
@@ -113,7 +116,8 @@ impl Entry<'_> {
         self.state.awaited_holder(&worker.id).into_iter().chain(current)
     }
 
-    /// Changes how long other workers wait for the holder of this worker's lease, if they do.
+    /// Sets the time by which the holder of this worker's lease must have stopped, and reschedules the cleaning of the
+    /// workers that may have taken over the leased resource. Does nothing if that holder is not being waited for.
     pub(super) fn reschedule_moved_holder(&mut self, id: &WorkerId, epoch: Token, stops_by: LogTime) {
         let agent = self.agent_of(id);
         let is_awaited = |moved: &&MovedResources| moved.holders.get(&Some(epoch)).is_some_and(|at| *at > self.now());
@@ -125,7 +129,8 @@ impl Entry<'_> {
         successors.iter().for_each(|successor| self.reschedule_cleaning(successor));
     }
 
-    /// Takes the worker out of the pool and delays its cleaning, if it has to wait for a moved resource.
+    /// Stops offering the worker and delays its cleaning, if the resource that it represents may still be in use under
+    /// another worker's lease.
     pub(in crate::apply) fn await_moved_resources(&mut self, id: &WorkerId) {
         if self.state.moved_resources_deadline(id).is_some() {
             self.recheck_if_free(id);
@@ -133,7 +138,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Makes the worker's wait its own, before another agent takes the worker over.
+    /// Keeps a worker's cleaning delayed when another agent takes the worker over. The deadline for former lease
+    /// holders is copied from the old agent's record to the worker's own.
     pub(in crate::apply) fn keep_wait_through_takeover(&mut self, id: &WorkerId) {
         if let Some(stops_by) = self.state.moved_resources_deadline(id) {
             self.await_holder(id, FormerHolder { epoch: None, stops_by });
@@ -141,7 +147,8 @@ impl Entry<'_> {
         self.stop_awaiting_moved_resources(id);
     }
 
-    /// Removes the worker from those that wait for the moved resources of its agent.
+    /// Stops delaying this worker's cleaning for the holders that may have leased its resource through another of the
+    /// agent's workers.
     pub(super) fn stop_awaiting_moved_resources(&mut self, id: &WorkerId) {
         let agent = self.agent_of(id);
         if let Some(moved) = self.state.moved_resources.edit(&agent) {
@@ -149,8 +156,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Stores an agent's record, or deletes it if nothing in it matters any more. Then delays the successors'
-    /// cleanings.
+    /// Stores the record of the leased resources that an agent may have moved between workers, or deletes the record if
+    /// it is empty. Then delays the cleaning of the workers that may have received those resources.
     fn store_moved_resources(&mut self, agent: &AgentId, mut moved: MovedResources) {
         moved.forget_stopped_holders(self.now());
         if moved == MovedResources::default() {

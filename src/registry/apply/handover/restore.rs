@@ -11,7 +11,8 @@ use crate::model::worker::{StateKind, Worker};
 use crate::time::Millis;
 
 impl Entry<'_> {
-    /// Makes every lease-only worker of a restored state wait for an unknown holder. Log time has advanced by `shift`.
+    /// Delays the cleaning of every lease-only worker after a restore from backup, because a client may have leased it
+    /// after the backup was made. `shift` is the amount by which the restore advanced log time.
     pub(in crate::apply) fn await_holders_after_restore(&mut self, shift: Millis) {
         let now = self.now();
         self.postpone_known_holders(shift);
@@ -34,7 +35,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Lets the holders that the restored state waits for keep their remaining time.
+    /// Postpones the deadlines of former lease holders by `shift`, the amount by which a restore advanced log time, so
+    /// that each keeps its remaining time to stop.
     fn postpone_known_holders(&mut self, shift: Millis) {
         let holders: Vec<_> = self.state.former_holders.iter().map(|(id, holder)| (id.clone(), *holder)).collect();
         for (id, holder) in holders {
@@ -48,14 +50,16 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns the holder to which the lost cluster may have leased the worker, or `None` if there was no restore.
+    /// Returns a placeholder for an unknown client that may have leased the worker after the backup was made, or `None`
+    /// if this cluster was not restored from a backup.
     pub(super) fn holder_from_before_restore(&self, id: &WorkerId) -> Option<FormerHolder> {
         let restored_at = *self.state.restored_at.get(&())?;
         let longest_promise = self.spec(id).lease.max.min(LEASE_TTL_MAX);
         Some(FormerHolder { epoch: None, stops_by: restored_at + longest_promise + self.holder_stop_time(id) })
     }
 
-    /// Records that the worker's restored lease was its last one, so that this lease's return ends the wait.
+    /// Records that the lease in a restored backup is still the worker's latest, as its agent has confirmed. The worker
+    /// can then be cleaned as soon as that lease's holder returns it.
     pub(in crate::apply) fn identify_restored_holder(&mut self, id: &WorkerId, epoch: Token) {
         if self.state.restored_at.get(&()).is_some()
             && self.state.is_epoch_from_before_restore(epoch)

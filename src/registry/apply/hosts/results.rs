@@ -14,9 +14,11 @@ use crate::model::worker::{Worker, WorkerState};
 use crate::refusal::Refusal;
 use crate::time::{LogTime, Millis};
 
-/// How long a drain waits for an agent to acknowledge a retirement. It covers several of the slowest heartbeats.
+/// How long a draining host waits for its agent to acknowledge that a worker was retired. This allows for several
+/// heartbeats at the longest heartbeat interval.
 const ACKNOWLEDGMENT_TIMEOUT: Millis = Millis::mins(1);
-/// How far the removal of a managed host's retired worker is postponed at a time. Removing the host removes it too.
+/// How long the deletion of a retired worker's record is postponed, each time it falls due, while its managed host
+/// exists. The record is deleted together with the host.
 const REMOVAL_POSTPONEMENT: Millis = Millis::hours(24);
 
 impl Entry<'_> {
@@ -36,7 +38,8 @@ impl Entry<'_> {
         Ok(())
     }
 
-    /// Returns the time until which a host whose workers are all Retired stays Draining, or `None` if it may go now.
+    /// Returns the time until which a drained host must be kept so that the results of its jobs can be read, or `None`
+    /// if it can be deleted now. All its workers must be Retired.
     pub(super) fn end_of_wait_for_results(&self, id: &HostId, agent: &AgentId) -> Option<LogTime> {
         let status = self.state.host_statuses.get(id).filter(|status| status.drain_keeps_results)?;
         let may_have_unreported_result = |worker: &&Worker| {
@@ -48,7 +51,8 @@ impl Entry<'_> {
         reported_by.max(status.results_kept_until(&self.host_rules(&id.0))).filter(|end| *end > self.now())
     }
 
-    /// Forgets the status of a host that is about to be deleted, and adds any loss of results to its reason.
+    /// Deletes the status record of a host that is about to be deleted. If the host has unread job results, appends
+    /// their number to the recorded reason for its removal.
     pub(super) fn discard_results(&mut self, id: &HostId) {
         let lost = self.state.host_statuses.remove(id).map_or(0, |status| status.unread_results.len());
         if lost > 0 {
@@ -58,7 +62,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Makes an agent's host due at once if its drain waits for results.
+    /// Has the leader check again whether the agent's host can be deleted, if the host is draining and waits for job
+    /// results to be read.
     pub(in crate::apply) fn wake_host_keeping_results(&mut self, agent: &AgentId) {
         let status = self.state.host_of_agent(agent).and_then(|(id, _)| self.state.host_statuses.get(id));
         if status.is_some_and(|status| status.drain_keeps_results) {
@@ -66,7 +71,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Applies a changed `hosts.keep_results` to the drains that wait for results.
+    /// Has the leader check again whether a pool's draining hosts can be deleted, after the pool's `hosts.keep_results`
+    /// setting has changed.
     pub(in crate::apply) fn wake_hosts_keeping_results(&mut self, pool: &PoolId) {
         let agents: Vec<AgentId> = self.state.hosts_of(pool).filter_map(|(_, host)| host.agent.clone()).collect();
         agents.iter().for_each(|agent| self.wake_host_keeping_results(agent));

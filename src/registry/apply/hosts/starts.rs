@@ -1,4 +1,5 @@
-//! Records whether the starts of managed hosts succeed. Controllers slow down with each failure in a row.
+//! Records whether managed hosts start successfully. The host controller (`remuda hosts serve`) waits longer after each
+//! consecutive failure.
 //!
 //! From [`limits::HOST_STATUS_LEVEL`], a start succeeds when one of the host's workers first passes its checks. At
 //! lower levels, it succeeds when a worker registers.
@@ -37,8 +38,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Counts a failed start if a host that is about to be drained has never passed its checks, unless it has merely
-    /// not finished them.
+    /// Records a failed start for a host that is about to be drained before any of its workers has passed its health
+    /// checks. Records nothing if no worker has failed a check or lost its agent, since the checks may still be
+    /// running.
     pub(super) fn fail_unchecked_start(&mut self, id: &HostId, actor: &Arc<str>) {
         if !self.stop_awaiting_checks(id) {
             return;
@@ -60,7 +62,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Ends a host's wait for its first checks. Returns `false` if it was not waiting.
+    /// Clears the flag which says that none of a new host's workers has passed its health checks yet. Returns `false`
+    /// if the flag was not set.
     fn stop_awaiting_checks(&mut self, id: &HostId) -> bool {
         let was_waiting = self.state.host_statuses.get(id).is_some_and(|status| status.awaits_checks);
         if was_waiting {

@@ -50,8 +50,8 @@ pub struct PoolOutage {
     pub since: LogTime,
 }
 
-/// Returns the cause under which a failure counts towards an outage, or `None` if a job or an operator removed the
-/// worker.
+/// Returns the cause under which a failure counts towards an outage, or `None` if a job or an operator took the worker
+/// out of service.
 ///
 /// A probe that failed and one whose result is unknown are the same cause.
 pub(crate) fn outage_cause(reason: &MaintenanceReason) -> Option<MaintenanceReason> {
@@ -101,8 +101,8 @@ impl State {
         failing * 2 > non_retired && (failing > 1 || cause.class() == ReasonClass::Probe)
     }
 
-    /// Returns `true` if a failure for this cause is not held against the worker. `previous_failure` is when the
-    /// worker last failed for the same cause, if it has not passed since.
+    /// Returns `true` if a failure for this cause appears to be pool-wide, and so does not count toward the worker's
+    /// retry limit. `previous_failure` is when the worker last failed for the same cause, if it has not passed since.
     pub(crate) fn is_excused(
         &self,
         pool: &PoolId,

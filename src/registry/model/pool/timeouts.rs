@@ -20,19 +20,23 @@ use super::{PoolSpec, bounds};
 use crate::model::plan::{CleaningPlan, PlanStep, Probe, ProbeAction, StepKind};
 use crate::time::Millis;
 
-/// The shortest derived `cleaning.timeout`. If a shorter one is set, the built-in steps shrink in proportion.
+/// The lowest value that `cleaning.timeout` gets if the pool does not set it. If the pool sets a lower value, the
+/// timeouts of the built-in cleaning steps shrink in proportion.
 const DEFAULT_RUN_TIMEOUT: Millis = Millis::mins(1);
-/// The shortest derived `health.check_timeout`, unless `cleaning.timeout` leaves less.
+/// The lowest value that `health.check_timeout` gets if the pool does not set it, unless `cleaning.timeout` leaves less
+/// time than this.
 const DEFAULT_CHECK_TIMEOUT: Millis = Millis::secs(10);
-/// The grace period that the default timeout of a `stop` step includes.
+/// The default time between SIGTERM and SIGKILL when a job is stopped. The default timeout of the `stop` cleaning step
+/// allows for it.
 const DEFAULT_STOP_GRACE: Millis = Millis::secs(5);
 /// The default timeout of a `stop` step in a custom plan.
 const CUSTOM_STOP_TIMEOUT: Millis = Millis::secs(10);
-/// The time that a run needs after its check, to compare the host with its baseline and send the receipt.
+/// The time that a cleaning run needs after its health checks, to scan the host for leftovers and send its report.
 const REPORT_TIME: Millis = Millis::secs(5);
-/// The time that a check needs after its probes, to measure the host.
+/// The time that a health check needs after its probes, to take measurements such as the host's free disk space.
 const MEASURE_TIME: Millis = Millis::secs(1);
-/// The time that each try needs in addition to its timeout, to start a command and kill what it leaves behind.
+/// The time that each try of a probe or cleaning step needs in addition to its timeout, to start a command and kill
+/// what it leaves behind.
 const TRY_OVERHEAD: Millis = Millis(250);
 
 /// The timeouts of a pool that its owner did not set.
@@ -50,30 +54,32 @@ pub struct DerivedTimeouts {
     pub queue: bool,
 }
 
-/// The cleaning steps whose timeouts are derived.
+/// The cleaning steps whose timeouts are computed from other settings, because the pool does not set them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DerivedSteps {
     /// The built-in steps of the default plan.
     BuiltIn,
     /// The `stop` steps of a custom plan.
     Stop,
-    /// No step.
+    /// No step's timeout is computed from other settings.
     None,
 }
 
-/// A timeout that is too short for the settings inside it. Each variant has a value that is long enough.
+/// A pool timeout that is too short for the work that must finish within it. Each variant holds a value that would be
+/// long enough.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimeoutConflict {
     /// A `stop` step would time out before `lease.stop_grace` has passed.
     StopStep(Millis),
     /// `health.check_timeout` would cut a probe short.
     Check(Millis),
-    /// `cleaning.timeout` has no room for the steps and the check.
+    /// `cleaning.timeout` is too short for the cleaning steps and the health checks together.
     Run(Millis),
 }
 
 impl PoolSpec {
-    /// Sets the `derived` timeouts, and returns the conflicts that remain.
+    /// Computes the timeouts that `derived` marks as unset from the pool's other settings. Returns a conflict for each
+    /// timeout that is still too short.
     pub fn derive_timeouts(&mut self, derived: DerivedTimeouts) -> Vec<TimeoutConflict> {
         let mut conflicts = Vec::new();
 
@@ -107,7 +113,8 @@ impl PoolSpec {
         conflicts
     }
 
-    /// Returns the timeouts that have their derived values, and that therefore follow changes of other settings.
+    /// Returns which of the pool's timeouts count as unset, because computing them from the other settings gives their
+    /// current values. These timeouts are recomputed when the other settings change.
     pub fn derived_timeouts(&self) -> DerivedTimeouts {
         let queue = self.cleaning.queue_max == self.default_queue_max();
         let all_set = DerivedTimeouts { stop_grace: false, steps: DerivedSteps::None, check: false, run: false, queue };
@@ -181,7 +188,8 @@ impl PoolSpec {
         if fits && upgraded.violations().is_empty() { upgraded } else { with_periods }
     }
 
-    /// Returns the default `cleaning.queue_max`, which lets a run wait at least for the one before it.
+    /// Returns the default `cleaning.queue_max`, which lets a cleaning run wait in the agent's queue for at least as
+    /// long as one other run may take.
     fn default_queue_max(&self) -> Millis {
         self.cleaning.timeout.clamp(Self::default().cleaning.queue_max, bounds::CLEANING_DEADLINE_MAX)
     }
@@ -207,7 +215,8 @@ impl PoolSpec {
         }
     }
 
-    /// Shortens the derived timeouts to fit into `cleaning.timeout`. Returns `false` if they cannot.
+    /// Shortens the timeouts that the pool left unset, so that a whole cleaning run fits into `cleaning.timeout`.
+    /// Returns `false` if it still does not fit.
     fn shrink_to_run_timeout(&mut self, derived: DerivedTimeouts) -> bool {
         let run_timeout = self.cleaning.timeout;
         let shortest_check = match self.plan.shortest_check_timeout() {
@@ -243,7 +252,8 @@ impl PoolSpec {
 }
 
 impl CleaningPlan {
-    /// Returns `true` if every setting of the probes can take effect within `check_timeout`.
+    /// Returns `true` if `check_timeout` is long enough for the delays, periods and timeouts that are configured for
+    /// the health probes.
     pub fn has_time_for_probes(&self) -> bool {
         self.shortest_check_timeout() <= self.check_timeout
     }
@@ -252,7 +262,7 @@ impl CleaningPlan {
         self.steps.iter().filter(|step| step.kind == StepKind::Stop)
     }
 
-    /// Returns `true` if this is the default plan, possibly with hooks, a reset or a root.
+    /// Returns `true` if the plan has the default cleaning steps, ignoring any added `Hook`, `Reset` and `Root` steps.
     fn has_built_in_steps(&self) -> bool {
         let mut expected = Self::default().steps;
         if self.steps.iter().any(|step| step.kind == StepKind::Reset) {
@@ -264,7 +274,8 @@ impl CleaningPlan {
         built_in.eq(expected.iter().map(|step| &step.kind))
     }
 
-    /// Gives the built-in steps their timeouts for a run of `run_timeout`, and extends `stop` for the `grace` period.
+    /// Scales the default timeouts of the built-in cleaning steps to fit a cleaning run that may take `run_timeout`.
+    /// The `stop` step gets extra time if the job's `grace` period needs it.
     fn scale_built_in_steps(&mut self, run_timeout: Millis, grace: Option<Millis>) {
         let included_grace = scaled(DEFAULT_STOP_GRACE, run_timeout);
         let extra_grace = Millis(grace.map_or(0, |grace| grace.0.saturating_sub(included_grace.0)));
@@ -295,8 +306,9 @@ impl CleaningPlan {
         Millis(sum(probes).plus(MEASURE_TIME).0.div_ceil(1_000).saturating_mul(1_000))
     }
 
-    /// Returns the shortest `check_timeout` that contradicts no probe. It covers the waits that are needed to pass, and
-    /// either the longest try or the longest series of quick failures. Default periods and timeouts do not count.
+    /// Returns the shortest `check_timeout` that leaves room for the configured timing of all health probes. It covers
+    /// the delays before the probes can pass, plus either the longest single try or the longest series of quick
+    /// failures. Default periods and timeouts do not count.
     fn shortest_check_timeout(&self) -> Millis {
         let mut unavoidable = Millis(0);
         let mut longest = Millis(0);
@@ -320,7 +332,8 @@ fn custom_stop_timeout(grace: Millis) -> Millis {
     CUSTOM_STOP_TIMEOUT.plus(Millis(grace.0.saturating_sub(DEFAULT_STOP_GRACE.0)))
 }
 
-/// Shortens a default `time` in proportion if `run_timeout` is below its own default.
+/// Scales the default timeout `time` down by the ratio of `run_timeout` to the default `cleaning.timeout`. It is never
+/// scaled up.
 fn scaled(time: Millis, run_timeout: Millis) -> Millis {
     Millis((time.0 * run_timeout.min(DEFAULT_RUN_TIMEOUT).0 / DEFAULT_RUN_TIMEOUT.0).max(1))
 }

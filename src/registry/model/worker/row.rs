@@ -58,7 +58,7 @@ pub enum WorkerState {
         cleaned_at: LogTime,
         /// The time of the next idle check, if the pool has idle checks or a `max_age`.
         idle_check_at: Option<LogTime>,
-        /// The worker's sort key among the free workers of its class.
+        /// The worker's sort key among the free workers that have the same labels.
         offer: Offer,
     },
     /// The worker is leased. See [`StateKind::Busy`].

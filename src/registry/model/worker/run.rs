@@ -54,7 +54,8 @@ pub struct Cleaning {
     pub stage: RunStage,
     /// The time at which the cleaning run times out.
     pub deadline: LogTime,
-    /// The earliest time at which the agent may start the run, after a backoff or the wait for a former holder.
+    /// The earliest time at which the agent may start the cleaning run. It is in the future during a retry backoff, or
+    /// while a former lease holder has time to stop using the worker.
     pub not_before: LogTime,
     /// The moment at which the cleaning run was assigned.
     pub assigned: Moment,
@@ -99,8 +100,9 @@ pub enum Verdict {
     Replaced,
     /// The worker was lost while the cleaning run was open.
     Lost,
-    /// The cleaning run was replaced: by one that only stops the job after a hold, by a full one after a resume, or by
-    /// an immediate one after the return of the holder that it waited for.
+    /// The cleaning run was replaced by another. This happens when an operator holds the worker for inspection or
+    /// resumes it, which changes the steps to run, or when a former lease holder's return lets the cleaning start
+    /// earlier.
     Overtaken,
 }
 

@@ -205,8 +205,8 @@ impl FairShareIndex {
         }
     }
 
-    /// Sets the effective arrival time of a party's requests in one queue and returns the first of them, or `None` if
-    /// the party has no request there.
+    /// Sets the effective arrival time of a team's preemptible or non-preemptible requests (`party`) in one queue and
+    /// returns the first of them, or `None` if the party has no request there.
     pub(crate) fn set_waiting_since(
         &mut self,
         party: &TeamJobGroup,
@@ -216,8 +216,8 @@ impl FairShareIndex {
         self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_waiting_since(&party.team, since)
     }
 
-    /// Returns the queues in which a party has waiting requests, each with the effective arrival time of those
-    /// requests.
+    /// Returns the queues in which `party` (a team's preemptible or non-preemptible jobs) has waiting requests, each
+    /// with the effective arrival time of those requests.
     pub(crate) fn waiting_queues_of<'a>(
         &'a self,
         party: &'a TeamJobGroup,

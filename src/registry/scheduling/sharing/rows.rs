@@ -1,4 +1,5 @@
-//! Keeps a pool's fair-sharing index in sync with its leases and queued requests, and maintains two tables:
+//! Keeps a pool's fair-sharing index in sync with its leases and queued requests. Also maintains the stored tables of
+//! how long teams have waited and of the preemptions in progress:
 //!
 //! * `Since` holds each line's `since` time under the ID of its first waiter, and moves it when the first waiter
 //!   changes.
@@ -115,7 +116,8 @@ impl State {
         }
     }
 
-    /// Sets the effective arrival time of a party's requests in one queue, if it has any there.
+    /// Sets the effective arrival time of a team's preemptible or non-preemptible requests (`party`) in one queue, if
+    /// it has any there.
     pub(crate) fn set_waiting_since(&mut self, pool: &PoolId, party: &TeamJobGroup, key: &QueueKey, since: LogTime) {
         if let Some(first) =
             self.index.shares.get_mut(pool).and_then(|share| share.set_waiting_since(party, key, since))

@@ -22,8 +22,8 @@ pub(crate) struct PoolIndex {
     pub(crate) counts: [u64; 7],
     pub(crate) class_by_labels: BTreeMap<Arc<Labels>, u32>,
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
-    /// The preferred free worker of each class that has one, with the number of that class, in the order in which
-    /// workers are chosen.
+    /// The preferred free worker of each class (group of workers with identical labels) that has one, with the number
+    /// of that class, in the order in which workers are chosen.
     pub(crate) best_free: BTreeMap<(Offer, Arc<str>), u32>,
     pub(crate) wait_queues: BTreeMap<QueueKey, WaitQueue>,
     pub(crate) waiting: u64,
@@ -244,7 +244,8 @@ impl PoolIndex {
         }
     }
 
-    /// Returns the classes that match a queue and have a free worker, in no particular order.
+    /// Returns the label classes (groups of workers with identical labels) that match a queue and have a free worker,
+    /// in no particular order.
     pub(crate) fn classes_with_free_workers(&self, queue: &WaitQueue) -> Vec<u32> {
         if self.best_free.len() < queue.classes.len() {
             self.best_free.values().copied().filter(|class| queue.classes.contains(class)).collect()
