@@ -5,7 +5,7 @@
 //! independent oracle finds every step of the plan in the receipt, observed and with nothing left over.
 //!
 //! ```text
-//! report ──fields──> encode ──bytes──> decode ──> report_in ──> frame ──> apply ──> check, oracle
+//! report ──fields──> encode ──bytes──> decode ──> validate ──> frame ──> apply ──> check, oracle
 //!    ^──────────────── kept, if it still decodes ─────┘
 //! ```
 //!
@@ -102,7 +102,7 @@ impl Fixture {
             ..Default::default()
         };
         let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(spec), ..Default::default() };
-        let (pool, spec, actor) = pool::create_in(&request).unwrap();
+        let (pool, spec, actor) = pool::create_pool_from_proto(&request).unwrap();
         let worker = WorkerId::new(pool.clone(), "w-1");
         let bootstrap = Bootstrap {
             cluster: ClusterId::from("c"),
@@ -149,14 +149,14 @@ impl Fixture {
     /// it decodes.
     fn check_report(&self, bytes: &[u8]) -> Option<v1::ReportCleaningRequest> {
         let request = v1::ReportCleaningRequest::decode(bytes).ok()?;
-        let Ok(command) = agent::report_in(&request) else { return Some(request) };
+        let Ok(command) = agent::cleaning_report_from_proto(&request) else { return Some(request) };
         let Command::CompleteCleaning { receipt, run, session, worker } = &command else {
             panic!("a report became {command:?}")
         };
         // Converting the receipt to protobuf and back must yield the same command.
         let shown =
-            v1::ReportCleaningRequest { receipt: Some(plan::receipt_out(&receipt.decode())), ..request.clone() };
-        let again = agent::report_in(&shown).expect("a converted report is valid");
+            v1::ReportCleaningRequest { receipt: Some(plan::receipt_to_proto(&receipt.decode())), ..request.clone() };
+        let again = agent::cleaning_report_from_proto(&shown).expect("a converted report is valid");
         assert_eq!(again, command);
         let ours = *worker == self.worker && *run == self.row().token && Some(*session) == self.row().session;
         let mut state = self.state.clone();

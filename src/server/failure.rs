@@ -12,7 +12,7 @@ use std::time::Duration;
 use remuda_registry::limits::WAITERS_PER_POOL_MAX;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Outcome, Revision};
-use remuda_wire::convert::{Violations, word};
+use remuda_wire::convert::{Violations, upper_snake_case};
 use remuda_wire::name;
 use remuda_wire::reasons::{self, DOMAIN, Effect, Reason};
 use remuda_wire::v1::ResponseHeader;
@@ -119,7 +119,7 @@ impl Failure {
             reasons::INTERNAL,
             "internal error: the command produced a result that belongs to a different kind of command",
         )
-        .with("outcome_kind", word(&outcome.to_string()))
+        .with("outcome_kind", upper_snake_case(&outcome.to_string()))
     }
 
     /// Logs and reports a failure to read a row of the state database.
@@ -269,14 +269,16 @@ fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
             failure.with("presented_etag", presented).with("current_etag", current)
         }
         Refusal::WorkerNotFound { worker } | Refusal::WorkerRetired { worker } => with_worker(failure, &worker),
-        Refusal::WrongState { worker, state } => with_worker(failure, &worker).with("state", word(&state.to_string())),
+        Refusal::WrongState { worker, state } => {
+            with_worker(failure, &worker).with("state", upper_snake_case(&state.to_string()))
+        }
         Refusal::StaleToken { worker, presented, current, state }
         | Refusal::StaleRun { worker, presented, current, state } => {
-            let failure = with_worker(failure, &worker).with("state", word(&state.to_string()));
+            let failure = with_worker(failure, &worker).with("state", upper_snake_case(&state.to_string()));
             failure.with("presented_token", presented).with("current_token", current)
         }
         Refusal::StaleLease { worker, presented, current, state, job } => {
-            let failure = with_worker(failure, &worker).with("state", word(&state.to_string()));
+            let failure = with_worker(failure, &worker).with("state", upper_snake_case(&state.to_string()));
             let failure = failure.with("presented_token", presented).with("current_token", current);
             failure.with("job_id", job.map(|job| job.to_string()).unwrap_or_default())
         }
@@ -284,7 +286,10 @@ fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
             let failure = with_worker(failure, &worker).with("epoch", epoch);
             let Some(end) = end else { return failure };
             let named = name::return_name(&worker, end.return_id);
-            failure.with("job_id", end.job).with("cause", word(&end.cause.to_string())).with("return", named)
+            failure
+                .with("job_id", end.job)
+                .with("cause", upper_snake_case(&end.cause.to_string()))
+                .with("return", named)
         }
         Refusal::Interrupted { worker, epoch, deadline } => {
             with_worker(failure, &worker).with("epoch", epoch).with("deadline_ms", deadline.0)
@@ -331,7 +336,7 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
 }
 
 fn format_request_id(request: &remuda_registry::RequestId) -> String {
-    remuda_wire::convert::request::id_out(request)
+    remuda_wire::convert::request::format_request_id(request)
 }
 
 fn with_worker(failure: Failure, worker: &remuda_registry::WorkerId) -> Failure {

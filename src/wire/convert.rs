@@ -1,8 +1,8 @@
 //! Conversions between protobuf messages and the registry's types, with one module per area.
 //!
-//! Functions named `*_in` validate a message and collect every violation, so that the caller sees all problems at once.
-//! Functions named `*_out` build a message and cannot fail. Enumerations that newer versions may extend (causes,
-//! reasons and event kinds) are sent as UPPER_SNAKE_CASE strings.
+//! Functions named `*_from_proto` validate a message and collect every violation, so that the caller sees all problems
+//! at once. Functions named `*_to_proto` build a message and cannot fail. Enumerations that newer versions may extend
+//! (causes, reasons and event kinds) are sent as UPPER_SNAKE_CASE strings.
 //!
 //! # Invariants
 //! * A converted request has passed every check that does not depend on registry state. The registry's `apply` makes
@@ -120,7 +120,7 @@ impl Violations {
     }
 
     /// Adds the violations of a nested message, prefixing their paths with `field`.
-    pub fn below(&mut self, field: &str, part: Violations) {
+    pub fn add_nested(&mut self, field: &str, part: Violations) {
         self.0.extend(part.0.into_iter().map(|v| FieldViolation { field: format!("{field}.{}", v.field), ..v }));
     }
 
@@ -146,7 +146,7 @@ impl Violations {
     }
 
     /// Validates a required string like [`Self::text`], and also checks that it is not empty.
-    pub fn needed_text(&mut self, field: &str, text: &str, max: usize) -> Arc<str> {
+    pub fn required_text(&mut self, field: &str, text: &str, max: usize) -> Arc<str> {
         self.require(!text.is_empty(), field, "must be set");
         self.text(field, text, max)
     }
@@ -226,7 +226,7 @@ pub fn timestamp(wall_ms: u64) -> Option<Timestamp> {
 }
 
 /// Converts a CamelCase name to UPPER_SNAKE_CASE, for example `LeaseExpired` to `LEASE_EXPIRED`.
-pub fn word(name: &str) -> String {
+pub fn upper_snake_case(name: &str) -> String {
     let mut word = String::with_capacity(name.len() + 4);
     for (position, letter) in name.chars().enumerate() {
         if letter.is_ascii_uppercase() && position > 0 {
@@ -238,8 +238,13 @@ pub fn word(name: &str) -> String {
 }
 
 /// Converts labels to a protobuf string map.
-pub fn map_of(labels: &Labels) -> HashMap<String, String> {
+pub fn labels_to_proto(labels: &Labels) -> HashMap<String, String> {
     labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
+}
+
+former_names! {
+    fn word(name: &str) -> String = upper_snake_case;
+    fn map_of(labels: &Labels) -> HashMap<String, String> = labels_to_proto;
 }
 
 #[cfg(test)]

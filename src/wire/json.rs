@@ -39,7 +39,7 @@ impl UnaryCall {
     ///
     /// # Errors
     /// Fails if `json` is not a valid request for this method.
-    pub fn request(&self, json: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
+    pub fn request_from_json(&self, json: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
         let mut input = serde_json::Deserializer::from_slice(json);
         let request = DynamicMessage::deserialize(self.0.input(), &mut input)?;
         input.end()?;
@@ -48,7 +48,7 @@ impl UnaryCall {
 
     /// Converts an encoded protobuf response to JSON. Returns `None` if `bytes` is not a valid response for this
     /// method.
-    pub fn answer(&self, bytes: &[u8]) -> Option<String> {
+    pub fn response_to_json(&self, bytes: &[u8]) -> Option<String> {
         let answer = DynamicMessage::decode(self.0.output(), bytes).ok()?;
         serde_json::to_string(&answer).ok()
     }
@@ -70,18 +70,18 @@ mod tests {
     #[test]
     fn unary_call_converts_json_requests_and_responses() {
         let call = UnaryCall::find("remuda.v1.WorkerService", "ListWorkers").unwrap();
-        let bytes =
-            call.request(br#"{"parent": "pools/ci", "states": ["STATE_LOST"], "readMask": "name,lease.jobId"}"#);
+        let bytes = call
+            .request_from_json(br#"{"parent": "pools/ci", "states": ["STATE_LOST"], "readMask": "name,lease.jobId"}"#);
         let request = crate::v1::ListWorkersRequest::decode(bytes.unwrap().as_slice());
         let request = request.unwrap();
         assert_eq!((request.parent.as_str(), request.states.as_slice()), ("pools/ci", [6].as_slice()));
         assert_eq!(request.read_mask.unwrap().paths, ["name", "lease.job_id"]);
         for wrong in ["", "{", "[]", "{} {}", r#"{"parents": "x"}"#, r#"{"parent": 1}"#] {
-            assert!(call.request(wrong.as_bytes()).is_err(), "{wrong}");
+            assert!(call.request_from_json(wrong.as_bytes()).is_err(), "{wrong}");
         }
         let worker = crate::v1::Worker { name: "w".into(), uses: 7, ..Default::default() };
         let answer = crate::v1::ListWorkersResponse { workers: vec![worker], ..Default::default() };
-        let json = call.answer(&answer.encode_to_vec());
+        let json = call.response_to_json(&answer.encode_to_vec());
         assert_eq!(json.as_deref(), Some(r#"{"workers":[{"name":"w","uses":"7"}]}"#));
         for (service, method) in
             [("remuda.v1.EventService", "WatchEvents"), ("remuda.v1.PoolService", "Drain"), ("", "")]

@@ -7,6 +7,9 @@
 //! Messages gain fields and enums gain variants from one release to the next. Build a message with
 //! `..Default::default()`, and give every `match` on an enum a wildcard arm, so that your program keeps compiling.
 
+#[macro_use]
+mod deprecated;
+
 // Replicas use this module. Its signatures follow the registry's types, so it is not meant for client programs.
 #[doc(hidden)]
 pub mod convert;

@@ -24,7 +24,7 @@ pub fn is_path(name: &str, path: &str) -> bool {
 ///
 /// # Panics
 /// Panics if `name` is not the name of `M`.
-pub fn copied<'a, M>(name: &str, from: &M, onto: &M, paths: impl Iterator<Item = &'a String>) -> M
+pub fn copy_fields<'a, M>(name: &str, from: &M, onto: &M, paths: impl Iterator<Item = &'a String>) -> M
 where
     M: Message + Default,
 {
@@ -182,6 +182,16 @@ fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
+/// The former name of [`copy_fields`].
+#[doc(hidden)]
+#[deprecated(since = "0.4.0", note = "renamed to `copy_fields`")]
+pub fn copied<'a, M>(name: &str, from: &M, onto: &M, paths: impl Iterator<Item = &'a String>) -> M
+where
+    M: Message + Default,
+{
+    copy_fields(name, from, onto, paths)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -205,7 +215,7 @@ mod tests {
         let lease = |ttl, max| Some(LeaseSettings { ttl, max, stop_grace: None });
         let from = PoolSpec { max_uses: 9, lease: lease(of(1), of(2)), ..Default::default() };
         let onto = PoolSpec { priority_max: 7, max_age: of(5), lease: lease(of(3), of(4)), ..Default::default() };
-        let made = copied(NAME, &from, &onto, ["lease.ttl".to_owned(), "max_age".to_owned()].iter());
+        let made = copy_fields(NAME, &from, &onto, ["lease.ttl".to_owned(), "max_age".to_owned()].iter());
         assert_eq!(made.lease, lease(of(1), of(4)));
         assert_eq!((made.max_uses, made.max_age, made.priority_max), (0, None, 7));
     }

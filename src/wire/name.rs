@@ -85,7 +85,7 @@ pub fn pool_id(text: &str) -> Result<PoolId, NameError> {
 /// # Errors
 /// Fails if `text` has neither form.
 pub fn account(text: &str) -> Result<AccountId, NameError> {
-    let agent = text.strip_prefix("agents/").is_some_and(|agent| crate::convert::agent::agent_in(agent).is_ok());
+    let agent = text.strip_prefix("agents/").is_some_and(|agent| crate::convert::agent::parse_agent_id(agent).is_ok());
     if agent || is_id(text) { Ok(AccountId::from(text)) } else { Err(invalid_name_error(text, ACCOUNT_FORMAT)) }
 }
 

@@ -62,7 +62,7 @@ pub enum SelectorError {
 }
 
 /// Formats a selector as people write it: `a=b` for one value, `a in (b,c)` for several.
-pub fn shown(selector: &Selector) -> String {
+pub fn format_selector(selector: &Selector) -> String {
     selector.typed()
 }
 
@@ -203,6 +203,10 @@ fn value(input: &mut &str) -> ParseResult<Arc<str>> {
             "a label value: at most 63 letters, digits, `-`, `_`, `.`, starting and ending with a letter or digit",
         ))
         .parse_next(input)
+}
+
+former_names! {
+    fn shown(selector: &Selector) -> String = format_selector;
 }
 
 #[cfg(test)]

@@ -317,12 +317,12 @@ state_reasons! {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::convert::word;
+    use crate::convert::upper_snake_case;
 
     #[test]
     fn codes_match_enum_variant_names() {
         for (variant, name) in VARIANTS {
-            assert_eq!(word(variant), *name);
+            assert_eq!(upper_snake_case(variant), *name);
         }
         assert_eq!(VARIANTS.len(), all().count());
         assert_eq!(maintenance(&MaintenanceReason::ProbeFailed { name: "db".into() }), "PROBE_FAILED");

@@ -19,7 +19,7 @@ const DAY: u64 = 24 * 60 * MINUTE;
 /// Converts settings as a replica does when a pool is created.
 pub(crate) fn accept(settings: &v1::PoolSpec) -> Result<PoolSpec, Violations> {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(settings.clone()), ..Default::default() };
-    pool::create_in(&request).map(|(_, spec, _)| spec)
+    pool::create_pool_from_proto(&request).map(|(_, spec, _)| spec)
 }
 
 /// Draws the settings that affect a return from their whole ranges. They may contradict each other.

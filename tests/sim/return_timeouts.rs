@@ -137,7 +137,8 @@ fn check_slowest_return(settings: &v1::PoolSpec, spec: &PoolSpec) {
     let worker = registry.worker.clone();
     let row = registry.state.worker(&worker).unwrap();
     let (run, session) = (row.token, row.session.unwrap());
-    let plan = agent::assignment_of(&registry.state, &worker, LogTime(registry.now)).run.unwrap().plan.unwrap();
+    let plan =
+        agent::worker_assignment_to_proto(&registry.state, &worker, LogTime(registry.now)).run.unwrap().plan.unwrap();
 
     let cleaning = settings.cleaning.as_ref().unwrap();
     for (stated, planned) in [
@@ -190,14 +191,14 @@ fn follow_advice(settings: &mut v1::PoolSpec) -> u64 {
 
 /// Checks that writing the settings back, or updating an unrelated one, changes no timeout.
 fn check_updates_keep_timeouts(spec: &PoolSpec) {
-    let shown = pool::spec_out(spec);
+    let shown = pool::pool_spec_to_proto(spec);
     assert_eq!(accept(&shown).as_ref().ok(), Some(spec), "a copy of the pool differs");
 
     for paths in [vec![], vec!["description".to_owned()]] {
         let pool = Some(v1::Pool { spec: Some(shown.clone()), ..Default::default() });
         let request =
             v1::UpdatePoolRequest { pool, update_mask: Some(prost_types::FieldMask { paths }), ..Default::default() };
-        assert_eq!(&pool::merged(&request, spec).unwrap(), spec, "an update changed the pool");
+        assert_eq!(&pool::apply_pool_update(&request, spec).unwrap(), spec, "an update changed the pool");
     }
 }
 

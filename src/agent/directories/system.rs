@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use remuda_wire::convert::folders::{Protection, SYSTEM, conflict};
+use remuda_wire::convert::folders::{Protection, SYSTEM, conflicting_system_directory};
 
 use crate::os::mounts;
 
@@ -38,7 +38,10 @@ impl SystemDirectories {
     /// contain symlinks.
     pub(super) fn find_conflict(&self, directory: &Path) -> io::Result<Option<&Path>> {
         let find_conflict = |directory: &Path| {
-            conflict(directory, self.0.iter().map(|(listed, protection)| (listed.as_path(), *protection)))
+            conflicting_system_directory(
+                directory,
+                self.0.iter().map(|(listed, protection)| (listed.as_path(), *protection)),
+            )
         };
         match find_conflict(directory) {
             Some(listed) => Ok(Some(listed)),

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use remuda_wire::convert::root::{FAILED, MAKING, UNCHECKED, source};
+use remuda_wire::convert::root::{FAILED, MAKING, UNCHECKED, root_source};
 use remuda_wire::image::ImageName;
 use remuda_wire::v1::{CleaningPlan, RootSettings, root_settings};
 use tokio::sync::{Notify, watch};
@@ -553,7 +553,7 @@ async fn rebuild_if_outdated(
         newest => {
             status.send_modify(|status| status.is_building = true);
             let template = builder.build_template(settings, image, newest.is_none()).await?;
-            tracing::info!(template = %template.folder.display(), from = source(settings), "template made");
+            tracing::info!(template = %template.folder.display(), from = root_source(settings), "template made");
             // Update the stamp, since `fetch` may have changed the source.
             status.send_modify(|status| {
                 status.source_change_indicator = TemplateSource::source_change_indicator(&settings.from)

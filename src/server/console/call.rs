@@ -13,7 +13,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use http_body::Body as _;
-use remuda_wire::convert::word;
+use remuda_wire::convert::upper_snake_case;
 use remuda_wire::json::UnaryCall;
 use remuda_wire::reasons::{self, Reason};
 use serde::Serialize;
@@ -96,9 +96,10 @@ async fn dispatch_json_call(
         .map_err(|reason| refused(reason, reason.meaning.to_owned()))?;
     let json = to_bytes(request.into_body(), MAX_REQUEST_BYTES).await;
     let json = json.map_err(|error| refused(reasons::MESSAGE_TOO_LARGE, error.to_string()))?;
-    let message = known.request(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
+    let message =
+        known.request_from_json(&json).map_err(|error| refused(reasons::MALFORMED_MESSAGE, error.to_string()))?;
     let answered = send_grpc_request(backend, &format!("/{service}/{method}"), token, &message).await?;
-    known.answer(&answered).ok_or_else(|| refused(reasons::INTERNAL, "cannot decode the response".to_owned()))
+    known.response_to_json(&answered).ok_or_else(|| refused(reasons::INTERNAL, "cannot decode the response".to_owned()))
 }
 
 /// Sends an encoded request to the gRPC services in-process and returns the encoded response.
@@ -155,7 +156,7 @@ pub(super) fn error_response(status: &Status) -> Response {
     let fields = fields.iter().map(|field| format!("{} {}", field.field, field.description));
     let message = [status.message().to_owned()].into_iter().chain(fields).collect::<Vec<_>>().join("; ");
     let problem = ErrorBody {
-        code: word(&format!("{:?}", status.code())).to_ascii_lowercase(),
+        code: upper_snake_case(&format!("{:?}", status.code())).to_ascii_lowercase(),
         message,
         reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
         remedy: remedy.unwrap_or_default(),

@@ -23,8 +23,8 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::{PoolId, Revision, WorkerId};
-use remuda_wire::convert::event::event_out;
-use remuda_wire::convert::pool::counts_out;
+use remuda_wire::convert::event::event_to_proto;
+use remuda_wire::convert::pool::worker_counts_to_proto;
 use remuda_wire::json::to_json;
 use remuda_wire::mask::ReadMask;
 use remuda_wire::{name, v1};
@@ -293,7 +293,7 @@ impl LiveStream {
                 v1::Pool {
                     name: name::pool_name(&pool.id),
                     etag: pool.generation.to_string(),
-                    workers: Some(counts_out(counts.by_state.map(to_u32))),
+                    workers: Some(worker_counts_to_proto(counts.by_state.map(to_u32))),
                     waiting: to_u32(counts.waiting),
                     ..Default::default()
                 }
@@ -353,7 +353,7 @@ impl LiveStream {
                 continue;
             }
             if list.len() < limits::MAX_EVENTS_PER_MESSAGE {
-                list.extend(to_json("remuda.v1.Event", &event_out(batch.revision, ordinal, event)));
+                list.extend(to_json("remuda.v1.Event", &event_to_proto(batch.revision, ordinal, event)));
             } else {
                 changes.more = true;
             }

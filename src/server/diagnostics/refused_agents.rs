@@ -13,7 +13,7 @@ use remuda_registry::needs::{Detail, Need, NeedKind};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::worker::StateKind;
 use remuda_registry::{AgentId, Command, LogTime, Millis, Outcome, PoolId, SessionId, State, WorkerId, limits};
-use remuda_wire::convert::needs::need_out;
+use remuda_wire::convert::needs::need_to_proto;
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
 
@@ -135,7 +135,7 @@ impl RefusedAgents {
                     since: Some(attempt.since),
                 };
                 let detail = format!("the agent at {} {}", attempt.address, remedy.describe(pool, &workers));
-                needs.push(v1::Need { detail, ..need_out(state, &need) });
+                needs.push(v1::Need { detail, ..need_to_proto(state, &need) });
             }
         }
         needs

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use remuda_registry::needs::{Detail, Need, NeedKind};
 use remuda_registry::{LogTime, Millis, PoolId, SessionId, State, WorkerId};
-use remuda_wire::convert::needs::need_out;
+use remuda_wire::convert::needs::need_to_proto;
 use remuda_wire::v1;
 
 /// How long a failure is listed unless it happens again.
@@ -54,7 +54,7 @@ impl UnreachableAgents {
                     count: 1,
                     since: Some(failure.since),
                 };
-                needs.push(v1::Need { detail: failure.message.clone(), ..need_out(state, &need) });
+                needs.push(v1::Need { detail: failure.message.clone(), ..need_to_proto(state, &need) });
             }
         }
         needs

@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 use remuda_registry::account::Scope;
 use remuda_registry::{Event, PoolId, Revision};
-use remuda_wire::convert::event::pool_of;
+use remuda_wire::convert::event::pool_of_event;
 use tokio::sync::watch;
 
 /// The pools whose events a stream may send.
@@ -22,7 +22,7 @@ pub(crate) enum Interest {
 
 /// Returns `true` if an account with this scope may see the event. Events without a pool need access to all pools.
 pub(crate) fn is_in_scope(scope: &Scope, event: &Event) -> bool {
-    pool_of(&event.fact).map_or_else(|| scope.is_all(), |pool| scope.covers(pool))
+    pool_of_event(&event.fact).map_or_else(|| scope.is_all(), |pool| scope.covers(pool))
 }
 
 /// A channel that receives the last revision before the next event of interest.
@@ -69,7 +69,7 @@ impl IdleWatchers {
         let previous = std::mem::replace(head, revision);
 
         if !by_pool.is_empty() {
-            for signal in events.iter().filter_map(|event| by_pool.remove(pool_of(&event.fact)?)) {
+            for signal in events.iter().filter_map(|event| by_pool.remove(pool_of_event(&event.fact)?)) {
                 signal.send_replace(Some(previous));
             }
         }

@@ -9,7 +9,7 @@ use remuda_registry::row::{self, Table};
 use remuda_registry::selector::{Labels, Selector};
 use remuda_registry::worker::{StateKind, Worker, WorkerState};
 use remuda_registry::{LogTime, PoolId, Revision, WorkerId};
-use remuda_wire::convert::worker::{WorkerContext, handover_out, worker_out};
+use remuda_wire::convert::worker::{WorkerContext, handover_to_proto, worker_to_proto};
 use remuda_wire::mask::ReadMask;
 use remuda_wire::name::Parent;
 use remuda_wire::v1;
@@ -34,7 +34,7 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
         let worker = state.worker(id)?.clone();
         let labels = state.labels(&worker).clone();
         let agent = state.agent(&worker.agent).cloned();
-        let handover = handover_out(state, &worker);
+        let handover = handover_to_proto(state, &worker);
         Some((worker, labels, agent, handover, node.log_time(state), state.revision()))
     });
     let Some((worker, labels, agent, handover, now, shown)) = found else { return Ok(None) };
@@ -44,7 +44,7 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
         evidence = read_maintenance_evidence(&rows, &worker).await?;
     }
     let context = worker_context(&worker, agent.as_ref(), labels, evidence, now);
-    Ok(Some((shown, v1::Worker { handover, ..worker_out(&worker, context) })))
+    Ok(Some((shown, v1::Worker { handover, ..worker_to_proto(&worker, context) })))
 }
 
 /// Returns the fields in `mask` of the given workers, from the in-memory state. Omits workers that no longer exist, and
@@ -58,7 +58,7 @@ pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker
                 let worker = state.worker(id)?;
                 let labels = state.labels(worker).clone();
                 let context = worker_context(worker, state.agent(&worker.agent), labels, String::new(), now);
-                Some(v1::Worker { handover: handover_out(state, worker), ..worker_out(worker, context) })
+                Some(v1::Worker { handover: handover_to_proto(state, worker), ..worker_to_proto(worker, context) })
             };
             some.iter().filter_map(message).collect::<Vec<_>>()
         }));
@@ -175,9 +175,12 @@ impl WorkerList<'_> {
         // Read the agent from memory, because only its current endpoint is useful.
         let (context, handover) = self.node.read(|state| {
             let now = self.node.log_time(state);
-            (worker_context(worker, state.agent(&worker.agent), labels, evidence, now), handover_out(state, worker))
+            (
+                worker_context(worker, state.agent(&worker.agent), labels, evidence, now),
+                handover_to_proto(state, worker),
+            )
         });
-        Ok(Some(self.mask.keep(v1::Worker { handover, ..worker_out(worker, context) })))
+        Ok(Some(self.mask.keep(v1::Worker { handover, ..worker_to_proto(worker, context) })))
     }
 }
 

@@ -15,7 +15,7 @@ use remuda_registry::host::HostState;
 use remuda_registry::plan::ReceiptView;
 use remuda_registry::worker::StateKind;
 use remuda_registry::{Event, EventKind, Millis, PoolId, State};
-use remuda_wire::convert::word;
+use remuda_wire::convert::upper_snake_case;
 
 use super::{cluster_wide_help, saturating_i64};
 use crate::raft::Node;
@@ -186,7 +186,7 @@ impl PoolMetrics {
                 let counts = state.pool_counts(&pool.id).unwrap_or_default();
                 let name = pool.id.to_string();
                 for (kind, count) in StateKind::ALL.iter().zip(counts.by_state) {
-                    let labels = PoolStateLabels { pool: name.clone(), state: word(&kind.to_string()) };
+                    let labels = PoolStateLabels { pool: name.clone(), state: upper_snake_case(&kind.to_string()) };
                     self.workers.get_or_create_owned(&labels).set(saturating_i64(count));
                 }
                 let pool_name = PoolLabel { pool: name };
@@ -211,7 +211,7 @@ impl PoolMetrics {
         }
         for host_state in HostState::ALL {
             let count = state.hosts_of(&pool.id).filter(|(_, host)| host.state == host_state).count();
-            let labels = PoolStateLabels { pool: name.pool.clone(), state: word(host_state.into()) };
+            let labels = PoolStateLabels { pool: name.pool.clone(), state: upper_snake_case(host_state.into()) };
             self.hosts.get_or_create_owned(&labels).set(saturating_i64(count as u64));
         }
         self.hosts_failing.get_or_create_owned(name).set((!state.host_problems(&pool.id).is_empty()).into());

@@ -8,7 +8,7 @@ use remuda_registry::command::NewAccount;
 use remuda_registry::row::{self, Table};
 use remuda_registry::{AccountId, Command, Outcome, Request as Proposal, Revision};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::account::{account_out, create_in, enrol_in};
+use remuda_wire::convert::account::{account_to_proto, create_account_from_proto, enrol_agent_from_proto};
 use remuda_wire::{name, reasons, v1};
 use tonic::Response;
 
@@ -41,7 +41,7 @@ impl AccessService {
         let node = &self.replica.node;
         let (account, revision) = node.read(|state| {
             let shown = |id: &AccountId, account: &Account| {
-                account_out(id, (account, state.team(id)), node.log_time(state), wall_ms())
+                account_to_proto(id, (account, state.team(id)), node.log_time(state), wall_ms())
             };
 
             let account = match caller.account().map(|proposer| &proposer.account) {
@@ -95,7 +95,7 @@ impl AccessService {
         request: &v1::EnrolAgentRequest,
         deadline: Instant,
     ) -> Result<v1::EnrolAgentResponse, Failure> {
-        let mut new = enrol_in(request)?;
+        let mut new = enrol_agent_from_proto(request)?;
         let caller = access::caller();
         let join = caller.account().map(|proposer| &proposer.account);
         let pools = join.and_then(|join| self.replica.node.read(|state| Some(state.account(join)?.pools.clone())));
@@ -125,7 +125,7 @@ impl AccessService {
             let id = row::account_name(key).ok_or_else(|| Failure::unreadable("an account has no name"))?;
             let account = row::decode_account(value).map_err(Failure::unreadable)?;
             let team = self.replica.node.read(|state| state.team(&id).to_owned());
-            Ok((!account.is_removed()).then(|| account_out(&id, (&account, &team), now, wall_ms())))
+            Ok((!account.is_removed()).then(|| account_to_proto(&id, (&account, &team), now, wall_ms())))
         };
         let (accounts, last) = page.collect(Table::Account, None, size, ROWS_PER_SCAN, message).await?;
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
@@ -153,7 +153,7 @@ impl v1::access_service_server::AccessService for AccessService {
     method!(AccessService, create_account, v1::CreateAccountRequest, v1::CreateAccountResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let answer = async {
-            let new = create_in(request.get_ref(), &access::caller().name())?;
+            let new = create_account_from_proto(request.get_ref(), &access::caller().name())?;
             Ok(v1::CreateAccountResponse {
                 header: Some(service.create_account(new, &request.get_ref().team, deadline).await?),
             })

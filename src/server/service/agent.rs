@@ -13,8 +13,11 @@ use remuda_registry::command::{OpenSession, WorkerPresence};
 use remuda_registry::limits::DEPARTURES_LEVEL;
 use remuda_registry::worker::{Verdict, WorkerState};
 use remuda_registry::{AgentId, Command, Outcome, Request as Proposal, Revision, SessionId};
-use remuda_wire::convert::agent::{Heartbeat, agent_in, heartbeat_in, open_session_in, registration_out, report_in};
-use remuda_wire::convert::event::verdict_out;
+use remuda_wire::convert::agent::{
+    Heartbeat, cleaning_report_from_proto, heartbeat_from_proto, open_session_from_proto, parse_agent_id,
+    registration_to_proto,
+};
+use remuda_wire::convert::event::format_verdict;
 use remuda_wire::convert::{Violations, duration};
 use remuda_wire::{name, reasons, v1};
 use tonic::{Response, Status, Streaming};
@@ -49,7 +52,7 @@ impl AgentService {
         request: v1::OpenSessionRequest,
         deadline: Instant,
     ) -> Result<v1::OpenSessionResponse, Failure> {
-        let mut open = open_session_in(&request)?;
+        let mut open = open_session_from_proto(&request)?;
         let others = self.remove_unauthorized_workers(&mut open);
 
         // Allow a session without new workers even if disk space is low. It does not grow the state, and returns cannot
@@ -71,7 +74,7 @@ impl AgentService {
             header,
             session: opened.session.0,
             heartbeat_interval: Some(duration(self.replica.liveness.interval())),
-            workers: opened.workers.iter().map(registration_out).chain(others).collect(),
+            workers: opened.workers.iter().map(registration_to_proto).chain(others).collect(),
             departures: self.replica.node.read(|state| state.feature_level()) >= DEPARTURES_LEVEL,
         })
     }
@@ -100,7 +103,7 @@ impl AgentService {
         deadline: Instant,
     ) -> Result<AssignmentStream, Failure> {
         let mut violations = Violations::default();
-        let agent = violations.take("agent_id", agent_in(&request.agent_id));
+        let agent = violations.take("agent_id", parse_agent_id(&request.agent_id));
         violations.require(request.session > 0, "session", "must be set");
         let agent = violations.finish(agent)?;
         self.replica.check_contact()?;
@@ -130,7 +133,7 @@ impl AgentService {
         deadline: Instant,
     ) -> Result<v1::HeartbeatResponse, Failure> {
         let began = Instant::now();
-        let heartbeat = heartbeat_in(&request)?;
+        let heartbeat = heartbeat_from_proto(&request)?;
         self.check_session(&heartbeat.agent, heartbeat.session, deadline).await?;
         let (progress, retired) = self.proposals_from_heartbeat(&heartbeat);
         let repeated: Vec<_> = progress.into_iter().chain(self.recheck_proposals(&heartbeat)).collect();
@@ -235,8 +238,8 @@ struct CleaningReport {
 
 impl CleaningReport {
     fn parse(request: &v1::ReportCleaningRequest) -> Result<Self, Failure> {
-        let command = report_in(request)?;
-        let agent = agent_in(&request.agent_id).map_err(|why| Failure::new(reasons::INVALID_FIELD, why))?;
+        let command = cleaning_report_from_proto(request)?;
+        let agent = parse_agent_id(&request.agent_id).map_err(|why| Failure::new(reasons::INVALID_FIELD, why))?;
         Ok(Self { agent, session: SessionId(request.session), command })
     }
 
@@ -251,7 +254,7 @@ impl CleaningReport {
 fn report_response(outcome: &Outcome) -> Result<v1::ReportCleaningResponse, Failure> {
     let Outcome::CleaningCompleted { verdict, .. } = outcome else { return Err(Failure::unexpected(outcome)) };
     let accepted = matches!(verdict, Verdict::Clean | Verdict::Stopped);
-    let reason = if accepted { String::new() } else { verdict_out(verdict) };
+    let reason = if accepted { String::new() } else { format_verdict(verdict) };
     Ok(v1::ReportCleaningResponse { header: None, accepted, reason })
 }
 

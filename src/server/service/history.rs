@@ -10,7 +10,7 @@ use remuda_registry::row::{self, ReturnRow};
 use remuda_registry::worker::StateKind;
 use remuda_registry::{EventKind, Millis};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::history::{PastReturn, PresentState, history_out};
+use remuda_wire::convert::history::{PastReturn, PresentState, worker_history_to_proto};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
@@ -60,7 +60,7 @@ pub(super) async fn read_state_history(
         let before = state_before_return(&rows, &row).await?;
         past.push(PastReturn { row, before });
     }
-    let parts = history_out(&present, &past);
+    let parts = worker_history_to_proto(&present, &past);
     Ok(v1::GetWorkerHistoryResponse { header: Some(replica.read_header(point, shown)?), parts })
 }
 

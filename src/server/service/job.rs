@@ -17,7 +17,10 @@ use remuda_registry::job::{EndedJob, JobEnd, LiveJob, Visitor};
 use remuda_registry::row::{self, Table};
 use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::{Command, EndedJobFilter, JobId, Request, Revision, Token, WorkerId};
-use remuda_wire::convert::job::{describe_in, ended_out, lease_in, running_out, stop_in, visit_out};
+use remuda_wire::convert::job::{
+    describe_job_from_proto, ended_job_to_proto, lease_id_from_proto, running_job_to_proto, stop_job_from_proto,
+    visit_to_proto,
+};
 use remuda_wire::convert::sharing::why_granted;
 use remuda_wire::convert::{Violations, duration, limits};
 use remuda_wire::name::{self, Parent};
@@ -90,7 +93,7 @@ impl v1::job_service_server::JobService for JobService {
 
 async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -> Result<v1::GetJobResponse, Failure> {
     let mut found = Violations::default();
-    let lease = lease_in(&mut found, &request.worker, request.epoch);
+    let lease = lease_id_from_proto(&mut found, &request.worker, request.epoch);
     validate_read_options(&mut found, request.read.as_ref());
     let (worker, epoch) = found.finish(lease)?;
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
@@ -100,7 +103,7 @@ async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -
     let (waited, reason) = events.and_then(|events| why_granted(&events, epoch)).unzip();
     let (visits, shown) = replica.node.read(|state| {
         let own = state.visits(&worker).iter().filter(|visit| visit.visitor.epoch == epoch);
-        (own.map(visit_out).collect(), state.revision())
+        (own.map(visit_to_proto).collect(), state.revision())
     });
     let header = Some(replica.read_header(point, shown)?);
     let waited = waited.map(duration);
@@ -117,7 +120,7 @@ pub(super) async fn find_job(
 ) -> Result<(v1::Job, Revision), Failure> {
     let node = &replica.node;
     let running = node.read(|state| {
-        let job = running_out(state, (worker, epoch), node.log_time(state))?;
+        let job = running_job_to_proto(state, (worker, epoch), node.log_time(state))?;
         Some((job, state.worker(worker)?.lease()?.granted.revision))
     });
     if let Some(running) = running {
@@ -126,7 +129,7 @@ pub(super) async fn find_job(
     let ended = find_ended_job(&node.rows().await?, worker, epoch).await?;
     let (return_id, job) =
         ended.ok_or_else(|| job_not_found_error(format!("no job with epoch {epoch} was found on worker {worker}")))?;
-    Ok((node.read(|state| ended_out(state, return_id, &job)), job.granted_in))
+    Ok((node.read(|state| ended_job_to_proto(state, return_id, &job)), job.granted_in))
 }
 
 /// Finds the finished job whose lease had the fencing token `epoch`, and the id of the worker's return that ended it.
@@ -172,7 +175,8 @@ async fn list(
         let matches_filters = (request.job_id.is_empty() || job.job.as_str() == request.job_id)
             && !(request.failed && job.end == JobEnd::Succeeded)
             && selector.matches(&job.labels);
-        Ok((is_under_parent && matches_filters).then(|| replica.node.read(|state| ended_out(state, return_id, &job))))
+        Ok((is_under_parent && matches_filters)
+            .then(|| replica.node.read(|state| ended_job_to_proto(state, return_id, &job))))
     };
 
     let filter = EndedJobFilter {
@@ -207,7 +211,7 @@ async fn describe(
     request: v1::DescribeJobRequest,
     deadline: Instant,
 ) -> Result<v1::DescribeJobResponse, Failure> {
-    let command = describe_in(&request)?;
+    let command = describe_job_from_proto(&request)?;
     replica.check_level(&command)?;
     let done = replica.propose(Request::unmarked(command), deadline).await?;
     Ok(v1::DescribeJobResponse { header: Some(replica.header(done.revision, false)) })
@@ -218,7 +222,7 @@ async fn stop(
     request: v1::StopJobRequest,
     deadline: Instant,
 ) -> Result<v1::StopJobResponse, Failure> {
-    let (job, command) = stop_in(&request)?;
+    let (job, command) = stop_job_from_proto(&request)?;
     let about = if let LiveJob::Running(worker, _) = &job { About::Worker(worker) } else { About::None };
     replica.prepare_read(about, None, deadline).await?;
     replica.check_level(&command)?;
@@ -254,7 +258,7 @@ async fn visit(
     secret[..VISIT_PREFIX.len()].copy_from_slice(VISIT_PREFIX);
 
     let mut found = Violations::default();
-    let lease = lease_in(&mut found, &request.worker, request.epoch);
+    let lease = lease_id_from_proto(&mut found, &request.worker, request.epoch);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let hash = found.secret("secret", &secret);
     let (worker, epoch) = found.finish(lease)?;
@@ -305,7 +309,7 @@ async fn check_visit(
 ) -> Result<v1::CheckVisitResponse, Failure> {
     let (_, visit, shown) =
         find_active_visit(replica, &request.worker, request.epoch, &request.secret, deadline).await?;
-    Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_out(&visit)) })
+    Ok(v1::CheckVisitResponse { header: Some(replica.header(shown, false)), visit: Some(visit_to_proto(&visit)) })
 }
 
 /// Returns the visit (a grant of temporary access to a job) that `secret` identifies. Fails if the visit has ended,
@@ -318,7 +322,7 @@ async fn find_active_visit(
     deadline: Instant,
 ) -> Result<(WorkerId, remuda_registry::job::Visit, Revision), Failure> {
     let mut found = Violations::default();
-    let lease = lease_in(&mut found, worker, epoch);
+    let lease = lease_id_from_proto(&mut found, worker, epoch);
     let secret = found.secret("secret", secret);
     let (worker, epoch) = found.finish(lease)?;
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;

@@ -7,8 +7,8 @@ use remuda_registry::Outcome;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::failure_policy::{job_key_out, unfence_in};
-use remuda_wire::convert::request::marked;
+use remuda_wire::convert::failure_policy::{job_key_to_proto, unfence_job_key_from_proto};
+use remuda_wire::convert::request::build_registry_request;
 use remuda_wire::{name, v1};
 
 use super::validate_read_options;
@@ -46,7 +46,7 @@ pub async fn list(
         let named = row::job_key_name(key).ok_or_else(|| Failure::unreadable("a job key has no name"))?;
         let record = row::decode_job_key(value).map_err(Failure::unreadable)?;
         let listed = record.blocked.is_some() || !request.fenced;
-        Ok(listed.then(|| job_key_out(&named, &record)))
+        Ok(listed.then(|| job_key_to_proto(&named, &record)))
     };
     let prefix = row::job_key_prefix(&pool);
     let (job_keys, last) = page.collect(Table::JobKey, Some(prefix), size, ROWS_PER_SCAN, message).await?;
@@ -65,7 +65,8 @@ pub async fn unfence(
     request: v1::UnfenceJobKeyRequest,
     deadline: Instant,
 ) -> Result<v1::UnfenceJobKeyResponse, Failure> {
-    let proposal = marked("UnfenceJobKey", request.request.as_ref(), unfence_in(&request))?;
+    let proposal =
+        build_registry_request("UnfenceJobKey", request.request.as_ref(), unfence_job_key_from_proto(&request))?;
     let done = replica.propose(proposal, deadline).await?;
     match done.outcome {
         Outcome::JobKeyUnfenced { .. } => {

@@ -17,8 +17,11 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::request::{OutcomeRow, Record};
 use remuda_registry::{Command, Outcome, Request as Proposal};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::lease::{cancel_in, lease_out, met_out, renewals_in, return_in, with_worker_and_agent};
-use remuda_wire::convert::request::{id_in, marked};
+use remuda_wire::convert::lease::{
+    cancel_acquire_from_proto, lease_to_proto, prior_state_code, renewals_from_proto, return_worker_from_proto,
+    with_worker_and_agent,
+};
+use remuda_wire::convert::request::{build_registry_request, parse_request_id};
 use remuda_wire::{name, reasons, v1};
 use tonic::{Response, Status, Streaming};
 
@@ -73,7 +76,7 @@ impl LeaseService {
         request: v1::RenewLeasesRequest,
         deadline: Instant,
     ) -> Result<v1::RenewLeasesResponse, Failure> {
-        let renewals = renewals_in(&request)?;
+        let renewals = renewals_from_proto(&request)?;
         access::check_holder(&self.replica.node, &renewals, deadline).await?;
         let (revision, results) = self.replica.renewals.renew(renewals, deadline).await?;
         Ok(v1::RenewLeasesResponse { header: Some(self.replica.header(revision, false)), results })
@@ -103,7 +106,7 @@ impl LeaseService {
             let now = self.replica.node.log_time(state);
             let row = state.worker(&worker).ok_or_else(|| Refusal::WorkerNotFound { worker: worker.clone() })?;
             let live = row.session.and_then(|_| state.agent(&row.agent));
-            let lease = lease_out(row, live.map_or("", |agent| &agent.endpoint), now);
+            let lease = lease_to_proto(row, live.map_or("", |agent| &agent.endpoint), now);
             let lease = lease.map(|lease| with_worker_and_agent(lease, state, row));
             Ok::<_, Refusal>((lease, state.revision()))
         })?;
@@ -118,7 +121,7 @@ impl LeaseService {
         deadline: Instant,
     ) -> Result<v1::GetRequestOutcomeResponse, Failure> {
         let mut found = Violations::default();
-        let id = found.take("request_id", id_in(&request.request_id));
+        let id = found.take("request_id", parse_request_id(&request.request_id));
         validate_read_options(&mut found, request.read.as_ref());
         let id = found.finish(id)?;
         let point = self.replica.prepare_read(About::None, request.read.as_ref(), deadline).await?;
@@ -136,13 +139,13 @@ impl LeaseService {
 
 /// Validates a `CancelAcquire` request and converts it to a proposal.
 fn cancel_acquire_proposal(request: &v1::CancelAcquireRequest) -> Result<Proposal, Violations> {
-    marked("CancelAcquire", request.request.as_ref(), cancel_in(request))
+    build_registry_request("CancelAcquire", request.request.as_ref(), cancel_acquire_from_proto(request))
 }
 
 /// Builds the response to a `CancelAcquire` request, without its header.
 fn cancel_acquire_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse, Failure> {
     let Outcome::AcquireCancelled { was } = outcome else { return Err(Failure::unexpected(&outcome)) };
-    Ok(v1::CancelAcquireResponse { header: None, met: met_out(&was).to_owned() })
+    Ok(v1::CancelAcquireResponse { header: None, met: prior_state_code(&was).to_owned() })
 }
 
 /// Validates a `ReturnWorker` request and converts it to a proposal.
@@ -150,7 +153,8 @@ fn cancel_acquire_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse
 /// `not_started` is applied after the request's deduplication mark has been computed, so that a retry is recognized by
 /// every release and at every feature level.
 fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
-    let mut proposal = marked("ReturnWorker", request.request.as_ref(), return_in(request))?;
+    let mut proposal =
+        build_registry_request("ReturnWorker", request.request.as_ref(), return_worker_from_proto(request))?;
     if request.not_started
         && replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
         && let Command::BeginReturn { outcome, .. } = &mut proposal.command

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use remuda_registry::PoolId;
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::needs::need_out;
+use remuda_wire::convert::needs::need_to_proto;
 use remuda_wire::v1;
 
 use super::validate_read_options;
@@ -50,7 +50,7 @@ pub(super) async fn list_operator_problems(
     for pool in &pools {
         needs.extend(replica.node.read(|state| {
             let found = state.needs_of(pool);
-            found.iter().map(|need| need_out(state, need)).collect::<Vec<_>>()
+            found.iter().map(|need| need_to_proto(state, need)).collect::<Vec<_>>()
         }));
     }
     Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs: select_most_harmful(needs) })

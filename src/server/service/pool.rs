@@ -12,9 +12,12 @@ use remuda_registry::pool::PoolSpec;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
 use remuda_registry::{Command, Outcome, PoolId, Request as Proposal, RequestMark, Revision};
-use remuda_wire::convert::pool::{Update, counts_out, create_in, delete_in, merged, pool_out, spec_out, update_in};
-use remuda_wire::convert::request::{mark_of, marked};
-use remuda_wire::convert::{Violations, duration, word};
+use remuda_wire::convert::pool::{
+    Update, apply_pool_update, create_pool_from_proto, delete_pool_from_proto, pool_spec_to_proto, pool_to_proto,
+    update_pool_from_proto, worker_counts_to_proto,
+};
+use remuda_wire::convert::request::{build_registry_request, with_retry_metadata};
+use remuda_wire::convert::{Violations, duration, upper_snake_case};
 use remuda_wire::{name, reasons, v1};
 
 use super::call::call;
@@ -72,7 +75,7 @@ impl PoolService {
             let pool = state.pool(id).ok_or_else(|| Refusal::PoolNotFound { pool: id.clone() })?;
             let counts = state.pool_counts(id).unwrap_or_default();
             let by_state = counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-            let message = pool_out(pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX));
+            let message = pool_to_proto(pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX));
             Ok((message, state.revision()))
         })
     }
@@ -82,7 +85,8 @@ impl PoolService {
         request: v1::CreatePoolRequest,
         deadline: Instant,
     ) -> Result<v1::CreatePoolResponse, Failure> {
-        let ((pool, mut spec, actor), _) = mark_of("CreatePool", request.request.as_ref(), create_in(&request))?;
+        let ((pool, mut spec, actor), _) =
+            with_retry_metadata("CreatePool", request.request.as_ref(), create_pool_from_proto(&request))?;
         // Compute the deduplication mark without the default that depends on the feature level, so that every release
         // recognizes a retry.
         let portable = Box::new(with_legacy_probe_suspension(spec.clone(), request.spec.as_ref()));
@@ -100,14 +104,16 @@ impl PoolService {
             if self.replica.node.read(|state| state.pool(&pool).is_some()) {
                 return Err(Refusal::PoolExists { pool }.into());
             }
-            let preview = v1::Pool { name: name::pool_name(&pool), spec: Some(spec_out(&spec)), ..Default::default() };
+            let preview =
+                v1::Pool { name: name::pool_name(&pool), spec: Some(pool_spec_to_proto(&spec)), ..Default::default() };
             let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
             return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(preview) });
         }
         let command = Command::CreatePool { pool: pool.clone(), spec: Box::new(spec), actor: actor.clone() };
         self.replica.check_level(&command)?;
         let portable = Command::CreatePool { pool: pool.clone(), spec: portable, actor };
-        let proposal = Proposal { command, ..marked("CreatePool", request.request.as_ref(), Ok(portable))? };
+        let proposal =
+            Proposal { command, ..build_registry_request("CreatePool", request.request.as_ref(), Ok(portable))? };
         let revision = pool_saved_revision(&self.replica.propose(proposal, deadline).await?)?;
         let created = self.pool_after_write(&pool, revision, deadline).await?;
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(created) })
@@ -146,7 +152,8 @@ impl PoolService {
         request: v1::UpdatePoolRequest,
         deadline: Instant,
     ) -> Result<v1::UpdatePoolResponse, Failure> {
-        let (update, mark) = mark_of("UpdatePool", request.request.as_ref(), update_in(&request))?;
+        let (update, mark) =
+            with_retry_metadata("UpdatePool", request.request.as_ref(), update_pool_from_proto(&request))?;
         let mark = mark.filter(|_| !request.validate_only);
         if request.validate_only {
             access::caller().record_detail("dry run".to_owned());
@@ -205,7 +212,7 @@ impl PoolService {
             _ if known => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
             Some((now, generation)) => {
                 let now = if has_legacy_timeouts { Arc::new(now.with_upgraded_timeouts()) } else { now };
-                Ok((merged(request, &now)?, update.etag.unwrap_or(generation)))
+                Ok((apply_pool_update(request, &now)?, update.etag.unwrap_or(generation)))
             }
             None if request.validate_only => Err(Refusal::PoolNotFound { pool: update.pool.clone() }.into()),
             None => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
@@ -223,7 +230,7 @@ impl PoolService {
         if presented != preview.generation {
             return Err(Refusal::EtagMismatch { presented, current: preview.generation }.into());
         }
-        preview.spec = Some(spec_out(spec));
+        preview.spec = Some(pool_spec_to_proto(spec));
         let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
         Ok(v1::UpdatePoolResponse { header: Some(header), pool: Some(preview) })
     }
@@ -233,7 +240,8 @@ impl PoolService {
         request: v1::DeletePoolRequest,
         deadline: Instant,
     ) -> Result<v1::DeletePoolResponse, Failure> {
-        let proposal = marked("DeletePool", request.request.as_ref(), delete_in(&request))?;
+        let proposal =
+            build_registry_request("DeletePool", request.request.as_ref(), delete_pool_from_proto(&request))?;
         let done = self.replica.propose(proposal, deadline).await?;
         match done.outcome {
             Outcome::PoolDeleted { .. } => {
@@ -261,7 +269,7 @@ impl PoolService {
                 .read(|state| caller.covers(state, &pool.id).then(|| state.pool_counts(&pool.id).unwrap_or_default()));
             let Some(counts) = counts else { return Ok(None) };
             let by_state = counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-            Ok(Some(pool_out(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX))))
+            Ok(Some(pool_to_proto(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX))))
         };
         let (pools, last) = page.collect(Table::Pool, None, size, ROWS_PER_SCAN, message).await?;
 
@@ -331,14 +339,15 @@ fn pool_stats(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolS
     let ended = statistics.returns_succeeded + statistics.returns_failed;
     let failed_checks = statistics.receipts_unhealthy;
     let open = statistics.returns_begun.saturating_sub(ended);
-    let by_reason = statistics.returns_failed_by_reason.iter().map(|(reason, count)| (word(reason), *count));
+    let by_reason =
+        statistics.returns_failed_by_reason.iter().map(|(reason, count)| (upper_snake_case(reason), *count));
 
     Some(v1::PoolStats {
         teams: Vec::new(),
         shortages: Vec::new(),
         idle_hosts: Vec::new(),
         pool: name::pool_name(pool),
-        workers: Some(counts_out(counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))),
+        workers: Some(worker_counts_to_proto(counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))),
         waiting: u32::try_from(counts.waiting).unwrap_or(u32::MAX),
         leases: statistics.leases,
         leases_reused: statistics.leases_reused,

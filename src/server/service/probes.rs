@@ -4,8 +4,8 @@
 use std::time::Instant;
 
 use remuda_registry::Outcome;
-use remuda_wire::convert::failure_policy::resume_probe_in;
-use remuda_wire::convert::request::marked;
+use remuda_wire::convert::failure_policy::resume_probe_from_proto;
+use remuda_wire::convert::request::build_registry_request;
 use remuda_wire::v1;
 
 use crate::failure::Failure;
@@ -20,7 +20,7 @@ pub async fn resume(
     request: v1::ResumeProbeRequest,
     deadline: Instant,
 ) -> Result<v1::ResumeProbeResponse, Failure> {
-    let proposal = marked("ResumeProbe", request.request.as_ref(), resume_probe_in(&request))?;
+    let proposal = build_registry_request("ResumeProbe", request.request.as_ref(), resume_probe_from_proto(&request))?;
     let done = replica.propose(proposal, deadline).await?;
     match done.outcome {
         Outcome::ProbeResumed { .. } => {

@@ -10,8 +10,8 @@ use remuda_registry::PoolId;
 use remuda_registry::queue::Wanting;
 use remuda_registry::refusal::Refusal;
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::queue::waiter_out;
-use remuda_wire::convert::sharing::{idle_hosts_out, shortage_out, teams_out};
+use remuda_wire::convert::queue::waiter_to_proto;
+use remuda_wire::convert::sharing::{idle_hosts_to_proto, shortage_to_proto, team_stats_to_proto};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::v1;
 
@@ -111,7 +111,7 @@ fn fill_page(
         for (at, status) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
             let (waiter, count) = &queue[*at];
             let fits = outlook.fitting.get(&waiter.key);
-            let message = replica.node.read(|state| waiter_out(state, (waiter, *count), &status, fits));
+            let message = replica.node.read(|state| waiter_to_proto(state, (waiter, *count), &status, fits));
             let position = begin - queue.len() + at + 1;
             if !builder.add((position as u64).to_be_bytes().to_vec(), Some(message)) {
                 return false;
@@ -130,7 +130,7 @@ pub(super) async fn add_capacity_stats(replica: &Replica, pool: &PoolId, stats: 
     let (outlook, mut teams, hosts, now) =
         node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
     outlook.count_waiting(&queue, &mut teams);
-    stats.teams = teams_out(teams, now);
-    stats.shortages = outlook.short(&outlook.within_limits(&queue)).into_iter().map(shortage_out).collect();
-    stats.idle_hosts = idle_hosts_out(hosts, now);
+    stats.teams = team_stats_to_proto(teams, now);
+    stats.shortages = outlook.short(&outlook.within_limits(&queue)).into_iter().map(shortage_to_proto).collect();
+    stats.idle_hosts = idle_hosts_to_proto(hosts, now);
 }

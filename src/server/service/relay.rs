@@ -18,7 +18,7 @@ use remuda_registry::WorkerId;
 use remuda_registry::warm::TEAM_LABEL;
 use remuda_wire::agent::v1::LeaseProof;
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::job::lease_in;
+use remuda_wire::convert::job::lease_id_from_proto;
 use remuda_wire::reasons;
 use remuda_wire::v1::{self, RelayToAgentRequest, RelayToAgentResponse};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -133,7 +133,7 @@ async fn read_first_request(requests: &mut RelayRequests, deadline: Instant) -> 
 /// proof's secret.
 async fn authorize(replica: &Replica, proof: &LeaseProof, deadline: Instant) -> Result<(WorkerId, v1::Job), Failure> {
     let mut found = Violations::default();
-    let lease = lease_in(&mut found, &proof.worker, proof.epoch);
+    let lease = lease_id_from_proto(&mut found, &proof.worker, proof.epoch);
     found.secret("secret", &proof.secret);
     let (worker, epoch) = found.finish(lease)?;
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;

@@ -10,7 +10,7 @@ use remuda_registry::row::{self, ReturnRow, RunRow, Table};
 use remuda_registry::worker::{Cleaning, StateKind, Step};
 use remuda_registry::{EventKind, Revision, Token, WorkerId};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::returns::{ReturnParts, return_out};
+use remuda_wire::convert::returns::{ReturnParts, return_to_proto};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::{reasons, v1};
 
@@ -130,7 +130,7 @@ pub async fn list(
         let message = match value {
             Some(value) => {
                 let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-                Some(return_to_proto(replica, &page.rows, &row).await?.0)
+                Some(read_return_details(replica, &page.rows, &row).await?.0)
             }
             None => None,
         };
@@ -234,10 +234,14 @@ async fn read_return_record(
         return Err(failure.about("remuda.v1.Return", name::return_name(worker, token)));
     };
     let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-    return_to_proto(replica, rows, &row).await
+    read_return_details(replica, rows, &row).await
 }
 
-async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Result<(v1::Return, Revision), Failure> {
+async fn read_return_details(
+    replica: &Replica,
+    rows: &Rows,
+    row: &ReturnRow,
+) -> Result<(v1::Return, Revision), Failure> {
     let from = row::run_prefix(&row.worker, row.return_id);
     let until = row::run_prefix(&row.worker, Token(row.return_id.0 + 1));
     let found = rows.scan(from, until, limits::MAX_CLEANING_RUNS_PER_RETURN).await.map_err(Failure::unreadable)?;
@@ -259,7 +263,7 @@ async fn return_to_proto(replica: &Replica, rows: &Rows, row: &ReturnRow) -> Res
         Some(end) => admitted = find_available_transition(rows, &row.worker, end.ended.revision).await?,
     }
     let now = replica.node.read(|state| replica.node.log_time(state));
-    Ok((return_out(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
+    Ok((return_to_proto(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
 }
 
 /// Checks whether the log entry `ended`, which ended a return of `worker`, also made the worker Available. If so,

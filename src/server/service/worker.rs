@@ -8,8 +8,10 @@ use remuda_registry::limits::DEPARTURES_LEVEL;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Command, LogTime, Outcome, Revision, SessionId};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::request::marked;
-use remuda_wire::convert::worker::{OperatorRequest, drain_in, of_lease, operate_in, states_in};
+use remuda_wire::convert::request::build_registry_request;
+use remuda_wire::convert::worker::{
+    OperatorRequest, drain_worker_from_proto, operator_command_from_proto, restrict_to_lease, state_filter_from_proto,
+};
 use remuda_wire::mask::{ReadMask, is_path};
 use remuda_wire::{name, selector, v1};
 use tonic::Response;
@@ -59,7 +61,7 @@ impl WorkerService {
         let all = !matches!(parent, Some(name::Parent::Worker(_)));
         found.require(all, "parent", "must be empty, `pools/-` or `pools/{pool}`");
         let selector = found.take("selector", selector::parse(&request.selector));
-        let states = states_in(&mut found, "states", &request.states);
+        let states = state_filter_from_proto(&mut found, "states", &request.states);
         let size = found.page_size("page_size", request.page_size);
 
         let paths = request.read_mask.map(|mask| mask.paths).unwrap_or_default();
@@ -104,7 +106,10 @@ impl WorkerService {
         } else {
             Operation::Retire { now }
         };
-        let command = operate_in(OperatorRequest { name, actor, reason, etag }, of_lease(request.epoch, operation));
+        let command = operator_command_from_proto(
+            OperatorRequest { name, actor, reason, etag },
+            restrict_to_lease(request.epoch, operation),
+        );
         self.propose_operation("RetireWorker", command, request.request.as_ref(), deadline).await
     }
 
@@ -116,7 +121,7 @@ impl WorkerService {
         options: Option<&v1::RequestOptions>,
         deadline: Instant,
     ) -> Result<(Revision, v1::Worker), Failure> {
-        let proposal = marked(method, options, command)?;
+        let proposal = build_registry_request(method, options, command)?;
         self.replica.check_level(&proposal.command)?;
         let done = self.replica.propose(proposal, deadline).await?;
         let Outcome::Operated { worker, generation, state } = done.outcome else {
@@ -130,7 +135,7 @@ impl WorkerService {
         }
         let message = message.unwrap_or_else(|| v1::Worker {
             name: name::worker_name(&worker),
-            state: remuda_wire::convert::worker::state_out(state).into(),
+            state: remuda_wire::convert::worker::worker_state_to_proto(state).into(),
             etag: generation.to_string(),
             ..Default::default()
         });
@@ -146,7 +151,8 @@ macro_rules! operation {
             let request = request.into_inner();
             let operation: fn(&v1::$request) -> Operation = $operation;
             let v1::$request { name, actor, reason, etag, .. } = &request;
-            let command = operate_in(OperatorRequest { name, actor, reason, etag }, operation(&request));
+            let command =
+                operator_command_from_proto(OperatorRequest { name, actor, reason, etag }, operation(&request));
             let answer = service.propose_operation($name, command, request.request.as_ref(), deadline).await;
             let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
             let header = Some(service.replica.header(revision, false));
@@ -181,8 +187,9 @@ impl v1::worker_service_server::WorkerService for WorkerService {
     method!(WorkerService, drain_worker, v1::DrainWorkerRequest, v1::DrainWorkerResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let request = request.into_inner();
-        let answer =
-            service.propose_operation("DrainWorker", drain_in(&request), request.request.as_ref(), deadline).await;
+        let answer = service
+            .propose_operation("DrainWorker", drain_worker_from_proto(&request), request.request.as_ref(), deadline)
+            .await;
         let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
         let header = Some(service.replica.header(revision, false));
         Ok(Response::new(v1::DrainWorkerResponse { header, worker: Some(worker) }))
@@ -190,7 +197,7 @@ impl v1::worker_service_server::WorkerService for WorkerService {
 
     operation!(set_maintenance, "SetMaintenance", SetMaintenanceRequest, SetMaintenanceResponse, |request| {
         let v1::SetMaintenanceRequest { now, hold, epoch, .. } = *request;
-        of_lease(epoch, if hold { Operation::Hold { now } } else { Operation::Maintain { now } })
+        restrict_to_lease(epoch, if hold { Operation::Hold { now } } else { Operation::Maintain { now } })
     });
 
     operation!(resume_worker, "ResumeWorker", ResumeWorkerRequest, ResumeWorkerResponse, |_| Operation::Resume);

@@ -20,8 +20,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use remuda_registry::lease::{Lease, Renewal};
 use remuda_registry::{Command, Millis, Outcome, Request, Revision, State};
-use remuda_wire::convert::lease::{renew_after, renewed_out, unconfirmed_out, unrenewed_out};
-use remuda_wire::convert::worker::cordon_out;
+use remuda_wire::convert::lease::{
+    granted_renewal_to_proto, refused_renewal_to_proto, renew_after, unconfirmed_renewal_to_proto,
+};
+use remuda_wire::convert::worker::cordon_to_proto;
 use remuda_wire::v1;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -111,7 +113,7 @@ impl Renewals {
 
         let mut results = results.into_iter();
         let merged = renewals.iter().zip(refusals).filter_map(|(renewal, refusal)| match refusal {
-            Some(refusal) => Some(unrenewed_out(renewal, refusal.code(), refusal.to_string())),
+            Some(refusal) => Some(refused_renewal_to_proto(renewal, refusal.code(), refusal.to_string())),
             None => results.next(),
         });
         Ok((revision, merged.collect()))
@@ -143,7 +145,9 @@ impl Renewals {
 
         let (revision, results) = committed?;
         let mut results = results.into_iter();
-        let answer = |(renewal, unconfirmed)| if unconfirmed { Some(unconfirmed_out(renewal)) } else { results.next() };
+        let answer = |(renewal, unconfirmed)| {
+            if unconfirmed { Some(unconfirmed_renewal_to_proto(renewal)) } else { results.next() }
+        };
         Ok((revision, renewals.iter().zip(unconfirmed).filter_map(answer).collect()))
     }
 
@@ -176,8 +180,8 @@ impl Renewals {
             (fair_interval(state), renewals.iter().map(|renewal| drain_notice(state, renewal)).collect())
         });
         let out = renewals.iter().zip(results).zip(notices).map(|((renewal, result), draining)| match result {
-            Ok(renewed) => renewed_out(&renewed, renew_in(renewed.granted, fair), draining),
-            Err(refusal) => unrenewed_out(renewal, refusal.code(), refusal.to_string()),
+            Ok(renewed) => granted_renewal_to_proto(&renewed, renew_in(renewed.granted, fair), draining),
+            Err(refusal) => refused_renewal_to_proto(renewal, refusal.code(), refusal.to_string()),
         });
         Ok((revision, out.collect()))
     }
@@ -260,7 +264,7 @@ fn drain_notice(state: &State, renewal: &Renewal) -> Option<v1::Cordon> {
     state
         .worker(&renewal.worker)
         .filter(|worker| worker.drain.is_some() || worker.pending_move.is_some())
-        .and_then(cordon_out)
+        .and_then(cordon_to_proto)
 }
 
 /// Returns the renewal interval per lease that keeps the cluster's total renewal rate within its limit.

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{AgentId, Revision, SessionId, State, WorkerId};
-use remuda_wire::convert::agent::assignment_of;
+use remuda_wire::convert::agent::worker_assignment_to_proto;
 use remuda_wire::v1;
 
 use crate::access::{self, About};
@@ -183,7 +183,7 @@ impl AssignmentStream {
 
     fn assignment(&self, state: &State, id: &WorkerId, now: remuda_registry::LogTime) -> Option<v1::Assignment> {
         let belongs_to_other_agent = state.worker(id).is_some_and(|worker| worker.agent != self.agent);
-        (!belongs_to_other_agent).then(|| assignment_of(state, id, now))
+        (!belongs_to_other_agent).then(|| worker_assignment_to_proto(state, id, now))
     }
 }
 

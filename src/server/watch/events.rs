@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use remuda_registry::account::Scope;
 use remuda_registry::selector::Selector;
 use remuda_registry::{Event, Revision, row};
-use remuda_wire::convert::event::{event_out, pool_of};
+use remuda_wire::convert::event::{event_to_proto, pool_of_event};
 use remuda_wire::mask::ReadMask;
 use remuda_wire::name::Parent;
 use remuda_wire::{reasons, v1};
@@ -289,7 +289,7 @@ impl EventStream {
         }
         let numbered = (0_u32..).zip(batch.events.iter());
         let fits = numbered.filter(|(_, event)| self.options.includes(event) && is_in_scope(&self.scope, event));
-        let events = fits.map(|(ordinal, event)| event_out(batch.revision, ordinal, event));
+        let events = fits.map(|(ordinal, event)| event_to_proto(batch.revision, ordinal, event));
         let mut parts = split_by_size(events, MAX_RESPONSE_BYTES).into_iter().peekable();
         while let Some(events) = parts.next() {
             let more = parts.peek().is_some();
@@ -360,7 +360,7 @@ impl WatchOptions {
 pub fn is_below(parent: &Parent, event: &Event) -> bool {
     match parent {
         Parent::All => true,
-        Parent::Pool(pool) => pool_of(&event.fact) == Some(pool),
+        Parent::Pool(pool) => pool_of_event(&event.fact) == Some(pool),
         Parent::Worker(worker) => event.fact.worker() == Some(worker),
     }
 }

@@ -21,8 +21,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use remuda_registry::selector::Selector;
 use remuda_registry::{Frame, Outcome, Revision};
-use remuda_wire::convert::event::event_out;
-use remuda_wire::convert::log::command_out;
+use remuda_wire::convert::event::event_to_proto;
+use remuda_wire::convert::log::command_to_proto;
 use remuda_wire::name::Parent;
 use remuda_wire::v1;
 
@@ -224,7 +224,7 @@ fn entry_to_proto(published: &AppliedEntry) -> v1::LogEntry {
             let first_event = begun;
             let event_count = end - begun;
             begun = end;
-            let command = command_out(request.mark.as_ref(), &request.command, result, first);
+            let command = command_to_proto(request.mark.as_ref(), &request.command, result, first);
             v1::LogCommand { first_event, event_count, ..command }
         };
         executed_commands.map(command).collect()
@@ -237,7 +237,7 @@ fn entry_to_proto(published: &AppliedEntry) -> v1::LogEntry {
         log_time_ms: published.log_time.0,
         gap: frame.as_ref().is_some_and(|frame| frame.gap),
         commands,
-        events: numbered.map(|(ordinal, event)| event_out(published.revision, ordinal, event)).collect(),
+        events: numbered.map(|(ordinal, event)| event_to_proto(published.revision, ordinal, event)).collect(),
         digest: published.digest.map(|digest| digest.to_string()).unwrap_or_default(),
         commands_unknown: false,
         stamp_ms: frame.as_ref().map_or(0, |frame| frame.stamp.0),

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use remuda_registry::account::Scope;
 use remuda_registry::{Event, Revision, row};
-use remuda_wire::convert::event::event_out;
+use remuda_wire::convert::event::event_to_proto;
 use remuda_wire::name::Parent;
 use remuda_wire::v1;
 
@@ -104,7 +104,7 @@ impl PastEvents {
             (0_u32..).zip(events).filter(|(_, event)| is_below(&query.parent, event) && is_in_scope(scope, event))
         {
             if query.routine || !is_routine(&event.fact) {
-                taken.push(event_out(revision, ordinal, event));
+                taken.push(event_to_proto(revision, ordinal, event));
             } else {
                 left_out += 1;
             }

@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use remuda_registry::event::WorkerMoved;
 use remuda_registry::{Command, Digest, Event, EventKind, Outcome, Revision};
-use remuda_wire::convert::event::verdict_out;
-use remuda_wire::convert::word;
+use remuda_wire::convert::event::format_verdict;
+use remuda_wire::convert::upper_snake_case;
 
 use super::ledger::Ledger;
 use super::routine::is_routine;
@@ -39,16 +39,16 @@ macro_rules! log_transition {
     ($level:ident, $revision:expr, $ordinal:expr, $event:expr, $moved:expr) => {{
         let moved: &WorkerMoved = $moved;
         let name = |state: Option<remuda_registry::worker::StateKind>| {
-            state.map_or_else(String::new, |state| word(&state.to_string()))
+            state.map_or_else(String::new, |state| upper_snake_case(&state.to_string()))
         };
         tracing::$level!(
             target: "remuda::transitions",
             worker = %moved.worker,
             from = name(moved.from),
             to = name(moved.to),
-            cause = moved.cause.map(|cause| word(&cause.to_string())),
+            cause = moved.cause.map(|cause| upper_snake_case(&cause.to_string())),
             reason = moved.reason.as_ref().map(tracing::field::display),
-            verdict = moved.verdict.as_ref().map(verdict_out),
+            verdict = moved.verdict.as_ref().map(format_verdict),
             epoch = moved.epoch.map(|epoch| epoch.0),
             run = moved.run.map(|run| run.0),
             attempt = moved.attempt,
@@ -72,7 +72,7 @@ macro_rules! log_fact {
             revision = $revision.0,
             ordinal = $ordinal,
             term = $event.term,
-            kind = word($fact.name()),
+            kind = upper_snake_case($fact.name()),
             "{}",
             $fact
         );

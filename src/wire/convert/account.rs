@@ -6,7 +6,7 @@ use remuda_registry::command::NewAccount;
 use remuda_registry::limits::ACCOUNT_POOLS_MAX;
 use remuda_registry::{AccountId, LogTime, Millis, SecretHash};
 
-use super::agent::agent_in;
+use super::agent::parse_agent_id;
 use super::{Violations, timestamp};
 use crate::{name, v1};
 
@@ -14,7 +14,7 @@ use crate::{name, v1};
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewAccount, Violations> {
+pub fn create_account_from_proto(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
     let account = found.take("name", name::account(&request.name));
     let is_user_account = account.as_ref().is_none_or(|account| account.agent().is_none());
@@ -69,9 +69,9 @@ pub fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewA
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violations> {
+pub fn enrol_agent_from_proto(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violations> {
     let mut found = Violations::default();
-    let agent = found.take("agent_id", agent_in(&request.agent_id));
+    let agent = found.take("agent_id", parse_agent_id(&request.agent_id));
     let key = parse_token_hash(&request.key_sha256);
     found.require(key.is_some(), "key_sha256", INVALID_HASH_MESSAGE);
     let made = agent.zip(key).map(|(agent, key)| NewAccount {
@@ -125,7 +125,7 @@ fn role_to_proto(role: Role) -> v1::Role {
 
 /// Converts an account and its team to protobuf. `now` and `wall_ms` are the current time on the cluster's replicated
 /// clock and on the wall clock, and are used to convert the account's expiry to wall-clock time.
-pub fn account_out(id: &AccountId, (account, team): (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account {
+pub fn account_to_proto(id: &AccountId, (account, team): (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account {
     // Expired accounts are listed too, so `at` may be earlier than `now`.
     let wall = |at: LogTime| (wall_ms + at.since(now).0).saturating_sub(now.since(at).0);
     v1::Account {
@@ -154,6 +154,14 @@ pub(super) fn new_account_to_proto(new: &NewAccount) -> v1::Account {
     }
 }
 
+former_names! {
+    fn create_in(request: &v1::CreateAccountRequest, actor: &str) -> Result<NewAccount, Violations>
+        = create_account_from_proto;
+    fn enrol_in(request: &v1::EnrolAgentRequest) -> Result<NewAccount, Violations> = enrol_agent_from_proto;
+    fn account_out(id: &AccountId, account: (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account
+        = account_to_proto;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -169,7 +177,7 @@ mod tests {
             uses: Some(1),
             team: String::new(),
         };
-        let found = create_in(&wrong, "admin").expect_err("the request is invalid").0;
+        let found = create_account_from_proto(&wrong, "admin").expect_err("the request is invalid").0;
         let fields: Vec<_> = found.iter().map(|violation| violation.field.as_str()).collect();
         assert_eq!(fields, ["name", "role", "pools[1]", "secret_sha256", "lifetime", "uses"]);
 
@@ -180,14 +188,14 @@ mod tests {
             secret_sha256: vec![1; 32],
             ..Default::default()
         };
-        let made = create_in(&right, "admin").expect("the request is valid");
+        let made = create_account_from_proto(&right, "admin").expect("the request is valid");
         assert_eq!((made.role, &*made.actor, made.lifetime), (Role::Client, "admin", None));
 
         let zeros = v1::CreateAccountRequest { secret_sha256: vec![0; 32], ..right };
-        let found = create_in(&zeros, "admin").expect_err("an all-zero hash marks a removed account").0;
+        let found = create_account_from_proto(&zeros, "admin").expect_err("an all-zero hash marks a removed account").0;
         assert_eq!(found[0].field, "secret_sha256");
         let zeros = v1::EnrolAgentRequest { agent_id: "agent-01".into(), key_sha256: vec![0; 32] };
-        assert_eq!(enrol_in(&zeros).expect_err("it would count as removed").0[0].field, "key_sha256");
+        assert_eq!(enrol_agent_from_proto(&zeros).expect_err("it would count as removed").0[0].field, "key_sha256");
     }
 
     #[test]
@@ -202,7 +210,7 @@ mod tests {
             made: Default::default(),
         };
         let shown = |account: &Account| {
-            account_out(&"ci".into(), (account, ""), LogTime(5_000), 100_000).expires_at.map(|at| at.seconds)
+            account_to_proto(&"ci".into(), (account, ""), LogTime(5_000), 100_000).expires_at.map(|at| at.seconds)
         };
         assert_eq!(shown(&account), Some(104));
         account.expires_at = Some(LogTime(1_000));

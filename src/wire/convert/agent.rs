@@ -11,9 +11,9 @@ use remuda_registry::warm::cache_name;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
 use remuda_registry::{AgentId, Command, LogTime, Millis, SessionId, State, Token, WorkerId};
 
-use super::plan::{FrozenPlan, plan_out, receipt_from_proto};
-use super::worker::{capabilities_from_proto, phase_out, retired_out, state_out};
-use super::{Violations, duration, limits, word};
+use super::plan::{FrozenPlan, cleaning_plan_to_proto, receipt_from_proto};
+use super::worker::{capabilities_from_proto, retired_reason_code, run_stage_code, worker_state_to_proto};
+use super::{Violations, duration, limits, upper_snake_case};
 use crate::execution_endpoint::ExecutionEndpoint;
 use crate::name::limits::{AGENT_BYTES_MAX, AGENT_BYTES_MIN};
 use crate::{name, reasons, v1};
@@ -25,7 +25,7 @@ pub const COMMANDS_CAPABILITY: &str = remuda_registry::agent::COMMANDS_CAPABILIT
 ///
 /// # Errors
 /// Fails if `text` does not match `[a-z0-9-]{8,64}`.
-pub fn agent_in(text: &str) -> Result<AgentId, String> {
+pub fn parse_agent_id(text: &str) -> Result<AgentId, String> {
     let valid_length = (AGENT_BYTES_MIN..=AGENT_BYTES_MAX).contains(&text.len());
     let valid_characters = text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
     if valid_length && valid_characters {
@@ -39,9 +39,9 @@ pub fn agent_in(text: &str) -> Result<AgentId, String> {
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, Violations> {
+pub fn open_session_from_proto(request: &v1::OpenSessionRequest) -> Result<OpenSession, Violations> {
     let mut found = Violations::default();
-    let agent = found.take("agent_id", agent_in(&request.agent_id));
+    let agent = found.take("agent_id", parse_agent_id(&request.agent_id));
     found.require(request.agent_key.len() == 32, "agent_key", "must have 32 bytes");
     let key = found.secret("agent_key", &request.agent_key);
     found.require(request.incarnation > 0, "incarnation", "must be above zero");
@@ -50,7 +50,7 @@ pub fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, 
         if request.lease_only {
             found.text(field, id, limits::TEXT_BYTES_MAX)
         } else {
-            found.needed_text(field, id, limits::TEXT_BYTES_MAX)
+            found.required_text(field, id, limits::TEXT_BYTES_MAX)
         }
     });
     let endpoint = execution_endpoint_from_proto(&mut found, request);
@@ -122,7 +122,7 @@ fn session_worker_from_proto(
 }
 
 /// Converts the result of registering one worker in a session to its protobuf form.
-pub fn registration_out(registration: &Registration) -> v1::SessionWorkerResult {
+pub fn registration_to_proto(registration: &Registration) -> v1::SessionWorkerResult {
     let refused = registration.result.as_ref().err();
     v1::SessionWorkerResult {
         name: name::worker_name(&registration.worker),
@@ -152,9 +152,9 @@ pub struct Heartbeat {
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violations> {
+pub fn heartbeat_from_proto(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violations> {
     let mut found = Violations::default();
-    let agent = found.take("agent_id", agent_in(&request.agent_id));
+    let agent = found.take("agent_id", parse_agent_id(&request.agent_id));
     found.require(request.session > 0, "session", "must be set");
     let session = SessionId(request.session);
     let most = limits::SESSION_WORKERS_MAX;
@@ -191,9 +191,9 @@ pub fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violati
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violations> {
+pub fn cleaning_report_from_proto(request: &v1::ReportCleaningRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
-    found.take("agent_id", agent_in(&request.agent_id));
+    found.take("agent_id", parse_agent_id(&request.agent_id));
     found.require(request.session > 0, "session", "must be set");
     found.require(request.run > 0, "run", "must be set");
     let worker = found.take("worker", name::worker(&request.worker));
@@ -208,7 +208,7 @@ pub fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violati
 /// Builds the assignment that tells an agent what to do with worker `id`. A worker that is being cleaned uses the pool
 /// settings as they were when they were captured for its cleaning run, and a leased worker uses the pool's current
 /// settings.
-pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
+pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
     let Some(worker) = state.worker(id) else { return removed_worker_assignment(id) };
     let generation = match &worker.state {
         WorkerState::Cleaning(cleaning) => Some(cleaning.generation),
@@ -237,7 +237,7 @@ pub fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignme
 fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime) -> v1::Assignment {
     let mut made = v1::Assignment {
         worker: name::worker_name(&worker.id),
-        state: state_out(worker.state.kind()).into(),
+        state: worker_state_to_proto(worker.state.kind()).into(),
         token: worker.token.0,
         ..Default::default()
     };
@@ -248,11 +248,11 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
             made.run = Some(v1::RunAssignment {
                 run: cleaning.run.0,
                 attempt: cleaning.attempt,
-                cause: word(&cleaning.cause.to_string()),
+                cause: upper_snake_case(&cleaning.cause.to_string()),
                 begin_after: Some(duration(cleaning.not_before.since(now))),
-                plan: frozen.map(|frozen| plan_out(frozen, cleaning)),
+                plan: frozen.map(|frozen| cleaning_plan_to_proto(frozen, cleaning)),
                 epoch: cleaning.epoch.map_or(0, |epoch| epoch.0),
-                phase: phase_out(cleaning.stage),
+                phase: run_stage_code(cleaning.stage),
                 job_id: last.map(|last| last.job.to_string()).unwrap_or_default(),
                 stop_only: cleaning.stop_only.is_some(),
             });
@@ -272,7 +272,7 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
                     .unwrap_or_default(),
             });
         }
-        WorkerState::Retired { reason, .. } => made.retired_reason = retired_out(*reason),
+        WorkerState::Retired { reason, .. } => made.retired_reason = retired_reason_code(*reason),
         WorkerState::Ready { .. }
         | WorkerState::Available { .. }
         | WorkerState::Maintenance(_)
@@ -289,6 +289,16 @@ fn removed_worker_assignment(worker: &WorkerId) -> v1::Assignment {
 }
 
 /// Converts a string to the shared `Arc<str>` form that the registry stores.
-pub fn text(text: &str) -> Arc<str> {
+pub fn to_shared_str(text: &str) -> Arc<str> {
     Arc::from(text)
+}
+
+former_names! {
+    fn agent_in(text: &str) -> Result<AgentId, String> = parse_agent_id;
+    fn open_session_in(request: &v1::OpenSessionRequest) -> Result<OpenSession, Violations> = open_session_from_proto;
+    fn registration_out(registration: &Registration) -> v1::SessionWorkerResult = registration_to_proto;
+    fn heartbeat_in(request: &v1::HeartbeatRequest) -> Result<Heartbeat, Violations> = heartbeat_from_proto;
+    fn report_in(request: &v1::ReportCleaningRequest) -> Result<Command, Violations> = cleaning_report_from_proto;
+    fn assignment_of(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment = worker_assignment_to_proto;
+    fn text(text: &str) -> Arc<str> = to_shared_str;
 }

@@ -4,12 +4,12 @@ use remuda_registry::event::Note;
 use remuda_registry::worker::{StateKind, Verdict};
 use remuda_registry::{Event, EventKind, PoolId, Revision, Token, WorkerId};
 
-use super::worker::{reason_out, retired_out, state_out};
-use super::{duration, timestamp, word};
+use super::worker::{maintenance_reason_to_proto, retired_reason_code, worker_state_to_proto};
+use super::{duration, timestamp, upper_snake_case};
 use crate::{name, state_reasons, v1};
 
 /// Returns the pool that an event (`fact`) concerns, or `None` if the event is not specific to a pool.
-pub fn pool_of(fact: &EventKind) -> Option<&PoolId> {
+pub fn pool_of_event(fact: &EventKind) -> Option<&PoolId> {
     match fact {
         EventKind::PoolCreated { pool, .. }
         | EventKind::PoolUpdated { pool, .. }
@@ -35,14 +35,14 @@ pub fn pool_of(fact: &EventKind) -> Option<&PoolId> {
 
 /// Converts an event to its protobuf form. `revision` is the Raft log entry that produced the event, and `ordinal` is
 /// its position among that entry's events.
-pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
+pub fn event_to_proto(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
     let fact = &event.fact;
     let mut made = v1::Event {
         revision: revision.0,
         ordinal,
         term: event.term,
-        kind: word(fact.name()),
-        pool: pool_of(fact).map(name::pool_name).unwrap_or_default(),
+        kind: upper_snake_case(fact.name()),
+        pool: pool_of_event(fact).map(name::pool_name).unwrap_or_default(),
         worker: fact.worker().map(name::worker_name).unwrap_or_default(),
         at: timestamp(event.wall_ms),
         log_time_ms: event.at.0,
@@ -52,7 +52,7 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
     match fact {
         EventKind::Worker(moved) => fill_worker_transition(&mut made, moved),
         EventKind::WorkerNoted { worker, state, note } => {
-            made.from = state_out(*state).into();
+            made.from = worker_state_to_proto(*state).into();
             made.to = made.from;
             fill_worker_event_details(&mut made, worker, note);
         }
@@ -87,12 +87,12 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
             made.detail = format!("step {step}, {workers} of {of} workers went to Maintenance for it");
         }
         EventKind::PoolOutageBegan { cause, workers, of, .. } => {
-            let (reason, subject) = reason_out(cause);
+            let (reason, subject) = maintenance_reason_to_proto(cause);
             made.cause = reason;
             let failing = format!("{workers} of {of} workers are failing");
             made.detail = if subject.is_empty() { failing } else { format!("{subject}: {failing}") };
         }
-        EventKind::PoolOutageEnded { cause, .. } => (made.cause, made.detail) = reason_out(cause),
+        EventKind::PoolOutageEnded { cause, .. } => (made.cause, made.detail) = maintenance_reason_to_proto(cause),
         EventKind::Host { host, actor, because, .. } => {
             made.host = host.to_string();
             made.actor = actor.to_string();
@@ -127,21 +127,21 @@ pub fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event {
 }
 
 fn state_kind_to_proto(kind: Option<StateKind>) -> i32 {
-    kind.map_or(v1::worker::State::Unspecified, state_out).into()
+    kind.map_or(v1::worker::State::Unspecified, worker_state_to_proto).into()
 }
 
 fn fill_worker_transition(message: &mut v1::Event, moved: &remuda_registry::event::WorkerMoved) {
     message.from = state_kind_to_proto(moved.from);
     message.to = state_kind_to_proto(moved.to);
-    let reason = moved.reason.as_ref().map(|reason| reason_out(reason).0);
+    let reason = moved.reason.as_ref().map(|reason| maintenance_reason_to_proto(reason).0);
     let cause = || moved.cause.map(|cause| state_reasons::cause(&cause).to_owned());
-    message.cause = reason.or_else(|| moved.retired.map(retired_out)).or_else(cause).unwrap_or_default();
+    message.cause = reason.or_else(|| moved.retired.map(retired_reason_code)).or_else(cause).unwrap_or_default();
     message.epoch = moved.epoch.map_or(0, |epoch| epoch.0);
     message.run = moved.run.map_or(0, |run| run.0);
     message.attempt = moved.attempt.unwrap_or(0);
     message.job_id = moved.job.as_ref().map(ToString::to_string).unwrap_or_default();
     message.actor = moved.actor.as_ref().map(ToString::to_string).unwrap_or_default();
-    let verdict = moved.verdict.as_ref().map(verdict_out);
+    let verdict = moved.verdict.as_ref().map(format_verdict);
     let details = [verdict, moved.because.as_ref().map(ToString::to_string)];
     message.detail = details.into_iter().flatten().collect::<Vec<_>>().join("; ");
     message.elapsed = Some(duration(moved.elapsed));
@@ -151,10 +151,10 @@ fn fill_worker_transition(message: &mut v1::Event, moved: &remuda_registry::even
 
 /// Formats the verdict of a cleaning run as a reason code, followed by the name of the failed step or probe if there is
 /// one.
-pub fn verdict_out(verdict: &Verdict) -> String {
+pub fn format_verdict(verdict: &Verdict) -> String {
     match verdict {
         Verdict::Unclean(reason) | Verdict::Unhealthy(reason) => {
-            let (word, subject) = reason_out(reason);
+            let (word, subject) = maintenance_reason_to_proto(reason);
             if subject.is_empty() { word } else { format!("{word} {subject}") }
         }
         Verdict::Clean
@@ -210,4 +210,10 @@ fn fill_worker_event_details(message: &mut v1::Event, worker: &WorkerId, note: &
             message.detail = worker.name.to_string();
         }
     }
+}
+
+former_names! {
+    fn pool_of(fact: &EventKind) -> Option<&PoolId> = pool_of_event;
+    fn event_out(revision: Revision, ordinal: u32, event: &Event) -> v1::Event = event_to_proto;
+    fn verdict_out(verdict: &Verdict) -> String = format_verdict;
 }

@@ -36,7 +36,7 @@ pub(super) fn unfit_worker_report_from_proto(
 }
 
 /// Converts a job's report that its worker is broken or must not be reused to its protobuf form.
-pub const fn declared_out(declared: Option<Declaration>) -> v1::Declaration {
+pub const fn declaration_to_proto(declared: Option<Declaration>) -> v1::Declaration {
     match declared {
         None => v1::Declaration::Unspecified,
         Some(Declaration::DoNotReuse) => v1::Declaration::DoNotReuse,
@@ -105,7 +105,7 @@ pub(super) fn failure_options_from_proto(spec: &v1::PoolSpec) -> FailureOptions 
 pub(super) fn fault_rules_to_proto(rules: &FaultRules, options: FailureOptions) -> v1::FaultSettings {
     let exit_code = |(code, declared): (&u8, &Declaration)| v1::ExitCode {
         code: u32::from(*code),
-        declares: declared_out(Some(*declared)).into(),
+        declares: declaration_to_proto(Some(*declared)).into(),
     };
     v1::FaultSettings {
         job_key: rules.job_key.to_string(),
@@ -119,7 +119,7 @@ pub(super) fn fault_rules_to_proto(rules: &FaultRules, options: FailureOptions) 
 
 /// Converts a job key (the label value that groups related jobs) to protobuf, with the record of the workers that its
 /// jobs left dirty.
-pub fn job_key_out((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
+pub fn job_key_to_proto((pool, key): &JobKeyId, row: &JobKey) -> v1::JobKey {
     let (team, key) = split_job_key(key);
     v1::JobKey {
         pool: name::pool_name(pool),
@@ -143,10 +143,10 @@ pub(super) fn suspended_probes_to_proto(pool: &Pool) -> Vec<v1::SuspendedProbe> 
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Violations> {
+pub fn resume_probe_from_proto(request: &v1::ResumeProbeRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
-    let probe: Arc<str> = found.needed_text("probe", &request.probe, MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
+    let probe: Arc<str> = found.required_text("probe", &request.probe, MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::ResumeProbe { pool, probe, actor, reason }))
@@ -157,13 +157,20 @@ pub fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Viol
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn unfence_in(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> {
+pub fn unfence_job_key_from_proto(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool", name::pool(&request.pool));
     let team_bytes =
         split_job_key(&request.key).0.map_or(0, |team| team.len().min(MAX_JOB_KEY_OR_PROBE_NAME_BYTES) + "/".len());
-    let key: Arc<str> = found.needed_text("key", &request.key, team_bytes + MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
+    let key: Arc<str> = found.required_text("key", &request.key, team_bytes + MAX_JOB_KEY_OR_PROBE_NAME_BYTES);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let reason = found.text("reason", &request.reason, limits::REASON_MAX);
     found.finish(pool.map(|pool| Command::UnfenceJobKey { pool, key, actor, reason }))
+}
+
+former_names! {
+    const fn declared_out(declared: Option<Declaration>) -> v1::Declaration = declaration_to_proto;
+    fn job_key_out(id: &JobKeyId, row: &JobKey) -> v1::JobKey = job_key_to_proto;
+    fn resume_probe_in(request: &v1::ResumeProbeRequest) -> Result<Command, Violations> = resume_probe_from_proto;
+    fn unfence_in(request: &v1::UnfenceJobKeyRequest) -> Result<Command, Violations> = unfence_job_key_from_proto;
 }

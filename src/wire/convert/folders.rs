@@ -91,7 +91,10 @@ pub const SYSTEM: [(&str, Protection); 64] = [
 
 /// Returns the protected system directory that `directory` equals, contains or is inside of. Returns `None` if a pool
 /// may use `directory`.
-pub fn conflict<'a>(directory: &Path, system: impl IntoIterator<Item = (&'a Path, Protection)>) -> Option<&'a Path> {
+pub fn conflicting_system_directory<'a>(
+    directory: &Path,
+    system: impl IntoIterator<Item = (&'a Path, Protection)>,
+) -> Option<&'a Path> {
     let mut enclosing: Option<(&Path, Protection)> = None;
     for (listed, protection) in system {
         if listed.starts_with(directory) {
@@ -120,7 +123,7 @@ pub(super) fn directories_from_proto(violations: &mut Violations, field: &str, d
         if !is_normalized && directory != "/" {
             violations
                 .add(field, format!("{directory:?} must be an absolute path without empty, `.` or `..` components"));
-        } else if let Some(listed) = conflict(Path::new(directory), system) {
+        } else if let Some(listed) = conflicting_system_directory(Path::new(directory), system) {
             let why = match listed.starts_with(directory) {
                 true if listed == Path::new(directory) => "is a system folder, which cannot be emptied".to_owned(),
                 true => format!("contains the system folder {}, which cannot be emptied", listed.display()),
@@ -131,6 +134,11 @@ pub(super) fn directories_from_proto(violations: &mut Violations, field: &str, d
         violations.require(seen.insert(directory), field, format_args!("{directory:?} is listed twice"));
     }
     directories.to_vec()
+}
+
+former_names! {
+    fn conflict<'a>(directory: &Path, system: impl IntoIterator<Item = (&'a Path, Protection)>) -> Option<&'a Path>
+        = conflicting_system_directory;
 }
 
 #[cfg(test)]
@@ -215,7 +223,10 @@ mod tests {
             ("/a/b/c", Protection::Itself),
         ];
         let conflict = |directory| {
-            conflict(Path::new(directory), system.map(|(listed, protection)| (Path::new(listed), protection)))
+            conflicting_system_directory(
+                Path::new(directory),
+                system.map(|(listed, protection)| (Path::new(listed), protection)),
+            )
         };
         assert_eq!(conflict("/a/x"), Some(Path::new("/a")));
         assert_eq!(conflict("/a/b/x"), None);

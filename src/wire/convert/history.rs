@@ -10,7 +10,7 @@ use remuda_registry::worker::{StateKind, TargetState};
 use remuda_registry::{JobId, Millis};
 
 use super::timestamp;
-use super::worker::state_out;
+use super::worker::worker_state_to_proto;
 use crate::{name, v1};
 
 /// The record of an earlier return of a worker to its pool, with details from the event that started it if that event
@@ -36,12 +36,12 @@ pub struct PresentState {
 }
 
 /// Builds the sequence of states that a worker has been in, up to the present. `returns` must be ordered oldest first.
-pub fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::HistoryPart> {
+pub fn worker_history_to_proto(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::HistoryPart> {
     let mut parts = Vec::new();
     // The state that the previous return left the worker in, and the time at which that return ended.
     let mut previous_end: Option<(StateKind, u64)> = None;
     let part = |state, at: u64, until: u64| v1::HistoryPart {
-        state: state_out(state).into(),
+        state: worker_state_to_proto(state).into(),
         at: timestamp(at),
         until: timestamp(until),
         ..Default::default()
@@ -110,6 +110,10 @@ fn worker_state_after_return(result: &ReturnResult) -> StateKind {
     }
 }
 
+former_names! {
+    fn history_out(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::HistoryPart> = worker_history_to_proto;
+}
+
 #[cfg(test)]
 mod tests {
     use remuda_registry::row::ReturnEnd;
@@ -145,8 +149,10 @@ mod tests {
                 time.seconds.unsigned_abs() * 1_000 + u64::from(time.nanos.unsigned_abs()) / 1_000_000
             })
         };
-        let kind = |part: &v1::HistoryPart| StateKind::ALL.into_iter().find(|kind| state_out(*kind) == part.state());
-        let parts = history_out(&present, returns);
+        let kind = |part: &v1::HistoryPart| {
+            StateKind::ALL.into_iter().find(|kind| worker_state_to_proto(*kind) == part.state())
+        };
+        let parts = worker_history_to_proto(&present, returns);
         parts.iter().map(|part| (kind(part).unwrap(), millis(part.at), millis(part.until))).collect()
     }
 

@@ -7,8 +7,8 @@ use remuda_registry::limits::HOST_STATUS_LEVEL;
 use remuda_registry::{Command, HostDemand, HostShape, LogTime, PoolId, SecretHash, State};
 
 use super::account::{INVALID_HASH_MESSAGE, parse_token_hash};
-use super::pool::{counts_out, set_duration};
-use super::sharing::{saturating_u32, shortage_out};
+use super::pool::{set_duration, worker_counts_to_proto};
+use super::sharing::{saturating_u32, shortage_to_proto};
 use super::{Violations, duration, limits};
 use crate::{name, v1};
 
@@ -95,7 +95,7 @@ impl HostRequest for v1::ReportProviderRequest {
             let error = violations.text("error", &self.error, limits::REASON_MAX);
             return HostAction::ReportProvider { error: Some(error).filter(|error| !error.is_empty()) };
         }
-        let error = violations.needed_text("error", &self.error, limits::REASON_MAX);
+        let error = violations.required_text("error", &self.error, limits::REASON_MAX);
         HostAction::FailCreation { host: host_name(violations, &self.host), error }
     }
 }
@@ -164,8 +164,8 @@ pub fn list_hosts_for_shape(
         hosts: state.hosts_of(pool).map(|(name, host)| host_to_proto(state, name, host, &demand, now)).collect(),
         fleet: Some(fleet_to_proto(state, pool, now)),
         settings: Some(settings),
-        workers: Some(counts_out(state.pool_counts(pool)?.by_state.map(saturating_u32))),
-        shortages: demand.shortages.into_iter().map(shortage_out).collect(),
+        workers: Some(worker_counts_to_proto(state.pool_counts(pool)?.by_state.map(saturating_u32))),
+        shortages: demand.shortages.into_iter().map(shortage_to_proto).collect(),
         outage: state.pool_outage(pool).is_some(),
     })
 }
@@ -185,7 +185,7 @@ fn host_to_proto(state: &State, name: &str, host: &Host, demand: &HostDemand, no
         state: host_state.into(),
         state_age: Some(age(host.since)),
         planned_workers: host.workers,
-        workers: Some(counts_out(usage.workers)),
+        workers: Some(worker_counts_to_proto(usage.workers)),
         agent: host.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
         reason: host.reason.to_string(),
         idle_for: usage.idle_since.filter(|_| !demand.wants(state, host)).map(age),

@@ -5,13 +5,13 @@ use remuda_registry::agent::Agent;
 use remuda_registry::job::{EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit};
 use remuda_registry::{AgentId, LogTime, State, Token, WaiterId, WorkerId};
 
-use super::{Violations, duration, limits, map_of, timestamp};
+use super::{Violations, duration, labels_to_proto, limits, timestamp};
 use crate::name;
 use crate::v1::{self, job};
 
 /// Validates the worker name and epoch that identify a lease in a request. Returns `None` if the worker name is
 /// invalid.
-pub fn lease_in(violations: &mut Violations, worker: &str, epoch: u64) -> Option<(WorkerId, Token)> {
+pub fn lease_id_from_proto(violations: &mut Violations, worker: &str, epoch: u64) -> Option<(WorkerId, Token)> {
     violations.require(epoch > 0, "epoch", "must be set");
     Some((violations.take("worker", name::worker(worker))?, Token(epoch)))
 }
@@ -20,9 +20,9 @@ pub fn lease_in(violations: &mut Violations, worker: &str, epoch: u64) -> Option
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn describe_in(request: &v1::DescribeJobRequest) -> Result<remuda_registry::Command, Violations> {
+pub fn describe_job_from_proto(request: &v1::DescribeJobRequest) -> Result<remuda_registry::Command, Violations> {
     let mut found = Violations::default();
-    let lease = lease_in(&mut found, &request.worker, request.epoch);
+    let lease = lease_id_from_proto(&mut found, &request.worker, request.epoch);
     let secret = found.secret("secret", &request.secret);
     let job =
         (!request.job_id.is_empty()).then(|| super::lease::job_id_from_proto(&mut found, "job_id", &request.job_id));
@@ -40,10 +40,11 @@ pub fn describe_in(request: &v1::DescribeJobRequest) -> Result<remuda_registry::
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry::Command), Violations> {
+pub fn stop_job_from_proto(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry::Command), Violations> {
     let mut found = Violations::default();
     let job = if request.waiter == 0 {
-        lease_in(&mut found, &request.worker, request.epoch).map(|(worker, epoch)| LiveJob::Running(worker, epoch))
+        lease_id_from_proto(&mut found, &request.worker, request.epoch)
+            .map(|(worker, epoch)| LiveJob::Running(worker, epoch))
     } else {
         found.require(
             request.worker.is_empty() && request.epoch == 0,
@@ -59,7 +60,7 @@ pub fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry
 
 /// Returns the job that currently leases worker `id`, in protobuf form. Returns `None` unless the worker's lease has
 /// the fencing token `epoch`.
-pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime) -> Option<v1::Job> {
+pub fn running_job_to_proto(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime) -> Option<v1::Job> {
     let worker = state.worker(id)?;
     let lease = worker.lease().filter(|lease| lease.epoch == epoch)?;
     Some(v1::Job {
@@ -69,7 +70,7 @@ pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime)
         state: job::State::Running.into(),
         host: state.labels(worker).get(HOST_LABEL).map(ToString::to_string).unwrap_or_default(),
         holder: lease.holder.to_string(),
-        job_labels: map_of(&lease.job_labels),
+        job_labels: labels_to_proto(&lease.job_labels),
         began_at: timestamp(lease.granted.wall_ms),
         took: Some(duration(now.since(lease.granted.at))),
         execution_endpoint: agent_endpoint(state, &worker.agent),
@@ -79,7 +80,7 @@ pub fn running_out(state: &State, (id, epoch): (&WorkerId, Token), now: LogTime)
 }
 
 /// Converts an ended job to its protobuf form. `return_id` identifies the worker's return to its pool after the job.
-pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
+pub fn ended_job_to_proto(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
     let (how, stopped_by, stop_reason) = match &ended.end {
         JobEnd::Succeeded => (job::State::Succeeded, "", ""),
         JobEnd::Failed => (job::State::Failed, "", ""),
@@ -95,7 +96,7 @@ pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
         state: how.into(),
         host: ended.host.as_deref().unwrap_or_default().to_owned(),
         holder: ended.holder.to_string(),
-        job_labels: map_of(&ended.labels),
+        job_labels: labels_to_proto(&ended.labels),
         began_at: timestamp(ended.began_wall_ms),
         ended_at: timestamp(ended.ended_wall_ms),
         took: Some(duration(ended.took)),
@@ -110,11 +111,23 @@ pub fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
 }
 
 /// Converts a visit (an account's temporary access to a job) to its protobuf form, omitting the secret.
-pub fn visit_out(Visit { visitor, began }: &Visit) -> v1::Visit {
+pub fn visit_to_proto(Visit { visitor, began }: &Visit) -> v1::Visit {
     v1::Visit { actor: visitor.actor.to_string(), enters: visitor.enters, began_at: timestamp(began.wall_ms) }
 }
 
 fn agent_endpoint(state: &State, agent: &AgentId) -> String {
     let connected_agent = state.agent(agent).filter(|agent| agent.session.is_some());
     connected_agent.map(|agent| agent.endpoint.to_string()).unwrap_or_default()
+}
+
+former_names! {
+    fn lease_in(violations: &mut Violations, worker: &str, epoch: u64) -> Option<(WorkerId, Token)>
+        = lease_id_from_proto;
+    fn describe_in(request: &v1::DescribeJobRequest) -> Result<remuda_registry::Command, Violations>
+        = describe_job_from_proto;
+    fn stop_in(request: &v1::StopJobRequest) -> Result<(LiveJob, remuda_registry::Command), Violations>
+        = stop_job_from_proto;
+    fn running_out(state: &State, lease: (&WorkerId, Token), now: LogTime) -> Option<v1::Job> = running_job_to_proto;
+    fn ended_out(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job = ended_job_to_proto;
+    fn visit_out(visit: &Visit) -> v1::Visit = visit_to_proto;
 }

@@ -10,7 +10,7 @@ use remuda_registry::selector::Labels;
 use remuda_registry::worker::Worker;
 use remuda_registry::{Command, JobId, LogTime, Millis, RefusalCode, SecretHash, Token};
 
-use super::{Violations, duration, limits, map_of, timestamp};
+use super::{Violations, duration, labels_to_proto, limits, timestamp};
 use crate::name::limits::JOB_BYTES_MAX;
 use crate::{name, reasons, selector, v1};
 
@@ -26,7 +26,7 @@ const RENEWAL_TTL_DIVISOR: u64 = 3;
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, Violations> {
+pub fn acquire_from_proto(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, Violations> {
     let mut found = Violations::default();
     let from = found.take("pool", name::pool_or_worker(&request.pool));
     let selector = found.take("selector", selector::parse(&request.selector));
@@ -68,7 +68,7 @@ pub fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, V
 
 pub(super) fn job_id_from_proto(violations: &mut Violations, field: &str, job: &str) -> JobId {
     violations.require(job.len() <= JOB_BYTES_MAX, field, "must have at most 128 bytes");
-    JobId(violations.needed_text(field, job, JOB_BYTES_MAX))
+    JobId(violations.required_text(field, job, JOB_BYTES_MAX))
 }
 
 fn ttl_from_proto(
@@ -85,7 +85,7 @@ fn ttl_from_proto(
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn renewals_in(request: &v1::RenewLeasesRequest) -> Result<Vec<Renewal>, Violations> {
+pub fn renewals_from_proto(request: &v1::RenewLeasesRequest) -> Result<Vec<Renewal>, Violations> {
     let mut found = Violations::default();
     let count = request.renewals.len();
     found.require(count > 0, "renewals", "must not be empty");
@@ -110,7 +110,7 @@ fn epoch_from_proto(violations: &mut Violations, field: impl Display, epoch: u64
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violations> {
+pub fn return_worker_from_proto(request: &v1::ReturnWorkerRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let worker = found.take("worker", name::worker(&request.worker));
     let job = job_id_from_proto(&mut found, "job_id", &request.job_id);
@@ -129,7 +129,7 @@ pub fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violation
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn return_to_pool_in(request: &v1::ReturnWorkerToPoolRequest) -> Result<ReturnJob, Violations> {
+pub fn return_to_pool_from_proto(request: &v1::ReturnWorkerToPoolRequest) -> Result<ReturnJob, Violations> {
     let mut found = Violations::default();
     let worker = found.take("worker", name::worker(&request.worker));
     job_id_from_proto(&mut found, "job_id", &request.job_id);
@@ -167,16 +167,16 @@ fn exit_code_from_proto(violations: &mut Violations, exit_code: Option<u32>) -> 
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn cancel_in(request: &v1::CancelAcquireRequest) -> Result<Command, Violations> {
+pub fn cancel_acquire_from_proto(request: &v1::CancelAcquireRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
-    let id = found.take("acquire_request_id", super::request::id_in(&request.acquire_request_id));
+    let id = found.take("acquire_request_id", super::request::parse_request_id(&request.acquire_request_id));
     found.require(request.acquire_not_after_ms > 0, "acquire_not_after_ms", "must be set");
     let not_after = LogTime(request.acquire_not_after_ms);
     found.finish(id.map(|request| Command::CancelAcquire { request, not_after }))
 }
 
 /// Converts a job outcome to its protobuf form.
-pub const fn outcome_out(outcome: JobOutcome) -> v1::JobOutcome {
+pub const fn job_outcome_to_proto(outcome: JobOutcome) -> v1::JobOutcome {
     match outcome {
         JobOutcome::Success => v1::JobOutcome::Success,
         JobOutcome::Failure => v1::JobOutcome::Failure,
@@ -187,7 +187,7 @@ pub const fn outcome_out(outcome: JobOutcome) -> v1::JobOutcome {
 }
 
 /// Returns the API code for the state that an acquire was in when it was cancelled.
-pub const fn met_out(prior_state: &PriorState) -> &'static str {
+pub const fn prior_state_code(prior_state: &PriorState) -> &'static str {
     match prior_state {
         PriorState::Unseen => "ABSENT",
         PriorState::Waiting => "WAITER",
@@ -198,20 +198,20 @@ pub const fn met_out(prior_state: &PriorState) -> &'static str {
 }
 
 /// Returns the worker's current lease in protobuf form, or `None` if the worker is not leased.
-pub fn lease_out(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Lease> {
+pub fn lease_to_proto(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Lease> {
     let (lease, grant) = worker.lease().zip(Grant::of(worker, endpoint.into()))?;
     Some(v1::Lease {
         agent_silent: worker.agent_silent(),
         interrupted: lease.interrupted,
         granted_at: timestamp(lease.granted.wall_ms),
-        ..grant_out(&grant, &lease.job_labels, &lease.holder, now, renew_after)
+        ..granted_lease_to_proto(&grant, &lease.job_labels, &lease.holder, now, renew_after)
     })
 }
 
 /// Converts a newly granted lease to protobuf. `renewal_delay` maps the lease's remaining time to the delay before the
 /// next renewal. That delay is zero for a lease that was granted from the queue, which the client must claim by
 /// renewing it immediately.
-pub fn grant_out(
+pub fn granted_lease_to_proto(
     grant: &Grant,
     job_labels: &Labels,
     holder: &str,
@@ -223,7 +223,7 @@ pub fn grant_out(
         worker: name::worker_name(&grant.worker),
         epoch: grant.epoch.0,
         job_id: grant.job.to_string(),
-        job_labels: map_of(job_labels),
+        job_labels: labels_to_proto(job_labels),
         deadline_ms: grant.deadline.0,
         remaining: Some(duration(remaining)),
         renew_after: Some(duration(if grant.unclaimed { Millis(0) } else { renewal_delay(remaining) })),
@@ -239,7 +239,11 @@ pub fn grant_out(
 
 /// Adds the worker's labels and annotations to `lease`.
 pub fn with_worker(lease: v1::Lease, labels: &Labels, worker: &Worker) -> v1::Lease {
-    v1::Lease { worker_labels: map_of(labels), worker_annotations: map_of(&worker.annotations), ..lease }
+    v1::Lease {
+        worker_labels: labels_to_proto(labels),
+        worker_annotations: labels_to_proto(&worker.annotations),
+        ..lease
+    }
 }
 
 /// Adds the worker's labels and annotations to `lease`, and whether its agent runs commands.
@@ -255,7 +259,11 @@ pub fn renew_after(granted: Millis) -> Millis {
 }
 
 /// Converts a granted lease renewal to its protobuf form.
-pub fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Option<v1::Cordon>) -> v1::RenewalResult {
+pub fn granted_renewal_to_proto(
+    renewed: &GrantedRenewal,
+    renew_after: Millis,
+    draining: Option<v1::Cordon>,
+) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewed.worker),
         epoch: renewed.epoch.0,
@@ -269,7 +277,7 @@ pub fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Opti
 
 /// Builds the renewal result for a lease that is still valid, but cannot be extended until the worker's agent
 /// reconnects.
-pub fn unconfirmed_out(renewal: &Renewal) -> v1::RenewalResult {
+pub fn unconfirmed_renewal_to_proto(renewal: &Renewal) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewal.worker),
         epoch: renewal.epoch.0,
@@ -281,7 +289,7 @@ pub fn unconfirmed_out(renewal: &Renewal) -> v1::RenewalResult {
 }
 
 /// Builds the result for a renewal that was refused.
-pub fn unrenewed_out(renewal: &Renewal, code: RefusalCode, detail: String) -> v1::RenewalResult {
+pub fn refused_renewal_to_proto(renewal: &Renewal, code: RefusalCode, detail: String) -> v1::RenewalResult {
     v1::RenewalResult {
         worker: name::worker_name(&renewal.worker),
         epoch: renewal.epoch.0,
@@ -290,4 +298,26 @@ pub fn unrenewed_out(renewal: &Renewal, code: RefusalCode, detail: String) -> v1
         interrupted: code == RefusalCode::Interrupted,
         ..Default::default()
     }
+}
+
+former_names! {
+    fn acquire_in(request: &v1::AcquireWorkerRequest) -> Result<AcquireWorker, Violations> = acquire_from_proto;
+    fn renewals_in(request: &v1::RenewLeasesRequest) -> Result<Vec<Renewal>, Violations> = renewals_from_proto;
+    fn return_in(request: &v1::ReturnWorkerRequest) -> Result<Command, Violations> = return_worker_from_proto;
+    fn cancel_in(request: &v1::CancelAcquireRequest) -> Result<Command, Violations> = cancel_acquire_from_proto;
+    const fn outcome_out(outcome: JobOutcome) -> v1::JobOutcome = job_outcome_to_proto;
+    const fn met_out(prior_state: &PriorState) -> &'static str = prior_state_code;
+    fn lease_out(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v1::Lease> = lease_to_proto;
+    fn grant_out(
+        grant: &Grant,
+        job_labels: &Labels,
+        holder: &str,
+        now: LogTime,
+        renewal_delay: impl FnOnce(Millis) -> Millis,
+    ) -> v1::Lease = granted_lease_to_proto;
+    fn renewed_out(renewed: &GrantedRenewal, renew_after: Millis, draining: Option<v1::Cordon>) -> v1::RenewalResult
+        = granted_renewal_to_proto;
+    fn unconfirmed_out(renewal: &Renewal) -> v1::RenewalResult = unconfirmed_renewal_to_proto;
+    fn unrenewed_out(renewal: &Renewal, code: RefusalCode, detail: String) -> v1::RenewalResult
+        = refused_renewal_to_proto;
 }

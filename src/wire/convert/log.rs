@@ -9,25 +9,25 @@ use remuda_registry::worker::StateKind;
 use remuda_registry::{Command, Outcome, PoolId, Refusal, RequestMark, Revision, Token, WorkerId};
 
 use super::account::new_account_to_proto;
-use super::event::verdict_out;
+use super::event::format_verdict;
 use super::host::host_action_to_proto;
-use super::lease::{met_out, outcome_out};
-use super::request::id_out;
-use super::{duration, map_of, plan, pool, word};
+use super::lease::{job_outcome_to_proto, prior_state_code};
+use super::request::format_request_id;
+use super::{duration, labels_to_proto, plan, pool, upper_snake_case};
 use crate::{name, reasons, v1};
 
 /// Converts a Raft log command, its retry metadata and its result to protobuf. If the command was a retry that was
 /// answered with a stored result, `first` is the log index of the original attempt.
-pub fn command_out(
+pub fn command_to_proto(
     mark: Option<&RequestMark>,
     command: &Command,
     result: &Result<Outcome, Refusal>,
     first: Option<Revision>,
 ) -> v1::LogCommand {
-    let mut result = result_out(result);
+    let mut result = command_result_to_proto(result);
     result.first_revision = first.map_or(0, |first| first.0);
     v1::LogCommand {
-        kind: word(command.name()),
+        kind: upper_snake_case(command.name()),
         request: mark.map(retry_metadata_to_proto),
         result: Some(result),
         ..arguments_to_proto(command)
@@ -36,7 +36,7 @@ pub fn command_out(
 
 fn retry_metadata_to_proto(mark: &RequestMark) -> v1::LogRequest {
     v1::LogRequest {
-        request_id: id_out(&mark.id),
+        request_id: format_request_id(&mark.id),
         not_after_ms: mark.not_after.0,
         retry: mark.retry,
         answered_below: mark.answered_below,
@@ -55,12 +55,12 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             ..none()
         },
         Command::CreatePool { pool: id, spec, actor } => v1::LogCommand {
-            spec: Some(pool::spec_out(spec)),
+            spec: Some(pool::pool_spec_to_proto(spec)),
             actor: actor.to_string(),
             ..log_command_for_pool(id, None)
         },
         Command::UpdatePool { pool: id, spec, etag, actor } => v1::LogCommand {
-            spec: Some(pool::spec_out(spec)),
+            spec: Some(pool::pool_spec_to_proto(spec)),
             actor: actor.to_string(),
             ..log_command_for_pool(id, *etag)
         },
@@ -72,8 +72,11 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::AcquireWorker(acquire) => acquire_to_proto(acquire, 1),
         Command::AcquireWorkers { acquire, count } => acquire_to_proto(acquire, *count),
         Command::CancelAcquire { request, not_after } => {
-            let acquire =
-                v1::LogRequest { request_id: id_out(request), not_after_ms: not_after.0, ..Default::default() };
+            let acquire = v1::LogRequest {
+                request_id: format_request_id(request),
+                not_after_ms: not_after.0,
+                ..Default::default()
+            };
             v1::LogCommand { acquire_request: Some(acquire), ..none() }
         }
         Command::RenewLeases { renewals } => {
@@ -83,13 +86,13 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             job_id: job.to_string(),
             epoch: epoch.0,
             secret_sha256: secret.0.to_vec(),
-            outcome: outcome_out(*outcome).into(),
+            outcome: job_outcome_to_proto(*outcome).into(),
             exit_code: exit_code.map_or(0, u32::from),
             ..log_command_for_worker(worker)
         },
         Command::ReturnJob(request) => v1::LogCommand {
             epoch: request.epoch.0,
-            outcome: outcome_out(request.outcome).into(),
+            outcome: job_outcome_to_proto(request.outcome).into(),
             exit_code: request.exit_code.map_or(0, u32::from),
             now: request.work_stopped,
             actor: request.actor.to_string(),
@@ -102,7 +105,7 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::CompleteCleaning { worker, run, session, receipt } => v1::LogCommand {
             run: run.0,
             session: session.0,
-            receipt: Some(plan::receipt_out(&receipt.decode())),
+            receipt: Some(plan::receipt_to_proto(&receipt.decode())),
             receipt_digest: receipt.digest().0.to_vec(),
             ..log_command_for_worker(worker)
         },
@@ -149,7 +152,7 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::AdvanceHost { pool, host } => {
             v1::LogCommand { host: host.to_string(), ..log_command_for_pool(pool, None) }
         }
-        Command::Trim { table } => v1::LogCommand { verb: word(&format!("{table:?}")), ..none() },
+        Command::Trim { table } => v1::LogCommand { verb: upper_snake_case(&format!("{table:?}")), ..none() },
         Command::ReportDigest { mark, replica, digest } => {
             v1::LogCommand { mark: mark.0, replica: replica.0, digest: digest.to_string(), ..none() }
         }
@@ -203,7 +206,7 @@ fn acquire_to_proto(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
     let request = v1::AcquireWorkerRequest {
         pool: name::pool_name(&acquire.pool),
         job_id: acquire.job.to_string(),
-        job_labels: map_of(&acquire.job_labels),
+        job_labels: labels_to_proto(&acquire.job_labels),
         selector: acquire.selector.to_string(),
         secret_sha256: acquire.secret.0.to_vec(),
         ttl: acquire.ttl.map(duration),
@@ -229,8 +232,8 @@ fn open_session_to_proto(open: &OpenSession) -> v1::LogCommand {
     let texts = |texts: &[std::sync::Arc<str>]| texts.iter().map(ToString::to_string).collect();
     let worker = |presence: &remuda_registry::command::WorkerPresence| v1::SessionWorker {
         name: name::worker_name(&presence.worker),
-        labels: map_of(&presence.labels),
-        annotations: map_of(&presence.annotations),
+        labels: labels_to_proto(&presence.labels),
+        annotations: labels_to_proto(&presence.annotations),
         epoch: presence.epoch.map_or(0, |epoch| epoch.0),
         job: match presence.job {
             remuda_registry::command::JobPresence::Alive => v1::session_worker::Job::Alive,
@@ -271,7 +274,7 @@ fn run_progress_to_proto(progress: &RunProgress) -> v1::LogPart {
         worker: name::worker_name(&progress.worker),
         run: progress.run.0,
         session: progress.session.0,
-        stage: word(&progress.stage.to_string()),
+        stage: upper_snake_case(&progress.stage.to_string()),
         ..Default::default()
     }
 }
@@ -281,9 +284,11 @@ fn operation_to_proto(operation: &Operation) -> v1::LogCommand {
     match operation {
         Operation::Cordon => verb("CORDON", false),
         Operation::Uncordon => verb("UNCORDON", false),
-        Operation::Drain { within, then } => {
-            v1::LogCommand { within: Some(duration(*within)), then: word(&then.to_string()), ..verb("DRAIN", false) }
-        }
+        Operation::Drain { within, then } => v1::LogCommand {
+            within: Some(duration(*within)),
+            then: upper_snake_case(&then.to_string()),
+            ..verb("DRAIN", false)
+        },
         Operation::Maintain { now } => verb("MAINTAIN", *now),
         Operation::Resume => verb("RESUME", false),
         Operation::Retire { now } => verb("RETIRE", *now),
@@ -296,7 +301,7 @@ fn operation_to_proto(operation: &Operation) -> v1::LogCommand {
 }
 
 /// Converts the result of a command to its protobuf form.
-pub fn result_out(result: &Result<Outcome, Refusal>) -> v1::LogResult {
+pub fn command_result_to_proto(result: &Result<Outcome, Refusal>) -> v1::LogResult {
     match result {
         Ok(outcome) => success_to_proto(outcome),
         Err(refusal) => refusal_to_proto(refusal),
@@ -332,7 +337,7 @@ fn log_result_for_worker(kind: &str, worker: &WorkerId, token: Token) -> v1::Log
 }
 
 fn state_name(state: StateKind) -> String {
-    word(&state.to_string())
+    upper_snake_case(&state.to_string())
 }
 
 fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
@@ -365,9 +370,10 @@ fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
             v1::LogResult { parts: results.iter().map(part).collect(), ..empty_log_result("RENEWED") }
         }
         Outcome::ReturnBegun { worker, return_id } => log_result_for_worker("RETURN_BEGUN", worker, *return_id),
-        Outcome::LeaseEnded { worker, epoch, cause } => {
-            v1::LogResult { cause: word(&cause.to_string()), ..log_result_for_worker("LEASE_ENDED", worker, *epoch) }
-        }
+        Outcome::LeaseEnded { worker, epoch, cause } => v1::LogResult {
+            cause: upper_snake_case(&cause.to_string()),
+            ..log_result_for_worker("LEASE_ENDED", worker, *epoch)
+        },
         Outcome::ProgressNoted { results } => {
             let part = |result: &Result<remuda_registry::outcome::RunStatus, Refusal>| match result {
                 Ok(run) => v1::LogResult {
@@ -379,7 +385,7 @@ fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
             v1::LogResult { parts: results.iter().map(part).collect(), ..empty_log_result("PROGRESS_NOTED") }
         }
         Outcome::CleaningCompleted { worker, run, verdict, to } => v1::LogResult {
-            verdict: verdict_out(verdict),
+            verdict: format_verdict(verdict),
             state: state_name(*to),
             ..log_result_for_worker("CLEANING_COMPLETED", worker, *run)
         },
@@ -434,7 +440,7 @@ fn cancellation_to_proto(prior_state: &PriorState) -> v1::LogResult {
         PriorState::Unclaimed { worker } => log_result_for_worker(kind, worker, Token(0)),
         PriorState::Held { worker, epoch } => log_result_for_worker(kind, worker, *epoch),
     };
-    v1::LogResult { cause: met_out(prior_state).to_owned(), ..result }
+    v1::LogResult { cause: prior_state_code(prior_state).to_owned(), ..result }
 }
 
 fn registration_to_proto(registration: &Registration) -> v1::LogResult {
@@ -443,4 +449,14 @@ fn registration_to_proto(registration: &Registration) -> v1::LogResult {
         Ok(state) => v1::LogResult { worker, state: state_name(*state), ..empty_log_result("REGISTERED") },
         Err(refusal) => v1::LogResult { worker, ..refusal_to_proto(refusal) },
     }
+}
+
+former_names! {
+    fn command_out(
+        mark: Option<&RequestMark>,
+        command: &Command,
+        result: &Result<Outcome, Refusal>,
+        first: Option<Revision>,
+    ) -> v1::LogCommand = command_to_proto;
+    fn result_out(result: &Result<Outcome, Refusal>) -> v1::LogResult = command_result_to_proto;
 }

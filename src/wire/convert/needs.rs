@@ -6,7 +6,7 @@ use remuda_registry::needs::{Detail, Need};
 use remuda_registry::waiter::WaitKey;
 
 use super::timestamp;
-use super::worker::reason_out;
+use super::worker::maintenance_reason_to_proto;
 use crate::{name, state_reasons, v1};
 
 /// Describes the workers that a job is waiting for, such as `w-1`, `gpu=h100` or `os=linux, 3 at once`. Returns an
@@ -19,14 +19,14 @@ fn describe_wanted_workers((name, selector): &WaitKey, count: u64) -> String {
 
 /// Converts a problem that needs an operator's attention to protobuf. `state` is used to convert timestamps from the
 /// cluster's replicated clock to wall-clock time.
-pub fn need_out(state: &State, need: &Need) -> v1::Need {
+pub fn need_to_proto(state: &State, need: &Need) -> v1::Need {
     let harm = u32::try_from(need.harm()).unwrap_or(u32::MAX);
     let until = if let Detail::Until(at) = need.detail { timestamp(state.wall_ms(at)) } else { None };
     let detail = match &need.detail {
         Detail::Nothing => String::new(),
         Detail::Wanted(key, count) => describe_wanted_workers(key, *count),
         Detail::Reason(reason) => {
-            let (reason, subject) = reason_out(reason);
+            let (reason, subject) = maintenance_reason_to_proto(reason);
             if subject.is_empty() { reason } else { format!("{reason} {subject}") }
         }
         Detail::Until(_) => until.map(|at| format!("until {}", Timestamp { nanos: 0, ..at })).unwrap_or_default(),
@@ -45,6 +45,10 @@ pub fn need_out(state: &State, need: &Need) -> v1::Need {
         since: need.since.and_then(|since| timestamp(state.wall_ms(since))),
         until,
     }
+}
+
+former_names! {
+    fn need_out(state: &State, need: &Need) -> v1::Need = need_to_proto;
 }
 
 #[cfg(test)]
@@ -79,7 +83,7 @@ mod tests {
             since: timestamp(7_000),
             until: None,
         };
-        assert_eq!(need_out(&State::new(), &need), expected);
+        assert_eq!(need_to_proto(&State::new(), &need), expected);
     }
 
     #[test]

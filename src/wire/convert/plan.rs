@@ -260,7 +260,7 @@ fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
 
 /// Builds the list of cleaning steps that is sent to the agent for `run`. It contains the steps for the run's attempt
 /// number or, if the run only stops the job and keeps its files, just the steps that do that.
-pub fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
+pub fn cleaning_plan_to_proto(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
     let spec = pool_settings.spec;
     let thresholds = &pool_settings.spec.thresholds;
     let plan = spec.plan.for_attempt(run.attempt, run.cause);
@@ -395,7 +395,7 @@ fn step_outcome_to_proto(outcome: &StepOutcome) -> v1::step_result::Outcome {
 }
 
 /// Converts a cleaning receipt, an agent's report of what it observed while cleaning a worker, to its protobuf form.
-pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
+pub fn receipt_to_proto(receipt: &Receipt) -> v1::CleaningReceipt {
     let step = |step: &StepReceipt| v1::StepResult {
         name: step.name.to_string(),
         outcome: step_outcome_to_proto(&step.outcome).into(),
@@ -425,7 +425,12 @@ pub fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt {
         probes: receipt.checks.iter().map(probe).collect(),
         took: Some(duration(receipt.took)),
         missing_capabilities: receipt.missing_capabilities.clone(),
-        declared: failure_policy::declared_out(receipt.declared).into(),
+        declared: failure_policy::declaration_to_proto(receipt.declared).into(),
         shared_residue: receipt.shared_residue,
     }
+}
+
+former_names! {
+    fn plan_out(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan = cleaning_plan_to_proto;
+    fn receipt_out(receipt: &Receipt) -> v1::CleaningReceipt = receipt_to_proto;
 }

@@ -24,7 +24,7 @@ const POOL_SPEC_MESSAGE: &str = "remuda.v1.PoolSpec";
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, Arc<str>), Violations> {
+pub fn create_pool_from_proto(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, Arc<str>), Violations> {
     let mut found = Violations::default();
     let pool = found.take("pool_id", name::pool_id(&request.pool_id));
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
@@ -37,7 +37,7 @@ pub fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, A
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn delete_in(request: &v1::DeletePoolRequest) -> Result<Command, Violations> {
+pub fn delete_pool_from_proto(request: &v1::DeletePoolRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let pool = found.take("name", name::pool(&request.name));
     let etag = found.etag("etag", &request.etag);
@@ -66,8 +66,8 @@ pub struct Update {
 ///
 /// # Errors
 /// Returns a violation for every invalid field. If the request is otherwise valid, its settings are not checked
-/// until [`merged`] is called.
-pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> {
+/// until [`apply_pool_update`] is called.
+pub fn update_pool_from_proto(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> {
     let mut found = Violations::default();
     let given = request.pool.clone().unwrap_or_default();
     let pool = found.take("pool.name", name::pool(&given.name));
@@ -87,7 +87,7 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
     let fields = if mask.is_empty() {
         spec.encode_to_vec()
     } else {
-        mask::copied(POOL_SPEC_MESSAGE, &spec, &v1::PoolSpec::default(), mask.iter()).encode_to_vec()
+        mask::copy_fields(POOL_SPEC_MESSAGE, &spec, &v1::PoolSpec::default(), mask.iter()).encode_to_vec()
     };
     found.finish(pool.map(|pool| Update { pool, etag, actor, mask, fields }))
 }
@@ -96,14 +96,14 @@ pub fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> 
 ///
 /// # Errors
 /// Returns a violation for every invalid field of the merged settings.
-pub fn merged(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<PoolSpec, Violations> {
+pub fn apply_pool_update(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<PoolSpec, Violations> {
     let given = request.pool.clone().unwrap_or_default().spec.unwrap_or_default();
     let mask = update_mask_paths(request);
     if mask.is_empty() {
         return replace_settings(given, current);
     }
 
-    let mut shown = spec_out(current);
+    let mut shown = pool_spec_to_proto(current);
     default_plan::clear_generated_steps(current, &mut shown, mask.contains("cleaning.steps"));
     timeouts::clear_derived_timeouts(current, &mut shown);
     let keeps_data = current.placement.cache_bytes.is_some() || current.plan.allows_job_images();
@@ -123,7 +123,7 @@ pub fn merged(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<Poo
         }
     }
 
-    updated_spec(&mask::copied(POOL_SPEC_MESSAGE, &given, &shown, mask.iter()), current)
+    updated_spec(&mask::copy_fields(POOL_SPEC_MESSAGE, &given, &shown, mask.iter()), current)
 }
 
 /// Returns the result of an update without a mask.
@@ -238,7 +238,7 @@ fn pool_spec_from_proto(
             part.add(path, violation.why);
         }
     }
-    violations.below(field, part);
+    violations.add_nested(field, part);
     made
 }
 
@@ -344,7 +344,7 @@ fn maintenance_from_proto(
 }
 
 /// Converts a pool's settings to protobuf, with all defaults filled in.
-pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
+pub fn pool_spec_to_proto(spec: &PoolSpec) -> v1::PoolSpec {
     let choice = match spec.placement.policy {
         Policy::LeastRecentlyUsed => v1::Choice::LeastRecentlyUsed,
         Policy::MostRecentlyUsed => v1::Choice::MostRecentlyUsed,
@@ -413,20 +413,31 @@ pub fn spec_out(spec: &PoolSpec) -> v1::PoolSpec {
 
 /// Converts worker counts to protobuf. `by_state` is in the order of
 /// [`StateKind::ALL`](remuda_registry::worker::StateKind::ALL).
-pub fn counts_out(by_state: [u32; 7]) -> v1::WorkerCounts {
+pub fn worker_counts_to_proto(by_state: [u32; 7]) -> v1::WorkerCounts {
     let [cleaning, ready, available, busy, maintenance, lost, retired] = by_state;
     v1::WorkerCounts { cleaning, ready, available, busy, maintenance, lost, retired }
 }
 
 /// Converts a pool to protobuf, along with its worker counts and the number of waiting acquires.
-pub fn pool_out(pool: &Pool, by_state: [u32; 7], waiting: u32) -> v1::Pool {
+pub fn pool_to_proto(pool: &Pool, by_state: [u32; 7], waiting: u32) -> v1::Pool {
     v1::Pool {
         name: name::pool_name(&pool.id),
         etag: pool.generation.to_string(),
-        spec: Some(spec_out(&pool.spec)),
-        workers: Some(counts_out(by_state)),
+        spec: Some(pool_spec_to_proto(&pool.spec)),
+        workers: Some(worker_counts_to_proto(by_state)),
         waiting,
         generation: pool.generation,
         suspended_probes: failure_policy::suspended_probes_to_proto(pool),
     }
+}
+
+former_names! {
+    fn create_in(request: &v1::CreatePoolRequest) -> Result<(PoolId, PoolSpec, Arc<str>), Violations>
+        = create_pool_from_proto;
+    fn delete_in(request: &v1::DeletePoolRequest) -> Result<Command, Violations> = delete_pool_from_proto;
+    fn update_in(request: &v1::UpdatePoolRequest) -> Result<Update, Violations> = update_pool_from_proto;
+    fn merged(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<PoolSpec, Violations> = apply_pool_update;
+    fn spec_out(spec: &PoolSpec) -> v1::PoolSpec = pool_spec_to_proto;
+    fn counts_out(by_state: [u32; 7]) -> v1::WorkerCounts = worker_counts_to_proto;
+    fn pool_out(pool: &Pool, by_state: [u32; 7], waiting: u32) -> v1::Pool = pool_to_proto;
 }

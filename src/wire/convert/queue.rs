@@ -4,14 +4,14 @@ use remuda_registry::queue::{Fitting, Standing};
 use remuda_registry::waiter::Waiter;
 use remuda_registry::{State, WorkerId};
 
-use super::pool::counts_out;
+use super::pool::worker_counts_to_proto;
 use super::sharing::{explain_wait, limit_to_proto, saturating_u32};
-use super::{duration, map_of, timestamp};
+use super::{duration, labels_to_proto, timestamp};
 use crate::{name, v1};
 
 /// Converts an acquire request that is waiting for `count` workers to protobuf. `state` is used to convert timestamps
 /// from the cluster's replicated clock to wall-clock time.
-pub fn waiter_out(
+pub fn waiter_to_proto(
     state: &State,
     (waiter, count): (&Waiter, u32),
     standing: &Standing,
@@ -26,12 +26,12 @@ pub fn waiter_out(
         waiter: waiter.id.0,
         place: saturating_u32(standing.place),
         job_id: waiter.job.to_string(),
-        job_labels: map_of(&waiter.job_labels),
+        job_labels: labels_to_proto(&waiter.job_labels),
         selector: waiter.key.1.typed(),
         priority: waiter.priority(),
         queued_at: timestamp(state.wall_ms(waiter.queued_at)),
         expires_at: timestamp(state.wall_ms(waiter.expires_at)),
-        fits: fitting.map(|fitting| counts_out(fitting.workers.map(saturating_u32))),
+        fits: fitting.map(|fitting| worker_counts_to_proto(fitting.workers.map(saturating_u32))),
         ahead: saturating_u32(standing.ahead),
         // `fitting` is `None` if no acquire is waiting for such workers any more, which means that this one has since
         // been served.
@@ -50,4 +50,13 @@ pub fn waiter_out(
         reason: explain_wait(standing),
         hosts_starting: saturating_u32(hosts_starting as u64),
     }
+}
+
+former_names! {
+    fn waiter_out(
+        state: &State,
+        waiter: (&Waiter, u32),
+        standing: &Standing,
+        fitting: Option<&Fitting>,
+    ) -> v1::Waiter = waiter_to_proto;
 }

@@ -16,7 +16,7 @@ const JSON_BUFFER_BYTES: usize = 512;
 ///
 /// # Errors
 /// Fails if `text` is empty, too long, or not printable ASCII.
-pub fn id_in(text: &str) -> Result<RequestId, String> {
+pub fn parse_request_id(text: &str) -> Result<RequestId, String> {
     let length = limits::REQUEST_BYTES_MAX;
     if !(1..=length).contains(&text.len()) || !text.bytes().all(|b| b.is_ascii_graphic()) {
         return Err(format!("must have 1 to {length} printable ASCII characters without spaces"));
@@ -29,7 +29,7 @@ pub fn id_in(text: &str) -> Result<RequestId, String> {
 }
 
 /// Formats a request ID as a string.
-pub fn id_out(id: &RequestId) -> String {
+pub fn format_request_id(id: &RequestId) -> String {
     match id {
         RequestId::Numbered { client, seq } => format!("{client}/{seq}"),
         RequestId::Named(name) => name.to_string(),
@@ -40,12 +40,12 @@ pub fn id_out(id: &RequestId) -> String {
 ///
 /// # Errors
 /// Returns all violations in the command and in the request options.
-pub fn marked(
+pub fn build_registry_request(
     method: &'static str,
     options: Option<&v1::RequestOptions>,
     command: Result<Command, Violations>,
 ) -> Result<Request, Violations> {
-    let (command, mark) = mark_of(method, options, command)?;
+    let (command, mark) = with_retry_metadata(method, options, command)?;
     Ok(Request { mark, command })
 }
 
@@ -54,7 +54,7 @@ pub fn marked(
 ///
 /// # Errors
 /// Returns all violations in `effect` and in the request options.
-pub fn mark_of<T: Serialize>(
+pub fn with_retry_metadata<T: Serialize>(
     method: &'static str,
     options: Option<&v1::RequestOptions>,
     effect: Result<T, Violations>,
@@ -63,7 +63,7 @@ pub fn mark_of<T: Serialize>(
         Ok(effect) => (Some(effect), Violations::default()),
         Err(found) => (None, found),
     };
-    let mark = mark_in(&mut found, "request", options, method, effect.as_ref());
+    let mark = retry_metadata_from_proto(&mut found, "request", options, method, effect.as_ref());
     found.finish(effect.map(|effect| (effect, mark)))
 }
 
@@ -72,7 +72,7 @@ pub fn mark_of<T: Serialize>(
 ///
 /// `effect` must contain everything that determines the request's effect, as the client sent it. If it is `None`, this
 /// only validates the options.
-pub fn mark_in(
+pub fn retry_metadata_from_proto(
     violations: &mut Violations,
     field: &str,
     options: Option<&v1::RequestOptions>,
@@ -90,7 +90,7 @@ pub fn mark_in(
         return None;
     }
 
-    let id = violations.take(format_args!("{field}.request_id"), id_in(&options.request_id));
+    let id = violations.take(format_args!("{field}.request_id"), parse_request_id(&options.request_id));
     let needed = "must be set if request_id is set";
     violations.require(options.not_after_ms > 0, format_args!("{field}.not_after_ms"), needed);
     let id = id?;
@@ -130,4 +130,26 @@ fn hash_request(method: &str, not_after_ms: u64, effect: &impl Serialize) -> Ide
     serde_json::to_writer(&mut json, effect).expect("a request can be serialized as JSON");
     hash.update(&json);
     Identity(*hash.finalize().as_bytes().first_chunk().expect("a 32-byte hash has a 16-byte prefix"))
+}
+
+former_names! {
+    fn id_in(text: &str) -> Result<RequestId, String> = parse_request_id;
+    fn id_out(id: &RequestId) -> String = format_request_id;
+    fn marked(
+        method: &'static str,
+        options: Option<&v1::RequestOptions>,
+        command: Result<Command, Violations>,
+    ) -> Result<Request, Violations> = build_registry_request;
+    fn mark_of<T: Serialize>(
+        method: &'static str,
+        options: Option<&v1::RequestOptions>,
+        effect: Result<T, Violations>,
+    ) -> Result<(T, Option<RequestMark>), Violations> = with_retry_metadata;
+    fn mark_in(
+        violations: &mut Violations,
+        field: &str,
+        options: Option<&v1::RequestOptions>,
+        method: &str,
+        effect: Option<&impl Serialize>,
+    ) -> Option<RequestMark> = retry_metadata_from_proto;
 }

@@ -8,9 +8,9 @@ use remuda_registry::time::Moment;
 use remuda_registry::worker::{Cleaning, TargetState, Verdict};
 use remuda_registry::{LogTime, Revision};
 
-use super::lease::outcome_out;
-use super::worker::reason_out;
-use super::{duration, plan, timestamp, word};
+use super::lease::job_outcome_to_proto;
+use super::worker::maintenance_reason_to_proto;
+use super::{duration, plan, timestamp, upper_snake_case};
 use crate::{name, state_reasons, v1};
 
 /// The data needed to build the protobuf message that describes a worker's return to its pool.
@@ -33,7 +33,7 @@ pub struct ReturnParts<'a> {
 pub type Parts<'a> = ReturnParts<'a>;
 
 /// Converts the record of a worker's return to its pool, including its cleaning runs, to protobuf.
-pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
+pub fn return_to_proto(parts: ReturnParts<'_>) -> v1::Return {
     let ReturnParts { row, runs, .. } = parts;
     let end = row.end.as_ref();
     let (result, reason) =
@@ -47,13 +47,13 @@ pub fn return_out(parts: ReturnParts<'_>) -> v1::Return {
         worker: name::worker_name(&row.worker),
         job_id: row.job.as_ref().map(ToString::to_string).unwrap_or_default(),
         epoch: row.epoch.map_or(0, |epoch| epoch.0),
-        cause: word(&row.cause.to_string()),
-        outcome: row.outcome.map_or(v1::JobOutcome::Unspecified, outcome_out).into(),
+        cause: upper_snake_case(&row.cause.to_string()),
+        outcome: row.outcome.map_or(v1::JobOutcome::Unspecified, job_outcome_to_proto).into(),
         result: result.into(),
         reason,
         evidence,
         steps: build_return_timeline(parts),
-        receipt: reported.map(|report| plan::receipt_out(&report.receipt)),
+        receipt: reported.map(|report| plan::receipt_to_proto(&report.receipt)),
         receipt_digest: reported.map(|report| report.digest.0.to_vec()).unwrap_or_default(),
         began_at: timestamp(row.began.wall_ms),
         took: Some(duration(until.since(row.began.at))),
@@ -71,7 +71,7 @@ fn return_result_to_proto(result: &ReturnResult) -> (v1::r#return::Result, Strin
         ReturnResult::Diverted(TargetState::Retired) => (Result::Retired, "OPERATOR".to_owned()),
         ReturnResult::Diverted(TargetState::Maintenance) => (Result::Maintenance, "OPERATOR".to_owned()),
         ReturnResult::Diverted(TargetState::Held) => (Result::Maintenance, "HELD".to_owned()),
-        ReturnResult::Failed(reason) => (Result::Maintenance, reason_out(reason).0),
+        ReturnResult::Failed(reason) => (Result::Maintenance, maintenance_reason_to_proto(reason).0),
         ReturnResult::Lost => (Result::Lost, "LOST".to_owned()),
     }
 }
@@ -104,7 +104,7 @@ fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     };
     let none = String::new;
 
-    let mut steps = vec![step("BEGUN", row.return_id.0, 1, &row.began, word(&row.cause.to_string()))];
+    let mut steps = vec![step("BEGUN", row.return_id.0, 1, &row.began, upper_snake_case(&row.cause.to_string()))];
     for run in parts.runs {
         let number = run.run.0;
         steps.extend(run.queued.iter().map(|at| step("QUEUED", number, run.attempt, at, none())));
@@ -142,10 +142,14 @@ fn describe_cleaning_verdict(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),
         Verdict::Stopped => ("REPORTED", "STOPPED".to_owned()),
-        Verdict::Unclean(reason) | Verdict::Unhealthy(reason) => ("REPORTED", reason_out(reason).0),
+        Verdict::Unclean(reason) | Verdict::Unhealthy(reason) => ("REPORTED", maintenance_reason_to_proto(reason).0),
         Verdict::TimedOut => ("TIMED_OUT", String::new()),
         Verdict::Replaced => ("REPLACED", String::new()),
         Verdict::Lost => ("LOST", String::new()),
         Verdict::Overtaken => ("OVERTAKEN", String::new()),
     }
+}
+
+former_names! {
+    fn return_out(parts: ReturnParts<'_>) -> v1::Return = return_to_proto;
 }

@@ -46,7 +46,7 @@ const RESERVED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
 const MAX_ALLOWED_IMAGES: usize = 64;
 
 /// Returns the source of a pool's fresh roots, which is `root.from` or `root.image`. It is empty if there are none.
-pub fn source(settings: &v1::RootSettings) -> &str {
+pub fn root_source(settings: &v1::RootSettings) -> &str {
     if settings.image.is_empty() { &settings.from } else { &settings.image }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn root_parameters_from_proto(
     violations: &mut Violations,
     settings: &v1::RootSettings,
 ) -> Option<BTreeMap<String, String>> {
-    if source(settings).is_empty() {
+    if root_source(settings).is_empty() {
         let message = "must be `host` or an absolute path, unless `root.image` is set";
         violations.require(*settings == v1::RootSettings::default(), "root.from", message);
         return None;
@@ -212,6 +212,10 @@ pub(super) fn root_settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSett
         image: text("image").to_owned(),
         allowed_images: list("allowed_images"),
     })
+}
+
+former_names! {
+    fn source(settings: &v1::RootSettings) -> &str = root_source;
 }
 
 #[cfg(test)]

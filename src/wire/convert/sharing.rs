@@ -49,7 +49,7 @@ pub(super) fn limit_to_proto(limit: &Limit) -> v1::Limit {
 
 /// Returns the pool limits that apply to a job with these labels. Each entry has the selector for the jobs that share
 /// the limit, the maximum number of workers, and a description.
-pub fn limits_of<'a>(
+pub fn limits_for_job<'a>(
     spec: &v1::PoolSpec,
     job_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> Vec<(String, u32, String)> {
@@ -63,7 +63,7 @@ pub(super) fn saturating_u32(count: u64) -> u32 {
 }
 
 /// Converts a pool's per-team statistics to protobuf, listing the teams with the most workers first.
-pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::TeamStats> {
+pub fn team_stats_to_proto(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::TeamStats> {
     let mut teams: Vec<_> = teams.into_iter().collect();
     teams.sort_by_key(|(_, team)| std::cmp::Reverse((team.has, team.waiting, team.had.worker_time)));
     let message = |(name, team): (Team, TeamFigures)| v1::TeamStats {
@@ -80,12 +80,12 @@ pub fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::Te
 }
 
 /// Converts a shortage of workers that match a selector to its protobuf form.
-pub fn shortage_out((selector, workers): (Arc<Selector>, u64)) -> v1::Shortage {
+pub fn shortage_to_proto((selector, workers): (Arc<Selector>, u64)) -> v1::Shortage {
     v1::Shortage { selector: selector.typed(), workers: saturating_u32(workers) }
 }
 
 /// Converts the list of idle hosts, which could be shut down, to its protobuf form.
-pub fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
+pub fn idle_hosts_to_proto(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> {
     let message = |IdleHost { since, host, workers }| v1::IdleHost {
         host: host.to_string(),
         workers: saturating_u32(workers),
@@ -166,4 +166,14 @@ pub fn why_granted(events: &[Event], epoch: Token) -> Option<(Millis, String)> {
     };
     let is_warm = grant(&events[at])?.because.as_deref() == Some(WARM);
     Some((waited, if is_warm { format!("{why}; the worker had already run a job with the same key") } else { why }))
+}
+
+former_names! {
+    fn limits_of<'a>(
+        spec: &v1::PoolSpec,
+        job_labels: impl IntoIterator<Item = (&'a String, &'a String)>,
+    ) -> Vec<(String, u32, String)> = limits_for_job;
+    fn teams_out(teams: BTreeMap<Team, TeamFigures>, now: LogTime) -> Vec<v1::TeamStats> = team_stats_to_proto;
+    fn shortage_out(shortage: (Arc<Selector>, u64)) -> v1::Shortage = shortage_to_proto;
+    fn idle_hosts_out(hosts: Vec<IdleHost>, now: LogTime) -> Vec<v1::IdleHost> = idle_hosts_to_proto;
 }

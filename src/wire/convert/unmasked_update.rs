@@ -8,13 +8,13 @@ use remuda_registry::failure_policy::BreakerRules;
 use remuda_registry::pool::PoolSpec;
 
 use super::Violations;
-use super::pool::{breaker_from_proto, spec_out};
+use super::pool::{breaker_from_proto, pool_spec_to_proto};
 use crate::v1;
 use crate::v1::root_settings::Network;
 
 /// Copies the settings that the sender of `given` may not know from the pool's `current` settings.
 pub(super) fn keep_unknown_settings(given: &mut v1::PoolSpec, current: &PoolSpec) {
-    let stored = spec_out(current);
+    let stored = pool_spec_to_proto(current);
     let knows_level_5 = given.hosts.is_some();
     let knows_level_4 = knows_level_5 || uses_level_4_settings(given);
     let knows_level_3 = knows_level_4 || uses_level_3_settings(given);

@@ -10,7 +10,7 @@ use remuda_registry::worker::{
 };
 use remuda_registry::{Command, LogTime, Millis, State, Token};
 
-use super::{Violations, failure_policy, limits, map_of, timestamp, word};
+use super::{Violations, failure_policy, labels_to_proto, limits, timestamp, upper_snake_case};
 use crate::{name, state_reasons, v1};
 
 /// The data needed to build a worker's protobuf message, in addition to the worker's own record.
@@ -38,7 +38,7 @@ pub type Beside = WorkerContext;
 pub type OrderIn<'a> = OperatorRequest<'a>;
 
 /// Converts a worker state to its protobuf form.
-pub const fn state_out(state: StateKind) -> v1::worker::State {
+pub const fn worker_state_to_proto(state: StateKind) -> v1::worker::State {
     match state {
         StateKind::Cleaning => v1::worker::State::Cleaning,
         StateKind::Ready => v1::worker::State::Ready,
@@ -51,7 +51,7 @@ pub const fn state_out(state: StateKind) -> v1::worker::State {
 }
 
 /// Validates and converts the state filter of a list request. An empty filter matches all states.
-pub fn states_in(violations: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
+pub fn state_filter_from_proto(violations: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> {
     let mut wanted = Vec::new();
     for state in states {
         match v1::worker::State::try_from(*state).ok().and_then(state_kind_from_proto) {
@@ -63,12 +63,12 @@ pub fn states_in(violations: &mut Violations, field: &str, states: &[i32]) -> Ve
 }
 
 fn state_kind_from_proto(state: v1::worker::State) -> Option<StateKind> {
-    StateKind::ALL.into_iter().find(|kind| state_out(*kind) == state)
+    StateKind::ALL.into_iter().find(|kind| worker_state_to_proto(*kind) == state)
 }
 
 /// Returns the code for a Maintenance reason and the name of the probe or step that failed. The name is empty if the
 /// reason has none.
-pub fn reason_out(reason: &MaintenanceReason) -> (String, String) {
+pub fn maintenance_reason_to_proto(reason: &MaintenanceReason) -> (String, String) {
     let subject = match reason {
         MaintenanceReason::ProbeFailed { name } | MaintenanceReason::ProbeUnknown { name } => name.to_string(),
         MaintenanceReason::CleaningFailed { step } => step.to_string(),
@@ -78,12 +78,12 @@ pub fn reason_out(reason: &MaintenanceReason) -> (String, String) {
 }
 
 /// Returns the code for the reason that a worker was retired.
-pub fn retired_out(reason: RetiredReason) -> String {
+pub fn retired_reason_code(reason: RetiredReason) -> String {
     state_reasons::retired(&reason).to_owned()
 }
 
 /// Converts a worker to its protobuf form.
-pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
+pub fn worker_to_proto(worker: &Worker, context: WorkerContext) -> v1::Worker {
     let mut run = None;
     let mut lease = None;
     let mut maintenance = None;
@@ -93,8 +93,8 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
             run = Some(v1::Run {
                 run: cleaning.run.0,
                 attempt: cleaning.attempt,
-                cause: word(&cleaning.cause.to_string()),
-                phase: phase_out(cleaning.stage),
+                cause: upper_snake_case(&cleaning.cause.to_string()),
+                phase: run_stage_code(cleaning.stage),
                 deadline_ms: cleaning.deadline.0,
                 not_before_ms: cleaning.not_before.0,
             });
@@ -102,11 +102,11 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         WorkerState::Busy(_) => {
             let commands_disabled =
                 context.missing_capabilities.iter().any(|name| name == super::agent::COMMANDS_CAPABILITY);
-            let held = super::lease::lease_out(worker, &context.endpoint, context.now);
+            let held = super::lease::lease_to_proto(worker, &context.endpoint, context.now);
             lease = held.map(|held| v1::Lease { commands_disabled, ..held });
         }
         WorkerState::Maintenance(held) => maintenance = Some(maintenance_to_proto(held, context.evidence)),
-        WorkerState::Retired { reason, .. } => retired_reason = retired_out(*reason),
+        WorkerState::Retired { reason, .. } => retired_reason = retired_reason_code(*reason),
         WorkerState::Ready { .. } | WorkerState::Available { .. } | WorkerState::Lost { .. } => {}
     }
 
@@ -114,15 +114,15 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
     let failures = worker.failures();
     v1::Worker {
         name: name::worker_name(&worker.id),
-        state: state_out(worker.state.kind()).into(),
-        labels: map_of(&context.labels),
-        annotations: map_of(&worker.annotations),
+        state: worker_state_to_proto(worker.state.kind()).into(),
+        labels: labels_to_proto(&context.labels),
+        annotations: labels_to_proto(&worker.annotations),
         uses: worker.uses + u64::from(worker.lease().is_some()),
         agent: worker.agent.to_string(),
         capabilities: context.capabilities,
         missing_capabilities: context.missing_capabilities,
         execution_endpoint: context.endpoint,
-        cordon: cordon_out(worker),
+        cordon: cordon_to_proto(worker),
         run,
         lease,
         maintenance,
@@ -134,7 +134,7 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
         since: timestamp(worker.entered.wall_ms),
         since_log_ms: worker.entered.at.0,
         token: worker.token.0,
-        declared: failure_policy::declared_out(worker.declared()).into(),
+        declared: failure_policy::declaration_to_proto(worker.declared()).into(),
         failed_jobs: failure_policy::failure_causes_to_proto(&failures.failed_jobs),
         fenced: failures.quarantined,
         probation: failures.probation,
@@ -145,8 +145,8 @@ pub fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker {
     }
 }
 
-/// Describes a worker's wait for its former holders, which [`worker_out`] cannot find in the worker's own record.
-pub fn handover_out(state: &State, worker: &Worker) -> Option<v1::Handover> {
+/// Describes a worker's wait for its former holders, which [`worker_to_proto`] cannot find in the worker's own record.
+pub fn handover_to_proto(state: &State, worker: &Worker) -> Option<v1::Handover> {
     // The record may be older than the state.
     let handover = state.handover(&worker.id).filter(|_| worker.lease().is_none())?;
     let (job_id, epoch) = handover.lease.map(|(job, epoch)| (job.to_string(), epoch.0)).unwrap_or_default();
@@ -155,7 +155,7 @@ pub fn handover_out(state: &State, worker: &Worker) -> Option<v1::Handover> {
 }
 
 /// Returns the API code for the stage that a cleaning run has reached.
-pub fn phase_out(stage: remuda_registry::worker::RunStage) -> String {
+pub fn run_stage_code(stage: remuda_registry::worker::RunStage) -> String {
     match stage {
         remuda_registry::worker::RunStage::Assigned => "WAITING".to_owned(),
         remuda_registry::worker::RunStage::Queued => "QUEUED".to_owned(),
@@ -165,7 +165,7 @@ pub fn phase_out(stage: remuda_registry::worker::RunStage) -> String {
 
 /// Describes the drain, cordon or pending operator action that keeps a worker from being leased. Returns `None` if
 /// there is none.
-pub fn cordon_out(worker: &Worker) -> Option<v1::Cordon> {
+pub fn cordon_to_proto(worker: &Worker) -> Option<v1::Cordon> {
     let (audit, deadline) = match (&worker.drain, &worker.cordon, &worker.pending_move) {
         (Some(drain), _, _) => (&drain.audit, drain.deadline.0),
         (None, Some(cordon), _) => (cordon.as_ref(), 0),
@@ -173,14 +173,19 @@ pub fn cordon_out(worker: &Worker) -> Option<v1::Cordon> {
         (None, None, None) => return None,
     };
     let drained = worker.drain.is_some().then(|| "READY".to_owned());
-    let then = worker.pending_move.as_ref().map(|next| word(&next.then.to_string())).or(drained).unwrap_or_default();
+    let then = worker
+        .pending_move
+        .as_ref()
+        .map(|next| upper_snake_case(&next.then.to_string()))
+        .or(drained)
+        .unwrap_or_default();
     let actor = audit.actor.to_string();
     let reason = audit.reason.to_string();
     Some(v1::Cordon { actor, reason, drain_deadline_ms: deadline, then })
 }
 
 fn maintenance_to_proto(maintenance: &Maintenance, evidence: String) -> v1::Maintenance {
-    let (reason, subject) = reason_out(&maintenance.reason);
+    let (reason, subject) = maintenance_reason_to_proto(&maintenance.reason);
     let audit = maintenance.audit.as_ref();
     let given_up =
         maintenance.given_up.as_ref().map(|given_up| state_reasons::given_up(given_up).to_owned()).unwrap_or_default();
@@ -212,7 +217,7 @@ pub struct OperatorRequest<'a> {
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn operate_in(request: OperatorRequest<'_>, operation: Operation) -> Result<Command, Violations> {
+pub fn operator_command_from_proto(request: OperatorRequest<'_>, operation: Operation) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let worker = found.take("name", name::worker(request.name));
     let actor = found.text("actor", request.actor, limits::ACTOR_MAX);
@@ -223,7 +228,7 @@ pub fn operate_in(request: OperatorRequest<'_>, operation: Operation) -> Result<
 
 /// Restricts an operator's action on a worker to the lease whose fencing token is `epoch`, so that it cannot affect a
 /// later job. Zero leaves it unrestricted.
-pub fn of_lease(epoch: u64, operation: Operation) -> Operation {
+pub fn restrict_to_lease(epoch: u64, operation: Operation) -> Operation {
     if epoch == 0 { operation } else { Operation::OfLease { epoch: Token(epoch), operation: Box::new(operation) } }
 }
 
@@ -231,7 +236,7 @@ pub fn of_lease(epoch: u64, operation: Operation) -> Operation {
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
-pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations> {
+pub fn drain_worker_from_proto(request: &v1::DrainWorkerRequest) -> Result<Command, Violations> {
     let mut found = Violations::default();
     let within = found.duration("deadline", request.deadline.as_ref()).unwrap_or(Millis(0));
     let then = match v1::Then::try_from(request.then) {
@@ -244,8 +249,8 @@ pub fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations>
         }
     };
     let v1::DrainWorkerRequest { name, actor, reason, etag, .. } = request;
-    let operation = of_lease(request.epoch, Operation::Drain { within, then });
-    let command = operate_in(OperatorRequest { name, actor, reason, etag }, operation);
+    let operation = restrict_to_lease(request.epoch, Operation::Drain { within, then });
+    let command = operator_command_from_proto(OperatorRequest { name, actor, reason, etag }, operation);
     match command {
         Ok(command) => found.finish(Some(command)),
         Err(more) => {
@@ -260,4 +265,18 @@ pub(super) fn capabilities_from_proto(violations: &mut Violations, field: &str, 
     violations.require(names.len() <= limits::CAPABILITIES_MAX, field, "must have at most 64 entries");
     let texts = names.iter().map(|name| (violations.text(field, name, limits::TEXT_BYTES_MAX), ()));
     texts.collect::<BTreeMap<_, ()>>().into_keys().collect()
+}
+
+former_names! {
+    const fn state_out(state: StateKind) -> v1::worker::State = worker_state_to_proto;
+    fn states_in(violations: &mut Violations, field: &str, states: &[i32]) -> Vec<StateKind> = state_filter_from_proto;
+    fn reason_out(reason: &MaintenanceReason) -> (String, String) = maintenance_reason_to_proto;
+    fn retired_out(reason: RetiredReason) -> String = retired_reason_code;
+    fn worker_out(worker: &Worker, context: WorkerContext) -> v1::Worker = worker_to_proto;
+    fn phase_out(stage: remuda_registry::worker::RunStage) -> String = run_stage_code;
+    fn cordon_out(worker: &Worker) -> Option<v1::Cordon> = cordon_to_proto;
+    fn operate_in(request: OperatorRequest<'_>, operation: Operation) -> Result<Command, Violations>
+        = operator_command_from_proto;
+    fn of_lease(epoch: u64, operation: Operation) -> Operation = restrict_to_lease;
+    fn drain_in(request: &v1::DrainWorkerRequest) -> Result<Command, Violations> = drain_worker_from_proto;
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use remuda_agent::worker::state::{Action, CleaningRun, Input, JobVerdict};
 use remuda_registry::{Request, WorkerId};
 use remuda_tests::guarantees::history::{Answer, Call, Deed};
-use remuda_wire::convert::agent::report_in;
+use remuda_wire::convert::agent::cleaning_report_from_proto;
 use remuda_wire::{name, v1};
 
 use super::{AgentTimer, Run, limits};
@@ -145,7 +145,7 @@ impl World {
             run,
             receipt: Some((*report.receipt).clone()),
         };
-        let command = report_in(&request).expect("an agent's report is valid");
+        let command = cleaning_report_from_proto(&request).expect("an agent's report is valid");
         let clean = report.receipt.steps.iter().all(|step| step.observed);
         let declared = report.receipt.declared() != v1::Declaration::Unspecified;
         self.faults.declared += u64::from(declared);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use remuda_agent::worker::state::{Assignment, Input};
 use remuda_registry::{LogTime, SessionId, WorkerId};
-use remuda_wire::convert::agent::assignment_of;
+use remuda_wire::convert::agent::worker_assignment_to_proto;
 use remuda_wire::v1;
 
 use super::{AgentTimer, limits};
@@ -70,7 +70,7 @@ impl World {
             } else {
                 let mut changed = Vec::new();
                 for id in &agent.workers {
-                    let assignment = assignment_of(state, id, now);
+                    let assignment = worker_assignment_to_proto(state, id, now);
                     if live.sent.get(id) != Some(&assignment) {
                         live.sent.insert(id.clone(), assignment.clone());
                         changed.push((id.clone(), assignment));

@@ -17,7 +17,7 @@ use prometheus_client::registry::{Registry, Unit};
 use remuda_registry::event::{ReturnEnded, ReturnResult, WaiterEnd, WorkerMoved};
 use remuda_registry::worker::{Cause, StateKind, Step, TargetState};
 use remuda_registry::{EventKind, PoolId};
-use remuda_wire::convert::word;
+use remuda_wire::convert::upper_snake_case;
 use remuda_wire::state_reasons;
 
 use super::millis_to_seconds;
@@ -42,8 +42,8 @@ impl Transition {
     }
 
     fn labels(&self) -> Labels {
-        let step = self.step.map_or_else(|| word(self.event), |step| word(&step.to_string()));
-        let state = self.to.map(|to| word(&to.to_string())).unwrap_or_default();
+        let step = self.step.map_or_else(|| upper_snake_case(self.event), |step| upper_snake_case(&step.to_string()));
+        let state = self.to.map(|to| upper_snake_case(&to.to_string())).unwrap_or_default();
         vec![("step", step), ("state", state)]
     }
 }
@@ -71,7 +71,7 @@ impl CleaningResult {
     fn labels(&self) -> Labels {
         let (result, reason) = match *self {
             Self::WithoutReason(result) => (result, String::new()),
-            Self::Diverted(target) => ("DIVERTED", word(&target.to_string())),
+            Self::Diverted(target) => ("DIVERTED", upper_snake_case(&target.to_string())),
             Self::Failed(reason) => ("FAILED", reason.to_owned()),
         };
         vec![("result", result.to_owned()), ("reason", reason)]
@@ -115,7 +115,7 @@ impl Default for ActivityMetrics {
         let result_label = |result: &&'static str| vec![("result", (*result).to_owned())];
         let reason_label = |reason: &&'static str| vec![("reason", (*reason).to_owned())];
         let cleaning_labels = |(cause, result): &(Cause, CleaningResult)| {
-            [vec![("cause", word(&cause.to_string()))], result.labels()].concat()
+            [vec![("cause", upper_snake_case(&cause.to_string()))], result.labels()].concat()
         };
 
         Self {

@@ -10,7 +10,7 @@ use remuda_registry::Millis;
 use remuda_registry::event::WorkerMoved;
 use remuda_registry::plan::CleaningPlan;
 use remuda_registry::worker::Verdict;
-use remuda_wire::convert::event::verdict_out;
+use remuda_wire::convert::event::format_verdict;
 
 use super::bounded_family::BoundedFamily;
 use super::millis_to_seconds;
@@ -57,7 +57,7 @@ impl ReceiptMetrics {
         let (Some(verdict), Some(_)) = (&moved.verdict, moved.epoch) else { return };
         match verdict {
             Verdict::Clean | Verdict::Stopped | Verdict::Unclean(_) | Verdict::Unhealthy(_) => {
-                self.verdicts.update(&verdict_out(verdict), Counter::inc);
+                self.verdicts.update(&format_verdict(verdict), Counter::inc);
             }
             Verdict::TimedOut | Verdict::Replaced | Verdict::Lost | Verdict::Overtaken => {}
         }

@@ -14,9 +14,9 @@ use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::{Labels, Selector};
 use remuda_registry::{Command, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, Revision};
-use remuda_wire::convert::lease::{acquire_in, grant_out, with_worker_and_agent};
-use remuda_wire::convert::pool::counts_out;
-use remuda_wire::convert::request::{id_out, marked};
+use remuda_wire::convert::lease::{acquire_from_proto, granted_lease_to_proto, with_worker_and_agent};
+use remuda_wire::convert::pool::worker_counts_to_proto;
+use remuda_wire::convert::request::{build_registry_request, format_request_id};
 use remuda_wire::waiting::{WHY_FACT, explain_wait};
 use remuda_wire::{reasons, v1};
 
@@ -85,7 +85,7 @@ impl AcquireCall {
     /// Fails with all invalid fields, or with `DISK_LOW`, `UPGRADE_UNFINISHED` or `TOO_MANY_CALLS`.
     pub(super) fn validate(replica: &Replica, request: &v1::AcquireWorkerRequest) -> Result<(Proposal, Self), Failure> {
         let started_at = Instant::now();
-        let acquire = acquire_in(request);
+        let acquire = acquire_from_proto(request);
         let facts = acquire.as_ref().ok().map(|acquire| {
             let may_wait = acquire.wait > Millis(0);
             let count = request.count.max(1);
@@ -97,7 +97,7 @@ impl AcquireCall {
             0 | 1 => Command::AcquireWorker(acquire),
             count => Command::AcquireWorkers { acquire, count },
         });
-        let proposal = marked("AcquireWorker", request.request.as_ref(), command)?;
+        let proposal = build_registry_request("AcquireWorker", request.request.as_ref(), command)?;
         let (pool, wanted, mut labels, holder, may_wait) =
             facts.expect("a valid proposal implies a valid acquire request");
 
@@ -137,7 +137,7 @@ impl AcquireCall {
         let id = retry.mark.as_ref().map(|mark| &mark.id);
         let id = id.ok_or_else(|| internal("a queued acquire has no request id"))?;
 
-        let open = replica.acquires.open(id_out(id));
+        let open = replica.acquires.open(format_request_id(id));
         let inbox = replica.hub.inbox(vec![Key::Waiter(waiter)]);
         replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
 
@@ -201,7 +201,7 @@ impl AcquireCall {
         let mut leases = replica.node.read(|state| {
             let lease = |grant: &Grant| {
                 let renew_in = |remaining| renewals::renew_in(remaining, times.fair_interval);
-                let lease = grant_out(grant, &self.labels, &self.holder, times.now, renew_in);
+                let lease = granted_lease_to_proto(grant, &self.labels, &self.holder, times.now, renew_in);
                 match state.worker(&grant.worker) {
                     Some(worker) => with_worker_and_agent(lease, state, worker),
                     None => lease,
@@ -227,7 +227,7 @@ impl AcquireCall {
                 state.has_multi_worker_waiter(&self.pool),
             )
         });
-        let fits = counts_out(workers.map(|count| u32::try_from(count).unwrap_or(u32::MAX)));
+        let fits = worker_counts_to_proto(workers.map(|count| u32::try_from(count).unwrap_or(u32::MAX)));
         let waiter = v1::Waiter {
             worker: name.as_deref().unwrap_or_default().to_owned(),
             selector: selector.typed(),

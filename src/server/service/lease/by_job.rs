@@ -14,7 +14,7 @@ use remuda_registry::refusal::{LeaseEnd, Refusal};
 use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::worker::Cause;
 use remuda_registry::{Command, EndedJobFilter, LogTime, Millis, Outcome, Request, Revision, Token, WorkerId, row};
-use remuda_wire::convert::lease::return_to_pool_in;
+use remuda_wire::convert::lease::return_to_pool_from_proto;
 use remuda_wire::{name, reasons, v1};
 
 use crate::access::{self, About};
@@ -36,7 +36,7 @@ pub(super) async fn return_worker(
     request: v1::ReturnWorkerToPoolRequest,
     deadline: Instant,
 ) -> Result<v1::ReturnWorkerToPoolResponse, Failure> {
-    let mut command = return_to_pool_in(&request)?;
+    let mut command = return_to_pool_from_proto(&request)?;
     let worker = &command.worker.clone();
     replica.prepare_read(About::Worker(worker), None, deadline).await?;
     replica.require_level(SCHEDULERS_LEVEL)?;

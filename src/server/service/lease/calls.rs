@@ -11,7 +11,7 @@ use prost::Message as _;
 use remuda_registry::Request as Proposal;
 use remuda_transport::calls::server::{CallAnswers, Started};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::lease::renewals_in;
+use remuda_wire::convert::lease::renewals_from_proto;
 use remuda_wire::v1::lease_answer::Answer;
 use remuda_wire::v1::lease_call::Call;
 use remuda_wire::{reasons, v1};
@@ -185,7 +185,7 @@ async fn renew(
 ) -> CallAnswers<v1::LeaseAnswer> {
     let renewed = async {
         let _share = replica.access.take_bytes(&access::caller(), CallClass::Upkeep, request.encoded_len())?;
-        let renewals = renewals_in(&request)?;
+        let renewals = renewals_from_proto(&request)?;
         access::check_holder(&replica.node, &renewals, deadline).await?;
         replica.renewals.renew(renewals, deadline).await
     };

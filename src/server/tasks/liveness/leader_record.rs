@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remuda_registry::{Millis, ReplicaId, SessionId};
-use remuda_wire::convert::request::id_in;
+use remuda_wire::convert::request::parse_request_id;
 
 use super::failure_detector::{Expired, FailureDetector};
 use crate::raft::Node;
@@ -77,7 +77,7 @@ impl LeaderFailureDetector {
     pub(super) fn keep_waiters(&self, node: &Node, requests: &[String]) {
         let now = node.clock().now();
         let waiters: Vec<_> = node.read(|state| {
-            let ids = requests.iter().filter_map(|text| id_in(text).ok());
+            let ids = requests.iter().filter_map(|text| parse_request_id(text).ok());
             ids.filter_map(|id| state.waiter_of(&id)).collect()
         });
         let mut record = self.0.lock();

@@ -74,14 +74,14 @@ fn spec() -> v1::PoolSpec {
 
 fn create(spec: v1::PoolSpec) -> Result<PoolSpec, Violations> {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(spec), ..Default::default() };
-    pool::create_in(&request).map(|(_, spec, _)| spec)
+    pool::create_pool_from_proto(&request).map(|(_, spec, _)| spec)
 }
 
 #[test]
 fn pool_settings_round_trip() {
     for given in [spec(), v1::PoolSpec::default()] {
         let made = create(given).unwrap();
-        let shown = pool::spec_out(&made);
+        let shown = pool::pool_spec_to_proto(&made);
         assert_eq!(create(shown).unwrap(), made);
     }
 }
@@ -104,8 +104,8 @@ fn converts_pool_settings_to_registry_values() {
     assert_eq!(made.plan.folders, ["/srv/scratch"]);
     assert_eq!(made.thresholds.disk_free_bytes_min, Some(5));
     assert_eq!(made.thresholds.inodes_free_permille_min, Some(20));
-    assert_eq!(pool::spec_out(&made).cleaning.unwrap().steps[1].command[2], "\"c\"");
-    let probes = pool::spec_out(&made).health.unwrap().probes;
+    assert_eq!(pool::pool_spec_to_proto(&made).cleaning.unwrap().steps[1].command[2], "\"c\"");
+    let probes = pool::pool_spec_to_proto(&made).health.unwrap().probes;
     let expected = v1::HttpProbe { host: "::1".into(), port: 80, path: "/health?x=1".into() };
     assert_eq!(probes[0].action, Some(v1::probe::Action::Http(expected)));
 }
@@ -209,14 +209,14 @@ fn round_trip_preserves_every_setting() {
             keep_results: seconds(96),
         }),
     };
-    let mut shown = pool::spec_out(&create(given.clone()).unwrap());
+    let mut shown = pool::pool_spec_to_proto(&create(given.clone()).unwrap());
     // The steps are derived from the other cleaning settings, and thresholds are tested separately.
     assert_eq!(std::mem::take(&mut shown.cleaning.as_mut().unwrap().steps).len(), 10);
     assert_eq!(shown.health.take().unwrap().probes, probes());
     assert_eq!(shown, v1::PoolSpec { health: None, ..given.clone() });
 
     let cache_bytes = 46 << 20;
-    let shown = pool::spec_out(&create(v1::PoolSpec { cache_bytes, ..Default::default() }).unwrap());
+    let shown = pool::pool_spec_to_proto(&create(v1::PoolSpec { cache_bytes, ..Default::default() }).unwrap());
     assert_eq!((shown.cache_bytes, shown.choice()), (cache_bytes, v1::Choice::Warm));
     assert_eq!(create(v1::PoolSpec { cache_bytes, ..given }).unwrap_err().0[0].field, "spec.cache_bytes");
 }
@@ -235,10 +235,12 @@ fn plan_includes_only_the_steps_for_the_current_attempt() {
 #[test]
 fn resume_probe_requires_pool_and_probe_names() {
     let good = v1::ResumeProbeRequest { pool: "pools/ci".into(), probe: "db".into(), ..Default::default() };
-    assert!(
-        matches!(failure_policy::resume_probe_in(&good), Ok(Command::ResumeProbe { probe, .. }) if &*probe == "db")
+    let command = failure_policy::resume_probe_from_proto(&good);
+    assert!(matches!(command, Ok(Command::ResumeProbe { probe, .. }) if &*probe == "db"));
+    assert_eq!(
+        invalid_fields(failure_policy::resume_probe_from_proto(&v1::ResumeProbeRequest::default())),
+        ["pool", "probe"]
     );
-    assert_eq!(invalid_fields(failure_policy::resume_probe_in(&v1::ResumeProbeRequest::default())), ["pool", "probe"]);
 }
 
 #[test]
@@ -273,14 +275,14 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
             .unwrap();
     let expected = ["stop", "strays", "pre-clean", "mounts", "files", "temp", "ipc", "sockets", "clean", "baseline"];
     assert_eq!(step_names(&made), expected);
-    let shown = pool::spec_out(&made).cleaning.unwrap();
+    let shown = pool::pool_spec_to_proto(&made).cleaning.unwrap();
     assert_eq!(shown.hooks.unwrap().clean.unwrap().command, ["prune"]);
     assert_eq!(shown.steps[9].baseline, shown.baseline);
 
     let only = v1::CleaningHooks { post_clean: hook("warm"), ..Default::default() };
     let made = create_with_cleaning(v1::CleaningSettings { hooks: Some(only), reset, ..Default::default() }).unwrap();
     assert_eq!(step_names(&made), ["stop", "strays", "mounts", "reset", "ipc", "sockets", "baseline", "post-clean"]);
-    assert_eq!(create(pool::spec_out(&made)).unwrap(), made);
+    assert_eq!(create(pool::pool_spec_to_proto(&made)).unwrap(), made);
 
     let slow = v1::CleaningHook { timeout: seconds(30), ..hook("prune").unwrap() };
     let hooks = v1::CleaningHooks { clean: Some(slow), ..hooks };
@@ -302,7 +304,7 @@ fn only_pools_that_set_breaker_suspend_probes() {
     let update = |now: &PoolSpec, breaker, path: &str| {
         let pool = Some(v1::Pool { name: "pools/ci".into(), spec: Some(with(breaker)), ..Default::default() });
         let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
-        pool::merged(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, now).unwrap()
+        pool::apply_pool_update(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, now).unwrap()
     };
     let tuned = Some(v1::BreakerSettings { workers: Some(5), ..Default::default() });
     let opted_out = Some(v1::BreakerSettings { suspend_probes: Some(false), ..Default::default() });
@@ -326,7 +328,7 @@ fn one_hook_is_changed_without_restating_the_plan() {
         let spec = Some(v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() });
         let pool = Some(v1::Pool { name: "pools/ci".into(), spec, ..Default::default() });
         let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
-        pool::merged(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, now)
+        pool::apply_pool_update(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, now)
     };
     let hooked = |program| {
         let hooks = Some(v1::CleaningHooks { clean: hook(program), ..Default::default() });
@@ -392,7 +394,7 @@ fn update_mask_changes_only_named_fields() {
     let mask = |paths: &[&str]| Some(FieldMask { paths: paths.iter().map(|path| (*path).to_owned()).collect() });
 
     let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&["max_uses"]), ..Default::default() };
-    let merged = pool::merged(&request, &now).unwrap();
+    let merged = pool::apply_pool_update(&request, &now).unwrap();
     assert_eq!(merged.reuse.max_uses, Some(1));
     assert_eq!(merged.description, "runners");
     assert_eq!(merged.plan, now.plan);
@@ -403,20 +405,20 @@ fn update_mask_changes_only_named_fields() {
     let nested = Some(v1::Pool { name: "pools/ci".into(), spec, ..Default::default() });
     let update_mask = mask(&["lease.max", "lease.stop_grace"]);
     let request = v1::UpdatePoolRequest { pool: nested, update_mask, ..Default::default() };
-    assert!(pool::update_in(&request).is_ok());
-    let changed = pool::merged(&request, &now).unwrap();
+    assert!(pool::update_pool_from_proto(&request).is_ok());
+    let changed = pool::apply_pool_update(&request, &now).unwrap();
     assert_eq!((changed.lease.max, changed.lease.ttl), (Millis::hours(1), now.lease.ttl));
     assert_eq!(changed.cleaning.stop_grace, Millis(2_500), "the default must fit into the 5 s of the stop step");
 
     for path in ["lease.no", "lease.ttl.seconds", "cleaning.steps.name", ""] {
         let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&[path]), ..Default::default() };
-        assert_eq!(invalid_fields(pool::update_in(&request)), ["update_mask"], "{path}");
+        assert_eq!(invalid_fields(pool::update_pool_from_proto(&request)), ["update_mask"], "{path}");
     }
     let request = v1::UpdatePoolRequest { pool: pool.clone(), update_mask: mask(&["uses"]), ..Default::default() };
-    assert_eq!(invalid_fields(pool::update_in(&request)), ["update_mask"]);
+    assert_eq!(invalid_fields(pool::update_pool_from_proto(&request)), ["update_mask"]);
 
     let request = v1::UpdatePoolRequest { pool, ..Default::default() };
-    assert_eq!(pool::merged(&request, &now).unwrap().description, "other");
+    assert_eq!(pool::apply_pool_update(&request, &now).unwrap().description, "other");
 }
 
 #[test]
@@ -428,8 +430,8 @@ fn nested_update_mask_preserves_sibling_fields() {
     let pool = Some(v1::Pool { name: "pools/ci".into(), spec: Some(given), ..Default::default() });
     let paths = ["lease.ttl", "retention.lost", "maintenance.retries"].map(str::to_owned).to_vec();
     let request = v1::UpdatePoolRequest { pool, update_mask: Some(FieldMask { paths }), ..Default::default() };
-    pool::update_in(&request).unwrap();
-    let merged = pool::merged(&request, &now).unwrap();
+    pool::update_pool_from_proto(&request).unwrap();
+    let merged = pool::apply_pool_update(&request, &now).unwrap();
     let mut wanted = now;
     (wanted.lease.ttl, wanted.retention.lost) = (Millis::secs(45), Millis::secs(7));
     // A field that is in the mask but unset in the request is reset to its default.
@@ -442,8 +444,10 @@ fn update_identity_depends_on_the_request_not_the_merged_settings() {
     let identity = |request: &v1::UpdatePoolRequest| {
         let options = v1::RequestOptions { request_id: "c/1".into(), not_after_ms: 9, attempt: 1, answered_below: 0 };
         let mut found = Violations::default();
-        let update = pool::update_in(request).unwrap();
-        request::mark_in(&mut found, "request", Some(&options), "UpdatePool", Some(&update)).unwrap().identity
+        let update = pool::update_pool_from_proto(request).unwrap();
+        request::retry_metadata_from_proto(&mut found, "request", Some(&options), "UpdatePool", Some(&update))
+            .unwrap()
+            .identity
     };
     let pool = |max_uses, description: &str, etag: &str| {
         let spec = v1::PoolSpec { max_uses, description: description.into(), ..Default::default() };

@@ -16,7 +16,7 @@ fn acquire() -> v1::AcquireWorkerRequest {
 
 #[test]
 fn converts_acquire_and_reports_all_invalid_fields() {
-    let made = lease::acquire_in(&acquire()).unwrap();
+    let made = lease::acquire_from_proto(&acquire()).unwrap();
     assert_eq!((made.pool.as_str(), made.job.as_str(), made.ttl), ("ci", "build-1", Some(Millis::secs(30))));
 
     let bad = v1::AcquireWorkerRequest {
@@ -32,7 +32,7 @@ fn converts_acquire_and_reports_all_invalid_fields() {
         ..Default::default()
     };
 
-    let found = invalid_fields(lease::acquire_in(&bad));
+    let found = invalid_fields(lease::acquire_from_proto(&bad));
     let expected = [
         "count",
         "holder",
@@ -51,11 +51,11 @@ fn converts_acquire_and_reports_all_invalid_fields() {
 #[test]
 fn acquire_accepts_a_pool_or_a_specific_worker() {
     let named = v1::AcquireWorkerRequest { pool: "pools/ci/workers/w-1".into(), holder: "bob".into(), ..acquire() };
-    let made = lease::acquire_in(&named).unwrap();
+    let made = lease::acquire_from_proto(&named).unwrap();
     assert_eq!((made.pool.as_str(), made.name.as_deref(), &*made.holder), ("ci", Some("w-1"), "bob"));
-    assert_eq!(lease::acquire_in(&acquire()).unwrap().name, None);
+    assert_eq!(lease::acquire_from_proto(&acquire()).unwrap().name, None);
     let two = v1::AcquireWorkerRequest { count: 2, ..named };
-    assert_eq!(invalid_fields(lease::acquire_in(&two)), ["count"]);
+    assert_eq!(invalid_fields(lease::acquire_from_proto(&two)), ["count"]);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_return_needs_epoch_and_secret() {
         exit_code: Some(75),
         ..Default::default()
     };
-    match lease::return_in(&good).unwrap() {
+    match lease::return_worker_from_proto(&good).unwrap() {
         Command::BeginReturn { outcome, exit_code, .. } => {
             assert_eq!((outcome, exit_code), (JobOutcome::Broken, Some(75)));
         }
@@ -77,16 +77,19 @@ fn a_return_needs_epoch_and_secret() {
     }
 
     let unused = v1::ReturnWorkerRequest { not_started: true, outcome: 0, exit_code: None, ..good.clone() };
-    assert!(lease::return_in(&unused).is_ok());
+    assert!(lease::return_worker_from_proto(&unused).is_ok());
     for contradiction in [
         v1::ReturnWorkerRequest { exit_code: Some(0), ..unused.clone() },
         v1::ReturnWorkerRequest { outcome: good.outcome, ..unused },
     ] {
-        assert_eq!(invalid_fields(lease::return_in(&contradiction)), ["not_started"]);
+        assert_eq!(invalid_fields(lease::return_worker_from_proto(&contradiction)), ["not_started"]);
     }
 
     let bad = v1::ReturnWorkerRequest { outcome: 9, exit_code: Some(256), ..Default::default() };
-    assert_eq!(invalid_fields(lease::return_in(&bad)), ["epoch", "exit_code", "job_id", "outcome", "secret", "worker"]);
+    assert_eq!(
+        invalid_fields(lease::return_worker_from_proto(&bad)),
+        ["epoch", "exit_code", "job_id", "outcome", "secret", "worker"]
+    );
 }
 
 #[test]
@@ -94,20 +97,20 @@ fn renewal_violations_include_the_list_index() {
     let good = v1::Renewal { worker: "pools/ci/workers/w".into(), epoch: 1, secret: vec![1], ttl: None };
     let bad = v1::Renewal { epoch: 0, ..good.clone() };
     let request = v1::RenewLeasesRequest { renewals: vec![good, bad] };
-    assert_eq!(invalid_fields(lease::renewals_in(&request)), ["renewals[1].epoch"]);
-    assert_eq!(invalid_fields(lease::renewals_in(&v1::RenewLeasesRequest::default())), ["renewals"]);
+    assert_eq!(invalid_fields(lease::renewals_from_proto(&request)), ["renewals[1].epoch"]);
+    assert_eq!(invalid_fields(lease::renewals_from_proto(&v1::RenewLeasesRequest::default())), ["renewals"]);
 }
 
 #[test]
 fn request_ids_are_numbered_or_named() {
     let numbered = RequestId::Numbered { client: "0123456789abcdef".into(), seq: 7 };
-    assert_eq!(request::id_in("0123456789abcdef/7"), Ok(numbered.clone()));
-    assert_eq!(request::id_out(&numbered), "0123456789abcdef/7");
+    assert_eq!(request::parse_request_id("0123456789abcdef/7"), Ok(numbered.clone()));
+    assert_eq!(request::format_request_id(&numbered), "0123456789abcdef/7");
     for named in ["a", "a/07", "a/-1", "/7", "2f1e0c9a-7c1d-4a55-9d3a-0d5a7f6f4f11"] {
-        assert_eq!(request::id_in(named), Ok(RequestId::Named(named.into())), "{named}");
+        assert_eq!(request::parse_request_id(named), Ok(RequestId::Named(named.into())), "{named}");
     }
     for wrong in ["", "a b", "ä", "a\n", &"a".repeat(37)] {
-        assert!(request::id_in(wrong).is_err(), "{wrong:?}");
+        assert!(request::parse_request_id(wrong).is_err(), "{wrong:?}");
     }
 }
 
@@ -115,15 +118,15 @@ fn request_ids_are_numbered_or_named() {
 fn request_identity_depends_on_contents_not_attempt_number() {
     let mark = |options: v1::RequestOptions, command: &Command| {
         let mut found = Violations::default();
-        let mark = request::mark_in(&mut found, "request", Some(&options), "M", Some(command));
+        let mark = request::retry_metadata_from_proto(&mut found, "request", Some(&options), "M", Some(command));
         assert_eq!(found, Violations::default());
         mark.unwrap()
     };
     let options = v1::RequestOptions { request_id: "c/5".into(), not_after_ms: 9, attempt: 1, answered_below: 3 };
-    let one = Command::AcquireWorker(Box::new(lease::acquire_in(&acquire()).unwrap()));
+    let one = Command::AcquireWorker(Box::new(lease::acquire_from_proto(&acquire()).unwrap()));
     let two = {
         let request = v1::AcquireWorkerRequest { job_id: "build-2".into(), ..acquire() };
-        Command::AcquireWorker(Box::new(lease::acquire_in(&request).unwrap()))
+        Command::AcquireWorker(Box::new(lease::acquire_from_proto(&request).unwrap()))
     };
     let first = mark(options.clone(), &one);
     assert!(!first.retry);
@@ -138,7 +141,7 @@ fn request_identity_depends_on_contents_not_attempt_number() {
 fn rejects_inconsistent_request_options() {
     let refused = |options: v1::RequestOptions| {
         let mut found = Violations::default();
-        request::mark_in(&mut found, "request", Some(&options), "M", Some(&Command::Tick));
+        request::retry_metadata_from_proto(&mut found, "request", Some(&options), "M", Some(&Command::Tick));
         invalid_fields(found.finish(Some(())))
     };
     let options = |id: &str| v1::RequestOptions { request_id: id.into(), not_after_ms: 1, ..Default::default() };
@@ -162,12 +165,12 @@ fn open_session_rejects_duplicate_workers() {
         capabilities: vec!["z".into(), "a".into(), "z".into()],
         ..Default::default()
     };
-    let made = agent::open_session_in(&good).unwrap();
+    let made = agent::open_session_from_proto(&good).unwrap();
     assert_eq!(made.workers[0].job, JobPresence::Lost);
     assert_eq!(made.capabilities.iter().map(AsRef::as_ref).collect::<Vec<&str>>(), ["a", "z"]);
     let twice = v1::OpenSessionRequest { workers: vec![worker.clone(), worker], ..good };
-    assert_eq!(invalid_fields(agent::open_session_in(&twice)), ["workers"]);
-    let found = invalid_fields(agent::open_session_in(&v1::OpenSessionRequest::default()));
+    assert_eq!(invalid_fields(agent::open_session_from_proto(&twice)), ["workers"]);
+    let found = invalid_fields(agent::open_session_from_proto(&v1::OpenSessionRequest::default()));
     assert_eq!(
         found,
         ["agent_id", "agent_key", "boot_id", "execution_endpoint", "incarnation", "machine_id", "workers"]
@@ -211,16 +214,16 @@ fn cleaning_receipt_round_trips() {
         receipt: Some(receipt.clone()),
     };
 
-    match agent::report_in(&request).unwrap() {
+    match agent::cleaning_report_from_proto(&request).unwrap() {
         Command::CompleteCleaning { receipt: made, .. } => {
             let made = made.decode();
             assert_eq!(made.steps[0].outcome, StepOutcome::TimedOut);
-            assert_eq!(plan::receipt_out(&made), receipt);
+            assert_eq!(plan::receipt_to_proto(&made), receipt);
         }
         other => panic!("{other:?}"),
     }
 
-    let found = invalid_fields(agent::report_in(&v1::ReportCleaningRequest::default()));
+    let found = invalid_fields(agent::cleaning_report_from_proto(&v1::ReportCleaningRequest::default()));
     assert_eq!(found, ["agent_id", "receipt", "receipt.version", "run", "session", "worker"]);
 }
 
@@ -262,7 +265,8 @@ fn a_grant_without_an_endpoint_says_that_its_agent_is_silent() {
             unclaimed: false,
             probation: false,
         };
-        let shown = crate::convert::lease::grant_out(&grant, &Default::default(), "", LogTime(0), |left| left);
+        let shown =
+            crate::convert::lease::granted_lease_to_proto(&grant, &Default::default(), "", LogTime(0), |left| left);
         assert_eq!((shown.agent_silent, shown.execution_endpoint.as_str()), (silent, endpoint));
     }
 }

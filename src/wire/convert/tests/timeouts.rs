@@ -4,13 +4,13 @@ use super::*;
 
 fn create(spec: v1::PoolSpec) -> Result<PoolSpec, Violations> {
     let request = v1::CreatePoolRequest { pool_id: "ci".into(), spec: Some(spec), ..Default::default() };
-    pool::create_in(&request).map(|(_, spec, _)| spec)
+    pool::create_pool_from_proto(&request).map(|(_, spec, _)| spec)
 }
 
 fn update(current: &PoolSpec, spec: v1::PoolSpec, paths: &[&str]) -> Result<PoolSpec, Violations> {
     let pool = Some(v1::Pool { name: "pools/ci".into(), spec: Some(spec), ..Default::default() });
     let update_mask = Some(FieldMask { paths: paths.iter().map(|path| (*path).to_owned()).collect() });
-    pool::merged(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, current)
+    pool::apply_pool_update(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, current)
 }
 
 /// Returns settings with this grace period and a probe with this timeout.
@@ -41,7 +41,7 @@ fn updates_give_the_same_timeouts_as_creating_the_pool() {
     assert_eq!(update(&quick, settings(seconds(600), seconds(30)), &paths).unwrap(), slow);
     assert_eq!(update(&slow, settings(None, None), &paths).unwrap(), quick);
 
-    let mut written_back = pool::spec_out(&quick);
+    let mut written_back = pool::pool_spec_to_proto(&quick);
     written_back.lease.as_mut().unwrap().stop_grace = seconds(600);
     written_back.health.as_mut().unwrap().probes[0].timeout = seconds(30);
     assert_eq!(update(&quick, written_back, &[]).unwrap(), slow);
@@ -64,7 +64,7 @@ fn upgrade_keeps_timeouts_that_this_release_has_derived() {
 
 #[test]
 fn settings_exported_by_an_earlier_release_keep_their_quick_probes() {
-    let exported = pool::spec_out(&stored_by_earlier_release(5, 1));
+    let exported = pool::pool_spec_to_proto(&stored_by_earlier_release(5, 1));
     assert_eq!(create(exported).unwrap(), create(settings(None, None)).unwrap());
 }
 
@@ -77,8 +77,8 @@ fn stored_contradiction_does_not_block_other_changes() {
 
     for (stored, field) in [(short_run, "spec.cleaning.timeout"), (short_check, "spec.health.check_timeout")] {
         let mut stored = stored.with_upgraded_timeouts();
-        assert_eq!(invalid_fields(create(pool::spec_out(&stored))), [field]);
-        assert_eq!(update(&stored, pool::spec_out(&stored), &[]).unwrap(), stored);
+        assert_eq!(invalid_fields(create(pool::pool_spec_to_proto(&stored))), [field]);
+        assert_eq!(update(&stored, pool::pool_spec_to_proto(&stored), &[]).unwrap(), stored);
 
         let updated = update(&stored, v1::PoolSpec { max_uses: 9, ..Default::default() }, &["max_uses"]);
         stored.reuse.max_uses = Some(9);
