@@ -244,13 +244,14 @@ impl Access {
         self.take_wait_of_size(0)
     }
 
-    /// Works like [`Self::take_wait`], but a request of many `bytes` counts as several.
+    /// Works like [`Self::take_wait`], but reserves one more slot for every 4 KiB of the request's size, `bytes`.
     pub(crate) fn take_wait_of_size(&self, bytes: usize) -> Result<Option<Share>, Failure> {
         let count = 1 + bytes / quota::SMALL_REQUEST_BYTES;
         caller().account().map(|proposer| self.quotas.take_waiting_acquires(&proposer.account, count)).transpose()
     }
 
-    /// Reserves the size of a request in the caller's quota. Returns `None` if the request is not counted.
+    /// Reserves `bytes` in the caller's quota for the total size of requests in flight. Returns `None` if the quota
+    /// does not apply to this request.
     pub(crate) fn take_bytes(&self, caller: &Caller, class: CallClass, bytes: usize) -> Result<Option<Share>, Failure> {
         if caller.is_trusted() { Ok(None) } else { self.quotas.take_bytes(caller.quota_account(), class, bytes) }
     }
@@ -265,7 +266,8 @@ impl Access {
         self.read_turns.wait(caller().quota_account()).await
     }
 
-    /// Authorizes requests like [`Caller::admit_all`], and counts the responses that they will store.
+    /// Authorizes requests like [`Caller::admit_all`]. Also refuses a request if the caller's account has used up its
+    /// quota of responses that the cluster stores for retries.
     pub(crate) fn admit_all(
         &self,
         caller: &Caller,

@@ -5,8 +5,8 @@
 //!   this replica ──────────────────────────────────┴─> readiness  ──> /readyz, grpc.health.v1, readiness_log
 //! ```
 //!
-//! `leaders` and `host` only collect information for display. Stopping a broken replica is left to `guard` and
-//! `digest`.
+//! `leaders` and `host` only collect information for display. Stopping a broken replica is left to
+//! `tasks::watchdog` and `tasks::digest`.
 //!
 //! # Invariants
 //! * Each check is a pure function of a plain struct of facts.

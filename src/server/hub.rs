@@ -105,7 +105,8 @@ impl Hub {
         self.head.subscribe()
     }
 
-    /// Subscribes to the next event of some pools. Returns `None` if there are revisions after `last_read` already.
+    /// Subscribes to the next event in the pools that `interest` selects. Returns `None` if revisions after `last_read`
+    /// have already been published, in which case the caller must read those first.
     pub(crate) fn next_event(&self, interest: &Interest, last_read: Revision) -> Option<NextEvent> {
         self.idle_watchers.subscribe(interest, last_read)
     }

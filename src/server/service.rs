@@ -38,7 +38,7 @@ use remuda_wire::v1;
 /// The timeout for opening a watch or handling a call on a stream, not counting any wait that the call requests.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Validates the consistency level of a read, and records an invalid one in `found`.
+/// Validates the consistency level of a read, and records an invalid one in `violations`.
 fn validate_read_options(violations: &mut Violations, options: Option<&v1::ReadOptions>) {
     let known = options.is_none_or(|options| v1::Consistency::try_from(options.consistency).is_ok());
     violations.require(known, "read.consistency", "must be LINEARIZABLE or STALE");

@@ -1,4 +1,5 @@
-//! Configures TLS for a replica's ports and for its calls to other replicas.
+//! Configures TLS for a replica's ports and for its calls to other replicas, and limits the number of client
+//! connections.
 //!
 //! | settings | client and peer port | admin port | calls to replicas |
 //! |---|---|---|---|

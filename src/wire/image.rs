@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
 
-/// The registry of names that do not start with a host.
+/// The container registry that is assumed if an image name does not start with a host.
 pub const DOCKER_HUB: &str = "docker.io";
 /// The entry of `root.allowed_images` that allows every image.
 pub const ANY_IMAGE: &str = "*";
@@ -19,7 +19,8 @@ pub const NOT_FOUND_IN_IMAGE: &str = " in the image";
 const MAX_REPOSITORY_BYTES: usize = 255;
 /// The maximum length of a tag, from the OCI distribution specification.
 const MAX_TAG_BYTES: usize = 128;
-/// The length of the readable part of a job label, which leaves room for a hash in the 63 bytes of a label value.
+/// The maximum length of the readable part of the job label `image`. It leaves room for a hash in the 63 bytes of a
+/// label value.
 const LABEL_TEXT_BYTES: usize = 56;
 
 /// The normalized name of a container image, such as `docker.io/library/python:3.12`.

@@ -8,8 +8,9 @@ use crate::selector;
 /// The text with which every placeholder starts.
 const OPENING: &str = "{annotation.";
 
-/// The prefix with which agents receive a path or URL that has placeholders. It makes the text invalid for an agent
-/// that would send the placeholders literally, to a server that might respond with a success.
+/// The prefix that a replica adds to a path or URL with placeholders before sending it to an agent. An older agent,
+/// which cannot expand placeholders, then fails on the invalid text. Otherwise it would send them literally, and the
+/// server might report success.
 pub const TEMPLATE_PREFIX: &str = "template:";
 
 /// Replaces each placeholder with the result of `value_of` for its name. The values are not searched for placeholders.

@@ -1,4 +1,5 @@
-//! Removes access tokens, invites and bundles from messages.
+//! Removes secrets from messages: access tokens, and the invites and bundles with which hosts and replicas join a
+//! cluster.
 //!
 //! Users sometimes pass a secret where a file or a name is expected, and errors quote their input. The secrets are
 //! recognized by their form, so that no caller has to know which of its arguments might be one.

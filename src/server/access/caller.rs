@@ -54,7 +54,7 @@ pub struct Caller {
     pub(super) detail: OnceLock<String>,
     /// The account that a refused token named, for the audit log.
     pub(super) refused_account: Option<String>,
-    /// The reservation for the size of the request, which lasts as long as the call.
+    /// The bytes that this request has reserved in its account's quota. They are released when the call ends.
     pub(crate) request_bytes: OnceLock<Share>,
     _share: Option<Share>,
 }
@@ -70,7 +70,8 @@ pub(super) enum Identity {
 }
 
 impl<'a> About<'a> {
-    /// Returns the resource of a list or watch that leaves out the pools that its caller may not access.
+    /// Returns the resource to authorize for a list or watch of `parent`. A call for all pools needs no access to any
+    /// particular one, because its results leave out the pools that the caller may not see.
     pub(crate) fn filtered(parent: &'a Parent) -> Self {
         if *parent == Parent::All { Self::None } else { parent.into() }
     }
@@ -102,8 +103,9 @@ pub fn caller() -> Arc<Caller> {
     CALLER.try_with(Arc::clone).unwrap_or_else(|_| Arc::new(nobody()))
 }
 
-/// Returns the parts of `parent` that a list may show to the current caller, sorted by name. For an account that is
-/// restricted to some pools, "all pools" means those. Access to any other parent must already have been checked.
+/// Narrows the scope of a list (`parent`) to what the current caller may see. If an account that is restricted to some
+/// pools asks for all pools, returns its own pools, sorted by name. Any other scope is returned unchanged, so access to
+/// it must already have been checked.
 pub(crate) fn visible_parents(state: &State, parent: &Parent) -> Vec<Parent> {
     let scope = caller().scope(state);
     if *parent != Parent::All || scope.is_all() {
@@ -209,7 +211,8 @@ impl Caller {
         if let Identity::Account(proposer) = &self.who { Some(proposer) } else { None }
     }
 
-    /// Returns the account whose quotas the caller uses. Callers without an account share one that cannot exist.
+    /// Returns the account whose quotas the caller uses. All callers without an account share a placeholder, whose name
+    /// no real account can have.
     pub(crate) fn quota_account(&self) -> &AccountId {
         static SHARED: LazyLock<AccountId> = LazyLock::new(|| AccountId::from("(none)"));
         self.account().map_or(&*SHARED, |proposer| &proposer.account)

@@ -14,25 +14,30 @@ use crate::failure::Failure;
 
 /// The maximum number of calls in flight. This is twice what one client library can open.
 const MAX_CALLS: usize = 16_384;
-/// The maximum number of lists in flight. Each response can take a megabyte until the client has read it.
+/// The maximum number of list calls that one account may have in flight. Each response can take a megabyte of memory
+/// until the client has read it.
 const MAX_LISTS: usize = 512;
-/// The maximum number of commands that are pending at the leader. The total across replicas leaves room in its queue.
+/// The maximum number of one account's commands that this replica may have pending at the leader. Even if the account
+/// reaches this limit on every replica, the leader's queue has room for other accounts.
 const MAX_COMMANDS: usize = 8_192;
 /// The maximum number of waiting acquires. Each takes a few kilobytes on every replica.
 const MAX_WAITING_ACQUIRES: usize = 16_384;
-/// The maximum size of the large requests in flight, which is eight of the largest.
+/// The maximum total size of the large requests that one account may have in flight. It allows eight requests of the
+/// maximum size.
 const MAX_REQUEST_BYTES: usize = 32 << 20;
-/// The size up to which an ordinary request is limited only by the number of calls.
+/// The size up to which an ordinary request does not count toward [`MAX_REQUEST_BYTES`].
 pub(super) const SMALL_REQUEST_BYTES: usize = 4 << 10;
-/// The maximum size of the large renewals in flight. It renews about 25,000 leases in each batching interval.
+/// The maximum total size of the large lease renewal requests that one account may have in flight. It is enough to
+/// renew about 25,000 leases at once.
 const MAX_UPKEEP_BYTES: usize = 2 << 20;
-/// The size up to which a renewal is limited only by the number of calls. It covers about a dozen leases.
+/// The size up to which a lease renewal request does not count toward [`MAX_UPKEEP_BYTES`]. A request of this size
+/// renews about a dozen leases.
 const SMALL_UPKEEP_BYTES: usize = 1 << 10;
 
 /// A group of methods that share their quotas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallClass {
-    /// The calls that keep or end a lease, or that keep an agent's session.
+    /// The calls that renew or end a lease, or that keep an agent's session alive.
     Upkeep,
     /// The calls that return a list.
     List,
@@ -107,7 +112,8 @@ impl Quotas {
         self.waiting_acquires.take(account, count, MAX_WAITING_ACQUIRES)
     }
 
-    /// Reserves a connection of a port that accepts `port_limit`. A quarter of them are left to other accounts.
+    /// Reserves one client connection for an account. The port accepts `port_limit` connections, and one account may
+    /// use three quarters of them.
     pub(super) fn take_connection(&self, account: &AccountId, port_limit: usize) -> Result<Share, Failure> {
         self.connections.take(account, 1, port_limit - port_limit / 4)
     }

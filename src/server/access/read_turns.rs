@@ -1,4 +1,4 @@
-//! Makes each account's expensive reads take turns.
+//! Limits how many expensive reads, such as lists, each account runs at the same time.
 //!
 //! A list can take milliseconds of CPU time and megabytes of memory. If all of an account's lists ran at once, other
 //! accounts would wait behind each of them. Excess reads wait instead of failing, since they cost little until they
@@ -18,7 +18,7 @@ const CONCURRENT_READS: usize = 2;
 /// The permission to run one expensive read. Do not hold it while waiting for the leader or for a client.
 pub(crate) type ReadTurn = OwnedSemaphorePermit;
 
-/// The queues of the accounts that are reading.
+/// A queue for each account, in which its expensive reads wait for their turn to run.
 #[derive(Default)]
 pub(super) struct ReadTurns(Mutex<HashMap<AccountId, Weak<Semaphore>>>);
 

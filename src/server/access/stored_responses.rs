@@ -1,4 +1,5 @@
-//! Keeps one account from filling the cluster's table of responses, which answers retries.
+//! Keeps one account from filling the replicated table in which the cluster stores the responses to writes. A retried
+//! write gets its original response from that table.
 //!
 //! The table does not record whose responses it holds. Its first half is therefore open to all, and once that is full,
 //! each replica counts what an account adds. Requests that acknowledge earlier responses are not counted, because the
@@ -13,7 +14,8 @@ use remuda_registry::{AccountId, Command, LogTime, Request, State};
 use super::quota::quota_error;
 use crate::failure::Failure;
 
-/// The number of responses that one account can add to the second half. With seven replicas, this still leaves room.
+/// The number of responses that one account may store through this replica once the cluster's table of responses for
+/// retries is half full. The table has room even if the account does so on seven replicas.
 const MAX_STORED_RESPONSES: usize = OUTCOMES_MAX / 20;
 /// The precision with which the expiry of responses is tracked.
 const SLOT_MS: u64 = 10_000;
@@ -23,7 +25,8 @@ const SLOT_MS: u64 = 10_000;
 pub(super) struct StoredResponses(Mutex<BTreeMap<u64, HashMap<AccountId, usize>>>);
 
 impl StoredResponses {
-    /// Counts the response that `request` may store, or fails with TOO_MANY_CALLS.
+    /// Charges the response to `request`, which the cluster stores for retries, to the account's quota. Fails with
+    /// TOO_MANY_CALLS if that quota is used up.
     pub(super) fn admit(&self, state: &State, account: &AccountId, request: &Request) -> Result<(), Failure> {
         let Some(mark) = request.mark.as_ref().filter(|_| state.outcomes_count() >= OUTCOMES_MAX / 2) else {
             return Ok(());
@@ -49,7 +52,7 @@ impl StoredResponses {
     }
 }
 
-/// Returns `true` if the command ends a current lease or waiter.
+/// Returns `true` if the command ends a current lease or cancels a queued acquire.
 fn releases_resources(state: &State, command: &Command) -> bool {
     match command {
         Command::BeginReturn { worker, epoch, .. } => {

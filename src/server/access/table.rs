@@ -25,7 +25,7 @@ pub(super) enum Rule {
     Agent,
     /// An account with the join role, whose token new agents use to enroll in the cluster.
     Join,
-    /// An account with the hosts role, or with this role or a higher one.
+    /// An account with the `hosts` role, which controllers of managed hosts use, or with at least the given role.
     HostsOr(Role),
 }
 

@@ -19,9 +19,11 @@ use remuda_wire::v1;
 
 use crate::raft::AppliedEntry;
 
-/// How long an agent that was refused a session is listed after its last attempt. It covers several attempts.
+/// How long `remuda needs` lists an agent after its last failed attempt to open a session. The agent retries several
+/// times within this period, so it stays listed while the problem lasts.
 const LISTED_WITHOUT_SESSION: Millis = Millis::secs(90);
-/// How long any refusal is remembered. An agent that has a session does not try again while it is cleaning a worker.
+/// How long this replica remembers that an agent's workers were refused. It is long because an agent that has a session
+/// does not retry the refused workers while it is cleaning another.
 const REFUSAL_RETENTION: Millis = Millis::mins(10);
 /// The maximum number of refused agents that are remembered. `remuda needs` lists no more than this.
 const MAX_REMEMBERED_AGENTS: usize = 1_000;
@@ -34,7 +36,8 @@ pub struct RefusedAgents(Mutex<Refusals>);
 
 #[derive(Default)]
 struct Refusals {
-    /// The last refused attempt of each agent on each machine. Copies of a state directory share the agent's ID.
+    /// The last refused attempt of each agent on each machine. The machine is part of the key, because hosts with
+    /// copies of the same state directory have the same agent ID.
     attempts: HashMap<(AgentId, Arc<str>), Arc<RefusedSessionAttempt>>,
     pruned_at: Option<LogTime>,
 }
@@ -65,7 +68,7 @@ enum Remedy {
 }
 
 impl RefusedAgents {
-    /// Records the results of an entry's requests to open sessions.
+    /// Records which agents and workers were refused when a log entry's `OpenSession` commands were applied.
     pub fn observe(&self, entry: &AppliedEntry) {
         let (Some(frame), Some(executed)) = (&entry.frame, &entry.executed) else { return };
         for (request, result) in frame.requests.iter().zip(&executed.results) {
@@ -106,7 +109,7 @@ impl RefusedAgents {
         refusals.attempts.insert(key, Arc::new(attempt));
     }
 
-    /// Returns one need for each refused agent, pool and remedy.
+    /// Returns the problems for `remuda needs` to show, one for each combination of refused agent, pool and remedy.
     pub fn needs(&self, state: &State, now: LogTime, is_visible: impl Fn(&PoolId) -> bool) -> Vec<v1::Need> {
         let mut attempts: Vec<_> = self.0.lock().attempts.values().cloned().collect();
         attempts.retain(|attempt| match attempt.session {
@@ -164,7 +167,8 @@ impl Remedy {
         }
     }
 
-    /// Completes a sentence whose subject is the refused agent.
+    /// Describes the problem and its remedy, as text that follows the agent's name, such as "needs a pool that does not
+    /// exist; run ...".
     fn describe(self, pool: &PoolId, workers: &[&WorkerId]) -> String {
         const RENAME: &str = "change or remove `name` in its settings, and restart it";
         let names: Vec<_> = workers.iter().take(MAX_NAMED_WORKERS).map(ToString::to_string).collect();

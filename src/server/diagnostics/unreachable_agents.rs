@@ -12,11 +12,11 @@ use remuda_registry::{LogTime, Millis, PoolId, SessionId, State, WorkerId};
 use remuda_wire::convert::needs::need_to_proto;
 use remuda_wire::v1;
 
-/// How long a failure is listed unless it happens again.
+/// How long `remuda needs` lists an agent after the last failed attempt to connect to it.
 const LISTED_FOR: Millis = Millis::mins(10);
 
-/// The last failure of each agent session and pool. An agent that restarts gets a new session, so failures during a
-/// restart and those before a change of its settings are not listed.
+/// The last failure to connect to each agent, keyed by the agent's session and pool. An agent gets a new session when
+/// it restarts, so failures from before the restart are no longer listed.
 #[derive(Default)]
 pub struct UnreachableAgents(Mutex<BTreeMap<(SessionId, PoolId), RelayFailure>>);
 
@@ -40,7 +40,7 @@ impl UnreachableAgents {
         }
     }
 
-    /// Returns one need for each unreachable agent and pool.
+    /// Returns the problems for `remuda needs` to show, one for each combination of unreachable agent and pool.
     pub fn needs(&self, state: &State, now: LogTime, is_visible: impl Fn(&PoolId) -> bool) -> Vec<v1::Need> {
         let mut needs = Vec::new();
         for ((session, pool), failure) in self.0.lock().iter() {

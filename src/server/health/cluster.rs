@@ -38,12 +38,13 @@ mod limits {
     pub(super) const BACKUP_AGE_FACTOR: u32 = 2;
     /// The remaining certificate lifetime below which an overdue renewal is a failure rather than a warning.
     pub(super) const CERTIFICATE_EXPIRY_FAILURE_THRESHOLD: Duration = Duration::from_secs(7 * 86_400);
-    /// The shortest lifetime of an invite whose expiry is reported. Shorter ones are meant for hosts that join right
-    /// away.
+    /// The minimum lifetime that an invite (a credential with which hosts join) must have for the health check to
+    /// report its expiry. Shorter invites are meant to be used right away, so their expiry is expected.
     pub(super) const MIN_FLEET_INVITE_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 }
 
-/// The longest time before and after its expiry for which an invite is reported.
+/// How long before an invite for new hosts expires the health check may start to warn, and how long afterward it may
+/// continue.
 pub(super) const INVITE_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
 
 /// The inputs to the cluster health checks. `None` means unknown.
@@ -67,7 +68,8 @@ pub struct ClusterFacts {
     pub odd_clocks: Option<(Vec<ReplicaId>, Duration)>,
     /// The addresses in the `cluster` setting at which a replica of another cluster responds.
     pub other_clusters: Vec<String>,
-    /// The accounts with which hosts can still join, and whose expiry is at most two weeks away in either direction.
+    /// The invites (accounts with which new hosts join) that have uses left, and that expire in the next two weeks or
+    /// expired in the last two.
     pub invites: Vec<InviteFacts>,
 }
 

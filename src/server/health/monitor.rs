@@ -224,7 +224,8 @@ impl HealthMonitor {
     }
 }
 
-/// Returns the accounts for joining that have uses left and expire within the warning period before or after `now`.
+/// Returns the invites (accounts with which new hosts join) that have uses left and whose expiry is within the warning
+/// period before or after `now`.
 fn invites_near_expiry(state: &State, now: LogTime) -> Vec<InviteFacts> {
     let period_ms = cluster::INVITE_WARNING_PERIOD.as_secs() * 1_000;
     let period = LogTime(now.0.saturating_sub(period_ms))..LogTime(now.0.saturating_add(period_ms));

@@ -7,7 +7,8 @@ use remuda_daemon::notify;
 use super::CheckResult;
 use crate::util::ticks;
 
-/// The interval between checks. A problem is logged when two in a row find it, so an ordinary election is not.
+/// The interval between readiness checks. A problem is logged only if two consecutive checks find it, so an ordinary
+/// election logs nothing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Reports each lasting change in the results of `checks` to the log and the service manager. Never returns.

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 #[derive(Debug, Clone)]
 pub(crate) enum Interest {
     Pool(PoolId),
-    /// All pools of an account.
+    /// All pools that an account may access.
     Scope(Scope),
 }
 
@@ -25,19 +25,21 @@ pub(crate) fn is_in_scope(scope: &Scope, event: &Event) -> bool {
     pool_of_event(&event.fact).map_or_else(|| scope.is_all(), |pool| scope.covers(pool))
 }
 
-/// A channel that receives the last revision before the next event of interest.
+/// A channel that wakes idle event streams when one of their pools has an event. It carries the revision before that
+/// event, up to which the streams can skip.
 type Signal = watch::Sender<Option<Revision>>;
 
-/// The signals that streams are waiting for. Clones share their state.
+/// The wake-up channels of the event streams that have nothing to send. Clones share their state.
 #[derive(Clone, Default)]
 pub(super) struct IdleWatchers(Arc<Mutex<Signals>>);
 
 #[derive(Default)]
 struct Signals {
-    /// The last revision whose events have fired their signals.
+    /// The last published revision. The streams that are interested in its events have been woken.
     head: Revision,
     by_pool: HashMap<PoolId, Signal>,
-    /// One signal for each distinct scope, of which there is at most one for each account that is watching.
+    /// The wake-up channels of the streams that watch all of an account's pools. Accounts with access to the same pools
+    /// share a channel.
     by_scope: Vec<(Scope, Signal)>,
 }
 
@@ -110,7 +112,7 @@ impl NextEvent {
     }
 }
 
-/// A guard that removes a signal for which no stream is waiting any more.
+/// A guard that, when dropped, removes a wake-up channel unless another event stream still waits on it.
 struct Cleanup {
     all: IdleWatchers,
     interest: Interest,

@@ -46,7 +46,8 @@ mod limits {
     pub(super) const SNAPSHOT_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum number of database snapshots kept for paginated lists.
     pub(super) const MAX_SNAPSHOTS: usize = 256;
-    /// The number of copied waiters that count as another snapshot. They take about 400 kB.
+    /// The number of queued acquires in a list's copy of the queue that count as one more snapshot toward
+    /// [`MAX_SNAPSHOTS`]. This many take about 400 kB.
     pub(super) const WAITERS_PER_SNAPSHOT: usize = 2_000;
     /// The maximum number of database rows read for one page, so that a label selector with few matches cannot make a
     /// call slow.
@@ -114,7 +115,8 @@ pub struct Page {
     pub rows: Rows,
     /// The key after which this page begins. It is empty for the first page.
     pub after: Vec<u8>,
-    /// The waiters of a list of waiters, which its first page copies.
+    /// The copy of the queue that all pages read from, if this is a list of waiting acquires. It is made for the first
+    /// page.
     pub(crate) queue: Option<Arc<QueueCopy>>,
     snapshot: u64,
     query: u64,
@@ -127,7 +129,7 @@ impl Page {
         Self { rows, after: Vec::new(), queue: None, snapshot: rand::random(), query, _turn: None }
     }
 
-    /// Keeps the caller's turn to read until the page is dropped.
+    /// Attaches the caller's permit for one expensive read, so that it is released when the page is dropped.
     pub(crate) fn during(self, turn: ReadTurn) -> Self {
         Self { _turn: Some(turn), ..self }
     }
@@ -309,8 +311,9 @@ impl Pages {
         URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&token).expect("a token holds only plain fields"))
     }
 
-    /// Returns `waiting`, or an earlier list's copy of the same waiters, so that polling a queue that has not changed
-    /// keeps it only once. A waiter never changes, so comparing the ids is enough.
+    /// Returns an earlier list's copy of the queue if it holds the same acquires as `waiting`, and otherwise `waiting`
+    /// itself. A client that polls an unchanged queue thus costs only one copy. A queued acquire never changes, so
+    /// comparing the ids is enough.
     pub(crate) fn share_waiters(&self, mut waiting: Vec<Wanting>) -> Arc<Vec<Wanting>> {
         let is_same = |other: &&Arc<Vec<Wanting>>| {
             other.len() == waiting.len() && other.iter().zip(&waiting).all(|((a, _), (b, _))| a.id == b.id)
@@ -338,8 +341,8 @@ impl Pages {
     }
 }
 
-/// Drops snapshots until one of this weight fits. The account that uses the most room loses its least recently used
-/// snapshot, so that its abandoned lists do not end those of others.
+/// Drops snapshots until there is room for a new one that counts as `weight` snapshots. The account that uses the most
+/// room loses its least recently used snapshot, so that its abandoned lists do not make those of other accounts expire.
 fn make_room(snapshots: &mut HashMap<u64, RetainedSnapshot>, weight: usize) {
     while snapshots.values().map(RetainedSnapshot::weight).sum::<usize>() + weight > limits::MAX_SNAPSHOTS {
         let mut used = HashMap::<&AccountId, usize>::new();

@@ -13,7 +13,7 @@ struct LimitLabel {
     limit: String,
 }
 
-/// The number of refusals by the name of their limit.
+/// The counters of calls and connections that a limit refused, labelled with the limit's name.
 #[derive(Default)]
 pub(super) struct LimitMetrics(Family<LimitLabel, Counter>);
 

@@ -163,7 +163,8 @@ impl PoolMetrics {
         self.receipts.remove_unused_names(state.pools().map(|pool| &pool.spec.plan));
     }
 
-    /// Rebuilds the families that come from the state. Must not run concurrently with itself or with their encoding.
+    /// Recomputes the pool metrics that are read from the replicated state. Must not run concurrently with itself or
+    /// with the encoding of those metrics.
     pub(super) fn refresh(&self, node: &Node) {
         // Clear the families so that the series of deleted pools disappear.
         self.workers.clear();

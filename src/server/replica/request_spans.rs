@@ -27,8 +27,8 @@ pub(crate) fn request_span(path: &str, caller: &Caller, is_routine: bool) -> Spa
     tracing::info_span!(target: TARGET, "request", method, caller = caller.name(), job = Empty)
 }
 
-/// The spans of the commands in a proposal that start or end a job, with their positions. They are separate from the
-/// request's span, because one stream carries the commands of many jobs.
+/// The tracing spans of the commands that start or end a job, each with its command's index in the proposed batch. They
+/// are separate from the request's span, because one stream carries the commands of many jobs.
 pub(crate) struct JobSpans(Vec<(usize, Span)>);
 
 impl JobSpans {

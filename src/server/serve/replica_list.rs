@@ -41,7 +41,8 @@ impl ReplicaList {
         list
     }
 
-    /// Adds the header to the response to the current call, unless the caller lacks a required account.
+    /// Adds the header that lists the replicas to a response. If accounts are required, anonymous callers do not get
+    /// it.
     pub(super) fn add_to(&self, mut response: Response<Body>) -> Response<Body> {
         if let Some(value) = &*self.value.load()
             && (!self.needs_account || access::caller().has_name())

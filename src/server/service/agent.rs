@@ -162,9 +162,9 @@ impl AgentService {
         })
     }
 
-    /// Commits the agent's unread results and its confirmations of retired workers. A departing agent sends them
-    /// in a single heartbeat, so the response must wait for the commit. Otherwise a leader failure could lose them
-    /// permanently.
+    /// Commits two parts of an agent's heartbeat: which detached jobs have results that nobody has read, and which
+    /// retirements of workers the agent has seen. An agent that is leaving sends them only once, so the response must
+    /// wait for the commit. Otherwise a leader failure could lose them permanently.
     async fn commit_reports(&self, reports: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
         if reports.is_empty() {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Implements the gRPC `HostService`, which records the life of managed hosts. Controllers outside the cluster call the
-//! providers, so no replica holds their credentials.
+//! Implements the gRPC `HostService`, which tracks managed hosts (machines that are created and deleted on demand).
+//! Controllers outside the cluster call the machines' providers, so no replica holds a provider's credentials.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,8 +62,9 @@ impl HostService {
         Ok(v1::ListHostsResponse { header: Some(self.replica.read_header(point, revision)?), ..response })
     }
 
-    /// Records that the pool has a controller if the caller is one. Those of release 0.3.0 do not describe their hosts,
-    /// and are recognized only by their role.
+    /// Records that a controller is managing the pool's hosts, if the caller is a controller. An account with the
+    /// `hosts` role always counts as one. An admin counts only if its request describes the hosts that it would add
+    /// (`describes_hosts`), which controllers of release 0.3.0 do not do.
     fn record_controller(&self, pool: &PoolId, describes_hosts: bool, deadline: Instant) {
         let node = &self.replica.node;
         let command = node.read(|state| match access::caller().role(state)? {

@@ -77,7 +77,7 @@ pub struct Party {
     pub newcomer: Option<Newcomer>,
     /// The number of calls in flight on the connection.
     open_calls: AtomicUsize,
-    /// The connection's part of the quota of the first account that used it.
+    /// This connection's reservation in the connection quota of the first account that used it.
     share: OnceLock<Share>,
 }
 

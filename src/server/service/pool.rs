@@ -32,7 +32,8 @@ use crate::util::method::method;
 /// The maximum number of attempts to apply an unconditional update (one without an etag) to a pool whose settings keep
 /// changing concurrently.
 const MAX_UPDATE_ATTEMPTS: u32 = 5;
-/// The maximum number of pools. Each has about a hundred metric series. A restricted account may use half of them.
+/// The maximum number of pools in a cluster. It is limited because each pool has about a hundred metric series. An
+/// account that is restricted to certain pool names may have half this many.
 const MAX_POOLS: usize = 10_000;
 /// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
 const ROWS_PER_SCAN: usize = 20;
@@ -119,7 +120,8 @@ impl PoolService {
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(created) })
     }
 
-    /// Fails if there is no room for the pool. Concurrent calls can exceed the limit by their number.
+    /// Fails if creating `pool` would exceed the limit on the number of pools. The check is not atomic with the
+    /// creation, so each concurrent call can exceed the limit by one.
     fn check_pool_limit(&self, pool: &PoolId) -> Result<(), Failure> {
         access::check(&self.replica.node, About::Pool(pool))?;
 

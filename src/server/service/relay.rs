@@ -74,7 +74,8 @@ impl RelayService {
         }
     }
 
-    /// Counts a connection against the limits of the replica, of the job and of the caller, which gets half of all.
+    /// Counts a relayed connection against the limits of the replica, the job and the caller's account. One account may
+    /// use half of the connections that the replica can relay.
     fn take_permits(&self, epoch: u64) -> Result<(quota::RelayPermit, access::Share), Failure> {
         let limit = auxiliary_connection_limit();
         let permit = self.quota.take(epoch, limit)?;

@@ -20,7 +20,8 @@ const MAX_MESSAGE_BYTES: usize = 4 << 20;
 /// A request body that fails if the length in its first message's header exceeds the caller's quota.
 pub struct CountedRequest<B> {
     body: B,
-    /// The state until the header is complete, or `None` if there is nothing more to count.
+    /// The part of the gRPC message header that has arrived so far, or `None` if the request's size has been counted or
+    /// need not be.
     pending: Option<PendingHeader>,
 }
 

@@ -17,7 +17,8 @@ use crate::health::cluster::{Check, checks, names};
 use crate::health::leaders::LeaderTerm;
 use crate::replica::Replica;
 
-/// The timeout for the leader's view. The leader itself waits up to a second for a silent member.
+/// The timeout for fetching the cluster's status from the leader. The leader itself waits up to a second for a member
+/// that does not respond.
 const LEADER_VIEW_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The role that is shown for a member that does not respond.
 const UNREACHABLE: &str = "UNREACHABLE";

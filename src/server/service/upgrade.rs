@@ -49,8 +49,8 @@ async fn raise_feature_level(replica: &Replica, deadline: Instant) -> Result<Rev
     }
 }
 
-/// Fails if any member, including this one, may not support the level `newest`. Listing a member in `without` does not
-/// help if it runs an earlier release, because it would stop.
+/// Fails if any member, including this one, may not support the feature level `newest`. The members in `without` may be
+/// unreachable. One that responds with a lower level is never excused, because raising the level would stop it.
 fn check_members_support_level(
     levels: &BTreeMap<ReplicaId, Result<u32, String>>,
     newest: u32,

@@ -42,8 +42,9 @@ mod limits {
     /// The maximum number of lease renewals in one command, chosen so that the log entry can be replicated within one
     /// batching interval.
     pub(super) const MAX_RENEWALS_PER_COMMAND: usize = 1_000;
-    /// The number of nonexistent leases that a call may take into the log. A holder renews a lost lease once, and a new
-    /// lease looks the same on a lagging replica, so a few are not worth a read barrier.
+    /// The maximum number of unknown leases in a renewal call that is still proposed to the Raft log unchanged. With
+    /// more, the replica catches up with the leader and refuses them itself. A few are normal: a lease may have just
+    /// ended, or be too new for this replica to know.
     pub(super) const MAX_MISSING_LEASES_PROPOSED: usize = 4;
     /// The timeout for committing a batch. Individual callers may give up earlier.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,7 +120,8 @@ impl Renewals {
         Ok((revision, merged.collect()))
     }
 
-    /// Commits `renewals`, except those whose agent has yet to confirm them after a restore.
+    /// Commits `renewals` through the Raft log. Leaves out leases that were restored from a backup and that the
+    /// worker's agent has not confirmed yet.
     async fn renew_through_log(
         &self,
         renewals: Vec<Renewal>,
@@ -259,7 +261,8 @@ fn pack_into_commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<Re
     (commands.into_iter().map(proposal).collect(), groups)
 }
 
-/// Returns who is waiting for a lease to end, and why, so that a holder without work can give its worker back.
+/// Describes the drain or other operator action that is waiting for this lease to end, if there is one. A holder that
+/// has no work can then give its worker back early.
 fn drain_notice(state: &State, renewal: &Renewal) -> Option<v1::Cordon> {
     state
         .worker(&renewal.worker)

@@ -1,4 +1,4 @@
-//! Tells the calls and streams that wait on this replica when to check whether they can continue.
+//! Wakes the calls and streams that are waiting on this replica when it loses contact with the leader.
 //!
 //! A waiting call must end soon after its replica loses contact with the leader. One task watches for that on behalf of
 //! all calls, because a short timer in each of ten thousand calls would cost more than everything else in an idle
@@ -16,7 +16,8 @@ use crate::util::ticks;
 
 /// The interval at which the replica checks its contact with the leader.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest pause of a call that has to notice that its account was removed or has expired.
+/// The longest time that a waiting call sleeps before it checks whether its caller's account has been removed or has
+/// expired.
 pub(crate) const ACCOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The signal that wakes all waiting calls.

@@ -42,8 +42,8 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The divisor that sets the margin for recovering from low disk space. The low-disk flag clears once free space
 /// exceeds `reserve + reserve / divisor`, which prevents flapping.
 const LOW_DISK_RECOVERY_DIVISOR: u64 = 32;
-/// For how many further checks a disk is assumed to keep filling at its current rate. No snapshot should start just
-/// before another program has taken the last free space.
+/// The number of check intervals over which the watchdog extrapolates the current loss of free disk space. This keeps a
+/// snapshot from starting just before another program fills the disk.
 const DISK_FORECAST_CHECKS: u64 = 4;
 /// The multiple of `storage.disk_reserve_bytes` below which log entries are no longer retained for lagging followers,
 /// because the growing log would soon cause calls to be refused.

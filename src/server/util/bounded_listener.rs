@@ -24,15 +24,18 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The number of connections that each [`Port`] has closed to make room.
 static EVICTIONS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
-/// A counter that orders the uses of the admin port's connections.
+/// A counter that increases whenever a connection of the admin port is used. It shows which connection has been idle
+/// the longest.
 static LAST_USE: AtomicU64 = AtomicU64::new(0);
 
 /// A port whose connections are limited.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Port {
-    /// The admin port closes the connection that has been idle the longest, because its probes use new ones.
+    /// The HTTP admin port. When it is full, it closes the connection that has been idle the longest. Health probes are
+    /// not affected, because they open new connections.
     Admin,
-    /// The peer port closes the connection that was used the least, because replicas keep theirs and use them often.
+    /// The port for other replicas. When it is full, it closes the connection that was used the least, because replicas
+    /// keep theirs open and use them often.
     Peer,
 }
 
@@ -46,7 +49,8 @@ impl Port {
 /// The state that a connection shares with its listener.
 struct Slot {
     port: Port,
-    /// The connection's claim to stay open. The oldest connection with the lowest rank is closed first.
+    /// The connection's priority when the port is full. Of the connections with the lowest rank, the oldest is closed
+    /// first.
     rank: AtomicU64,
     is_evicted: AtomicBool,
     task: AtomicWaker,

@@ -7,7 +7,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// File descriptors reserved for the databases and for connections to other replicas.
 const RESERVED_DESCRIPTORS: u64 = 320;
-/// The number of users of connections besides the client port: the admin port, the peer port and the relay.
+/// The number of components, other than the client port, that get a share of the file descriptors for their
+/// connections: the admin port, the peer port and the relay.
 const AUXILIARY_USERS: u64 = 3;
 
 /// Raises the soft limit on open files to the hard limit.
@@ -32,7 +33,8 @@ pub(crate) fn auxiliary_connection_limit() -> usize {
     auxiliary_share(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)) as usize
 }
 
-/// Returns a sixteenth of `files`, but enough for the peers of seven replicas, and no more than a large team needs.
+/// Returns the number of connections that the admin port, the peer port and the relay each get out of `files`
+/// descriptors. This is a sixteenth, but at least the 64 that suffice for seven replicas, and at most 1,024.
 fn auxiliary_share(files: u64) -> u64 {
     (files / 16).clamp(64, 1_024)
 }

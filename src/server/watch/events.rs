@@ -72,7 +72,8 @@ pub struct EventStream {
     options: WatchOptions,
     /// The pools that the watcher may see.
     scope: Scope,
-    /// The subscription of a stream that has read all revisions so far.
+    /// The subscription that wakes this stream for its next event. It is set while the stream has read all published
+    /// revisions.
     idle: Option<NextEvent>,
     initial: Option<(Rows, Vec<u8>)>,
     rows: Option<Rows>,
@@ -334,8 +335,8 @@ impl EventStream {
     }
 }
 
-/// Runs `read` when it is the caller's turn. It gets its own task, because a stream whose client stops reading is no
-/// longer polled, and would keep the turn from the account's other calls.
+/// Runs `read` once the caller's account may start another expensive read. The read gets its own task, because a stream
+/// is no longer polled when its client stops reading, and would then block the account's other reads.
 async fn read_in_turn<T: Send + 'static>(
     replica: &Replica,
     read: impl Future<Output = T> + Send + 'static,

@@ -43,7 +43,8 @@ mod limits {
     /// The maximum total number of commands in the buffered entries. Cleaning reports are the largest, at up to a few
     /// kilobytes. Commands are kept encoded, which takes a tenth of the space.
     pub(super) const MAX_COMMANDS: usize = 20_000;
-    /// The size that counts as one command in an entry whose commands are larger, which bounds the buffer at 64 MB.
+    /// The number of bytes of a large log entry that count as one command toward [`MAX_COMMANDS`]. This limits the
+    /// buffer to 64 MB.
     pub(super) const BYTES_PER_COMMAND: usize = 3_200;
     /// The estimated size of an event, or of the result for one lease or worker.
     pub(super) const BYTES_PER_ITEM: usize = 256;
@@ -84,7 +85,8 @@ impl Ledger {
     }
 }
 
-/// Returns the number of commands for which an entry counts.
+/// Returns how much an entry counts toward the buffer's limit on commands: its number of commands, or more if they are
+/// unusually large.
 fn weight(entry: &AppliedEntry) -> usize {
     let Some(executed) = &entry.executed else { return 0 };
     let results = executed.results.iter().map(|result| match result {

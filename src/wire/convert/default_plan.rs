@@ -79,7 +79,8 @@ pub(super) fn build_default_cleaning_steps(
     steps
 }
 
-/// Returns the default timeout of the `root` step, which waits for a template and then creates a trial root.
+/// Returns the default timeout of the cleaning step `root`. That step waits until the template of jobs' root file
+/// systems is built, and then tests it by creating one.
 pub(super) fn root_step_timeout(root: &v1::RootSettings) -> prost_types::Duration {
     duration(root::template_build_timeout(root).plus(Millis::secs(5)))
 }

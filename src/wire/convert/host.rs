@@ -150,7 +150,7 @@ pub fn list_hosts(state: &State, pool: &PoolId, now: LogTime) -> Option<v1::List
     list_hosts_for_shape(state, pool, None, now)
 }
 
-/// Builds the same response as [`list_hosts`], for a caller that would add hosts of this shape.
+/// Builds the same response as [`list_hosts`], for a controller that has described the hosts that it can add (`shape`).
 pub fn list_hosts_for_shape(
     state: &State,
     pool: &PoolId,
@@ -219,7 +219,7 @@ fn fleet_to_proto(state: &State, pool: &PoolId, now: LogTime) -> v1::Fleet {
     }
 }
 
-/// Converts an action to the fields that describe it in the log.
+/// Converts a change to a pool's managed hosts to the protobuf form in which `/log` shows commands.
 pub(super) fn host_action_to_proto(action: &HostAction) -> v1::LogCommand {
     let command = |verb: &str, host: &str, reason: &str| v1::LogCommand {
         verb: verb.to_owned(),

@@ -15,7 +15,8 @@ use crate::{placeholders, v1};
 
 /// The default timeout of a cleaning step.
 const DEFAULT_STEP_TIMEOUT: Millis = Millis::secs(10);
-/// The time in which regular heartbeats are sure to report a run's progress: three times their longest interval.
+/// The time within which an agent's regular heartbeats are sure to report its progress in cleaning a worker. It is
+/// three times the longest heartbeat interval.
 const HEARTBEAT_ALLOWANCE: Millis = Millis::secs(30);
 /// The maximum number of bytes of diagnostic text kept for each cleaning step or health probe in an agent's report.
 const MAX_STEP_EVIDENCE_BYTES: usize = 1_024;

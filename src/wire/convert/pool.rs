@@ -126,7 +126,8 @@ pub fn apply_pool_update(request: &v1::UpdatePoolRequest, current: &PoolSpec) ->
     updated_spec(&mask::copy_fields(POOL_SPEC_MESSAGE, &given, &shown, mask.iter()), current)
 }
 
-/// Returns the result of an update without a mask.
+/// Returns a pool's new settings after an `UpdatePool` request that has no field mask, and so replaces them with
+/// `given`.
 fn replace_settings(mut given: v1::PoolSpec, current: &PoolSpec) -> Result<PoolSpec, Violations> {
     unmasked_update::keep_unknown_settings(&mut given, current);
 
@@ -158,7 +159,7 @@ fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     if paths.contains("*") { BTreeSet::new() } else { paths }
 }
 
-/// Validates and converts the settings of a pool. `current` has its settings so far, unless it is new.
+/// Validates and converts the settings of a pool. `current` holds its existing settings, or is `None` for a new pool.
 fn pool_spec_from_proto(
     violations: &mut Violations,
     field: &str,

@@ -45,7 +45,8 @@ const RESERVED_DIRECTORIES: [&str; 4] = ["/dev", "/proc", "/sys", "/work"];
 /// The maximum number of entries in `root.allowed_images`, which are sent to the agent with every lease.
 const MAX_ALLOWED_IMAGES: usize = 64;
 
-/// Returns the source of a pool's fresh roots, which is `root.from` or `root.image`. It is empty if there are none.
+/// Returns what jobs' root file systems are built from, which is the setting `root.from` or `root.image`. The result is
+/// empty if the pool does not give jobs a root file system of their own.
 pub fn root_source(settings: &v1::RootSettings) -> &str {
     if settings.image.is_empty() { &settings.from } else { &settings.image }
 }

@@ -1,4 +1,5 @@
-//! Tells the registry which timeouts a request left unset, and explains the contradictions that it finds.
+//! Has the registry derive the timeouts that a pool's settings leave unset, and turns conflicts between timeouts into
+//! validation errors.
 //!
 //! The rules are in [`PoolSpec::derive_timeouts`].
 
@@ -40,7 +41,8 @@ pub(super) fn derive_unset_timeouts(
     }
 }
 
-/// Clears the values in `settings` that only repeat what was derived for `current`, so that they are derived again.
+/// Clears the timeouts in `settings` that only repeat a default, or a value that was derived automatically for the
+/// pool's `current` settings. An update then derives them again instead of treating them as explicit.
 pub(super) fn clear_derived_timeouts(current: &PoolSpec, settings: &mut v1::PoolSpec) {
     let derived = current.derived_timeouts();
     let default = PoolSpec::default();
@@ -106,8 +108,8 @@ fn unset_timeouts(given: &v1::PoolSpec, spec: &PoolSpec) -> DerivedTimeouts {
     }
 }
 
-/// Replaces the default period in a complete copy of a pool's settings that a release before 0.4.0 returned. Such a
-/// copy spells out its defaults, and has a `check_timeout` in which that period could never elapse.
+/// Replaces the old default `period` of health probes with the current one, if `given` was exported by a release before
+/// 0.4.0. Such an export spells out all defaults, and its `check_timeout` is too short for the old period to elapse.
 fn replace_exported_default_periods(given: &v1::PoolSpec, spec: &mut PoolSpec) {
     let Some(health) = given.health.as_ref().filter(|health| health.check_timeout.is_some()) else { return };
     let is_complete = given.ready_max_age.is_some() && health.probes.iter().all(|probe| probe.initial_delay.is_some());

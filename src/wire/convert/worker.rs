@@ -145,7 +145,8 @@ pub fn worker_to_proto(worker: &Worker, context: WorkerContext) -> v1::Worker {
     }
 }
 
-/// Describes a worker's wait for its former holders, which [`worker_to_proto`] cannot find in the worker's own record.
+/// Describes a worker's wait for the holders of its earlier leases to stop using it before it is cleaned. This needs
+/// `state`, so [`worker_to_proto`] cannot fill it in.
 pub fn handover_to_proto(state: &State, worker: &Worker) -> Option<v1::Handover> {
     // The record may be older than the state.
     let handover = state.handover(&worker.id).filter(|_| worker.lease().is_none())?;

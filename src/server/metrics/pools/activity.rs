@@ -32,7 +32,8 @@ const GRANTED: &str = "GRANTED";
 struct Transition {
     step: Option<Step>,
     to: Option<StateKind>,
-    /// The event's name if the worker was created or removed, which is not a step. Otherwise it is empty.
+    /// The event's name if the worker was created or removed, since `step` is `None` in those cases. Otherwise it is
+    /// empty.
     event: &'static str,
 }
 
@@ -82,7 +83,7 @@ impl CleaningResult {
 pub(super) struct ActivityMetrics {
     /// The pools that existed at the last scrape, updated with the events since.
     pools: Mutex<HashSet<PoolId>>,
-    /// The empty name, which stands for every pool that does not exist.
+    /// An empty pool name, under which calls for pools that do not exist are counted.
     no_pool: PoolId,
     transitions: PoolFamily<Transition, Counter>,
     returns: PoolFamily<CleaningResult, Counter>,

@@ -11,7 +11,7 @@ const OVERFLOW_VALUE: &str = "(other)";
 
 type SingleLabelFamily<M> = Family<[(&'static str, String); 1], M, fn() -> M>;
 
-/// A family with at most [`MAX_VALUES`] series of its own, and one that all further values share.
+/// A metric family that gives up to [`MAX_VALUES`] label values a series each. All further values share one series.
 pub(super) struct BoundedFamily<M> {
     label: &'static str,
     family: SingleLabelFamily<M>,
@@ -24,7 +24,7 @@ impl<M: Clone> BoundedFamily<M> {
         Self { label, family: Family::new_with_constructor(new_metric), by_value: Mutex::default() }
     }
 
-    /// Returns the handle to register.
+    /// Returns the underlying metric family, for adding it to the Prometheus registry.
     pub(super) fn family(&self) -> SingleLabelFamily<M> {
         self.family.clone()
     }

@@ -52,7 +52,8 @@ impl ReceiptMetrics {
         self.step_seconds.update(name, |seconds| seconds.observe(millis_to_seconds(took)));
     }
 
-    /// Counts the verdict of a transition that a receipt caused, if the cleaning followed a lease.
+    /// Counts the verdict on an agent's cleaning report, such as clean or unhealthy, if that report caused the
+    /// transition `moved`. Only cleanings that follow a lease are counted.
     pub(super) fn count_verdict(&self, moved: &WorkerMoved) {
         let (Some(verdict), Some(_)) = (&moved.verdict, moved.epoch) else { return };
         match verdict {
@@ -63,7 +64,8 @@ impl ReceiptMetrics {
         }
     }
 
-    /// Makes room in a full family by removing the series of steps and probes that are in none of the `plans`.
+    /// Removes the series of cleaning steps and probes that none of the `plans` uses any more, if their metric has
+    /// reached its limit on series.
     pub(super) fn remove_unused_names<'a>(&self, plans: impl Iterator<Item = &'a CleaningPlan>) {
         if !self.step_seconds.is_full() && !self.verdicts.is_full() {
             return;

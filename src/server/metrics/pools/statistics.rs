@@ -1,4 +1,5 @@
-//! Exports the replicated [`Statistics`] behind return success, health pass rate, return latency and reuse.
+//! Exports each pool's replicated [`Statistics`] as metrics: how many returns and health checks succeed, how long
+//! returns take, and how often workers are reused.
 //!
 //! `remuda pool stats`, the console and the demo read the same counters. They cover the pool's whole life and are equal
 //! on all replicas that have applied the same entries, even after a restart or a snapshot.
@@ -71,8 +72,8 @@ impl StatisticsMetrics {
         self.leases_reused.clear();
     }
 
-    /// Creates the series of a pool that has none. Counters exist from zero, so that Prometheus sees the first failure
-    /// as an increase.
+    /// Exports a pool's `statistics`. The pool must have no series yet. Counters are created even if they are zero, so
+    /// that Prometheus sees the first failure as an increase.
     pub(super) fn add_pool(&self, pool: &PoolLabel, statistics: &Statistics) {
         let labels = |name, value: &str| [("pool", pool.pool.clone()), (name, value.to_owned())];
 

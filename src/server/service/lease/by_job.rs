@@ -24,13 +24,13 @@ use crate::replica::Replica;
 use crate::service::job::find_job;
 use crate::service::returns;
 
-/// How long after a job's end a call without an epoch may still be meant for that job. This is far longer than clients
-/// retry, but lets a nightly job keep its ID.
+/// How long after a job has ended a request that names only its ID, without a lease epoch, may still refer to it. This
+/// is far longer than clients retry, but short enough for a nightly job to reuse the same ID.
 const REUSED_ID_WINDOW: Millis = Millis::hours(1);
 /// The number of ended jobs that are looked up per lock of the state.
 const JOBS_PER_LOOKUP: usize = 128;
 
-/// Returns the worker, and waits for its cleaning if the request asks for that.
+/// Gives a job's worker back to its pool, and waits for the worker's cleaning if the request asks for that.
 pub(super) async fn return_worker(
     replica: &Replica,
     request: v1::ReturnWorkerToPoolRequest,
@@ -108,15 +108,16 @@ async fn find_epoch(replica: &Replica, worker: &WorkerId, job_id: &str) -> Resul
     latest.ok_or_else(|| not_busy_with_job_error(replica, worker, job_id))
 }
 
-/// Returns the log time at which a job ended and its return began. The job's own row has only a wall clock, which can
-/// jump.
+/// Returns the time on the cluster's replicated clock at which a job ended. It comes from the record of the worker's
+/// return, because the job's own record has only a wall-clock time, which can jump.
 async fn ended_at(rows: &Rows, worker: &WorkerId, return_id: Token) -> Result<Option<LogTime>, Failure> {
     let value = rows.get(row::return_key(worker, return_id)).await.map_err(Failure::unreadable)?;
     let row = value.map(|value| row::decode_return(&value)).transpose().map_err(Failure::unreadable)?;
     Ok(row.map(|row| row.began.at))
 }
 
-/// Proposes the return. Returns its revision, and the ID of the return unless the lease had already ended.
+/// Proposes the command that gives the worker back to its pool. Returns the command's revision and the ID of the new
+/// return record, which is `None` if the lease had already ended.
 async fn propose(
     replica: &Replica,
     command: ReturnJob,
@@ -138,7 +139,8 @@ async fn propose(
     }
 }
 
-/// Returns the ID of the return that ended a lease, or fails with `LEASE_ENDED` if the lease ended in another way.
+/// Finds the record of the earlier call that gave this lease's worker back, and returns its ID. Fails with
+/// `LEASE_ENDED` if the lease ended in another way, such as by expiring.
 async fn find_earlier_return(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<Token, Failure> {
     let from = row::return_key(worker, epoch);
     let until = row::return_key(worker, Token(u64::MAX));

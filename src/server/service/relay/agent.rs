@@ -1,5 +1,5 @@
-//! Opens the connection from a relaying replica to a job's agent, after checking that the advertised address really
-//! leads to an agent and that this agent accepts the caller's proof.
+//! Opens the connection from a relaying replica to a job's agent. It first checks that the advertised address really
+//! leads to an agent, and that this agent accepts the caller's secret for the job.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -22,7 +22,8 @@ use crate::failure::Failure;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of addresses to try, which covers a name with both an IPv4 and an IPv6 address.
 const MAX_ADDRESSES: usize = 2;
-/// The timeout for the agent to check a proof. It may wait up to 5 seconds to learn of a new lease.
+/// The timeout for the agent to verify the caller's secret for a job. The agent may wait up to 5 seconds to learn of a
+/// new lease.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Returns a new TCP connection to the agent of `job`, on which nothing has been sent yet.
@@ -75,7 +76,7 @@ pub(in crate::service) fn is_routable(address: IpAddr) -> bool {
     !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
 }
 
-/// Asks the agent a question that requires a valid proof and has no effect.
+/// Checks that the agent accepts the caller's credentials for the job (`proof`), by making a read-only call with them.
 async fn check_proof(address: SocketAddr, certificate: Fingerprint, proof: LeaseProof) -> Result<(), Status> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| Status::from_error(error.into()))?;
@@ -100,7 +101,8 @@ fn agent_reason(status: &Status) -> Option<&'static reasons::Reason> {
     reasons::find(&info.reason).filter(|reason| *reason != reasons::UNKNOWN_METHOD)
 }
 
-/// Explains a failed check. The response of a service that is not an agent is never passed on to the caller.
+/// Converts the error from [`check_proof`] to the failure that the caller sees. If the address led to a service that is
+/// not an agent, that service's response is never passed on.
 fn failure_from_check(address: &str, status: &Status) -> Failure {
     if let Some(reason) = agent_reason(status) {
         return Failure::new(reason, status.message()).with("from_agent", true);

@@ -43,8 +43,8 @@ pub(super) fn check_still_mounted(backup_dir: &Path, data_dir: &Path) -> io::Res
     }
 }
 
-/// Returns `true` if the directory has fallen back from the `recorded` mount to the data disk or to a mount above it. A
-/// move to any other mount is taken to be deliberate.
+/// Returns `true` if the backup directory's file system appears to be unmounted: the directory is now on the replica's
+/// data disk, or on a parent of the `recorded` mount point. A move to any other mount is taken to be deliberate.
 fn is_mount_missing(recorded: &Path, current: &Path, on_data_disk: bool) -> bool {
     on_data_disk || recorded.starts_with(current)
 }
