@@ -72,6 +72,9 @@ fn call_metrics_use_the_standard_grpc_labels() {
         assert!(text.contains(&format!("grpc_server_handled_total{series}")), "{series}: {text}");
     }
 
-    let begun = r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService",grpc_method="AcquireWorker",grpc_type="unary"} 1"#;
+    let begun = concat!(
+        r#"grpc_server_started_total{grpc_service="remuda.v1.LeaseService","#,
+        r#"grpc_method="AcquireWorker",grpc_type="unary"} 1"#
+    );
     assert!(text.contains(begun) && !text.contains("Typed"), "{text}");
 }

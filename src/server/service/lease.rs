@@ -172,6 +172,7 @@ fn return_worker_response(outcome: Outcome) -> Result<v1::ReturnWorkerResponse, 
 
 fn outcome_to_proto(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
     let mut response = v1::GetRequestOutcomeResponse { revision: row.revision.0, ..Default::default() };
+
     let (kind, refused) = match &row.record {
         Record::Waiting { waiter } => {
             response.token = waiter.0;
@@ -210,6 +211,7 @@ fn outcome_to_proto(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
         Record::Cancellation { .. } => ("CANCEL", ""),
         Record::Refused { code, .. } => ("", reasons::of_refusal(*code).name),
     };
+
     (response.kind, response.refused) = (kind.to_owned(), refused.to_owned());
     response
 }

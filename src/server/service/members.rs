@@ -28,8 +28,10 @@ pub(super) async fn add_replicas(
         found.require(is_endpoint, format_args!("peer_endpoints[{index}]"), "must have the form host:port");
     }
     found.finish(Some(()))?;
+
     let adding = tokio::time::timeout_at(deadline.into(), replica.node.add_replicas(endpoints));
     let ids = adding.await.map_err(|_| Failure::deadline(true))?.map_err(membership_failure)?;
+
     let replica_ids = ids.into_iter().map(|id| id.0).collect();
     Ok(v1::AddReplicaResponse { header: Some(header(replica)), replica_ids })
 }

@@ -64,10 +64,12 @@ fn check_members_support_level(
         Err(_) if without.contains(&id.0) => None,
         Err(reason) => Some((*id, format!("replica {id} does not answer: {reason}"))),
     };
+
     let (replicas, problems): (Vec<_>, Vec<_>) = levels.iter().filter_map(problem).unzip();
     if problems.is_empty() {
         return Ok(());
     }
+
     let replicas: Vec<_> = replicas.iter().map(ToString::to_string).collect();
     let text = format!("the upgrade to feature level {newest} is not complete: {}", problems.join("; "));
     Err(Failure::new(reasons::MEMBER_TOO_OLD, text).with("replicas", replicas.join(",")))
