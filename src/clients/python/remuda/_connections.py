@@ -17,7 +17,7 @@ import re
 import select
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import BuiltinFunctionType
 from typing import Final, Literal
@@ -37,6 +37,8 @@ Options = Sequence[tuple[str, object]]
 MAX_CONNECTIONS = 8
 # The number of calls on a connection at which another one is opened. This is slightly below the replica's limit.
 CALLS_PER_CONNECTION = 1_000
+# The seconds for which closing a client waits for gRPC to finish cancelled operations. It usually takes a millisecond.
+DRAIN_TIMEOUT = 1.0
 OPTIONS: Final = (
     # This is also the connect timeout. Connecting takes milliseconds on a local network, so a slower host is assumed down.
     ("grpc.min_reconnect_backoff_ms", 1_000),
@@ -268,13 +270,35 @@ class Channels:
         self.is_closed = True
         if _fork.is_forked_child():
             return
-        while self._open:
-            for connection in self._open.popitem()[1]:
+
+        opened, self._open = self._open, {}
+        for connections in opened.values():
+            for connection in connections:
                 await connection.channel.close()
+
         tasks = [task for task in self._tasks if task.get_loop() is asyncio.get_running_loop()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+        if opened and self._loop and self._loop.is_running():
+            peer, _, _ = next(iter(opened))
+            await _drain_completions(peer)
+
+
+async def _drain_completions(peer: str) -> None:
+    """Let gRPC deliver the completions of cancelled operations while their event loop still runs.
+
+    All loops share one completion queue, and a loop that finds a completion for a closed loop logs an error. gRPC has no
+    way to wait for a cancelled operation, so this waits for a new one that queues up behind them: a state watch that
+    completes at once, because its channel is idle. The channel never connects to `peer`.
+    """
+    channel = _open_connection(peer, None, OPTIONS).channel
+    try:
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(channel.wait_for_state_change(grpc.ChannelConnectivity.READY), DRAIN_TIMEOUT)
+    finally:
+        await channel.close()
 
 
 def _with_authority(options: Options, peer: str) -> Options:

@@ -22,6 +22,17 @@ __tracebackhide__ = True
 CLEANUP_TIMEOUT = 3.0
 
 
+def _report_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an error in a callback, unless gRPC only failed to pass a completion on to a loop that has closed.
+
+    All loops share gRPC's completion queue, so this one also receives what a finished `asyncio.run` has left behind, such
+    as a cancelled probe. Nothing waits for those completions.
+    """
+    is_from_grpc = "PollerCompletionQueue._handle_events" in context.get("message", "")
+    if not (is_from_grpc and str(context.get("exception")) == "Event loop is closed"):
+        loop.default_exception_handler(context)
+
+
 class _Loop:
     """An event loop in a daemon thread, which is started on first use."""
 
@@ -45,6 +56,7 @@ class _Loop:
             if self._loop is None:
                 loop = asyncio.new_event_loop()
                 loop.set_default_executor(EXECUTOR)
+                loop.set_exception_handler(_report_exception)
                 self._thread = threading.Thread(target=loop.run_forever, name="remuda", daemon=True)
                 # This fails if the system has run out of threads, or if the interpreter is shutting down.
                 self._thread.start()
