@@ -69,8 +69,16 @@ pub struct EncodedRequests {
     count: usize,
 }
 
-/// The header of a frame: term, stamp, wall-clock time, gap flag and request count.
-type FrameHeader = (u64, LogTime, u64, bool, u64);
+/// The fields of an encoded [`Frame`] that precede its requests. Their order is part of the log's format.
+#[derive(Serialize, Deserialize)]
+struct FrameHeader {
+    term: u64,
+    stamp: LogTime,
+    wall_ms: u64,
+    gap: bool,
+    /// The number of requests that follow the header.
+    count: u64,
+}
 
 /// The metadata that lets the registry recognize a retried request and execute it only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +124,7 @@ impl Frame {
     /// Encodes a frame from its header fields and already encoded requests. See [`Frame`] for the fields.
     pub fn join(term: u64, stamp: LogTime, wall_ms: u64, gap: bool, requests: &[EncodedRequests]) -> Vec<u8> {
         let count: usize = requests.iter().map(EncodedRequests::count).sum();
-        let head: FrameHeader = (term, stamp, wall_ms, gap, count as u64);
+        let head = FrameHeader { term, stamp, wall_ms, gap, count: count as u64 };
         let size: usize = requests.iter().map(EncodedRequests::size).sum();
         let mut bytes = Vec::with_capacity(MAX_HEADER_BYTES + size);
         bytes.push(FRAME_FORMAT_VERSION);
@@ -143,7 +151,7 @@ impl Frame {
     }
 
     fn read(input: &mut &[u8]) -> postcard::Result<Self> {
-        let (term, stamp, wall_ms, gap, count): FrameHeader = read(input)?;
+        let FrameHeader { term, stamp, wall_ms, gap, count } = read(input)?;
         let mut cache = DecodeCache::default();
         let mut requests = Vec::with_capacity(limits::FRAME_COMMANDS_MAX.min(count as usize));
         for _ in 0..count {
@@ -170,7 +178,7 @@ impl Frame {
 fn split_header(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&FRAME_FORMAT_VERSION, body) = bytes.split_first()? else { return None };
     let (head, requests): (FrameHeader, &[u8]) = postcard::take_from_bytes(body).ok()?;
-    Some((usize::try_from(head.4).ok()?, requests))
+    Some((usize::try_from(head.count).ok()?, requests))
 }
 
 impl Request {
