@@ -10,7 +10,7 @@ use remuda_runners::{
     BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings, OnStop, Provider, RunnerSoftware,
 };
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::root::source;
+use remuda_wire::convert::root::root_source;
 use remuda_wire::v1::root_settings::Network;
 use remuda_wire::{selector, v1};
 use rustix::process::Signal;
@@ -75,7 +75,8 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
         return crate::run_until_signal(check::check_runner_setup(&client, &provider, &settings, &spec)).await;
     }
 
-    let has_own_network = spec.root.is_some_and(|root| !source(&root).is_empty() && root.network() != Network::Host);
+    let has_own_network =
+        spec.root.is_some_and(|root| !root_source(&root).is_empty() && root.network() != Network::Host);
     if has_own_network && provider.program().has_loopback_server() {
         tracing::warn!("runners will not reach the CI server: {}", check::LOOPBACK_ADVICE);
     }

@@ -52,7 +52,8 @@ fn example_cluster_files_are_valid_and_consistent() {
         // Apply the validation that a replica performs before submitting the request to the registry.
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = v1::CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
-        remuda_wire::convert::pool::create_in(&request).unwrap_or_else(|found| panic!("{}: {found:?}", pool.name));
+        remuda_wire::convert::pool::create_pool_from_proto(&request)
+            .unwrap_or_else(|found| panic!("{}: {found:?}", pool.name));
     }
     let named: BTreeSet<_> = pools.iter().map(|pool| pool.name.clone()).collect();
     let wanted: BTreeSet<_> = agent.workers.iter().map(|worker| format!("pools/{}", worker.pool)).collect();

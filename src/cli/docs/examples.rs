@@ -68,7 +68,9 @@ fn check_pools(text: &str) -> Result<(), String> {
     pools.into_iter().try_for_each(|pool| {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec), ..Default::default() };
-        remuda_wire::convert::pool::create_in(&request).map(|_| ()).map_err(|found| format!("{}: {found:?}", pool.name))
+        remuda_wire::convert::pool::create_pool_from_proto(&request)
+            .map(|_| ())
+            .map_err(|found| format!("{}: {found:?}", pool.name))
     })
 }
 

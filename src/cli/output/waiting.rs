@@ -235,7 +235,7 @@ async fn explain_blocking_limit(client: &Client, request: &Acquire) -> Option<St
             .ok()?
             .map(|(team, _)| ("team".to_owned(), team)),
     );
-    for (jobs, workers, description) in remuda_wire::convert::sharing::limits_of(&pool.spec?, &labels) {
+    for (jobs, workers, description) in remuda_wire::convert::sharing::limits_for_job(&pool.spec?, &labels) {
         let running = crate::commands::jobs::find::running_jobs_matching(client, &pool.name, &jobs).await?;
         if running.len() >= workers as usize {
             return Some(format!("held back by a limit: {description}"));

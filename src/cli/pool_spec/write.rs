@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, Value};
-use remuda_wire::convert::pool::{create_in, spec_out};
+use remuda_wire::convert::pool::{create_pool_from_proto, pool_spec_to_proto};
 use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
 use super::{DURATION_TYPE_NAME, empty_spec, enum_value_name, is_size_setting, to_spec};
@@ -111,7 +111,7 @@ fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
 fn drop_defaults(message: &mut DynamicMessage, full_spec: &PoolSpec, may_remove: impl Fn(&FieldPath) -> bool) {
     let yields_same_spec = |message: &DynamicMessage| {
         let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(to_spec(message)), ..Default::default() };
-        create_in(&request).is_ok_and(|(_, made, _)| spec_out(&made) == *full_spec)
+        create_pool_from_proto(&request).is_ok_and(|(_, made, _)| pool_spec_to_proto(&made) == *full_spec)
     };
     loop {
         let before = message.clone();
@@ -253,7 +253,7 @@ mod tests {
             .remove(0)
             .spec;
         let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(spec), ..Default::default() };
-        spec_out(&create_in(&request).unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}")).1)
+        pool_spec_to_proto(&create_pool_from_proto(&request).unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}")).1)
     }
 
     const POOL_FILE: &str = r#"[[pool]]

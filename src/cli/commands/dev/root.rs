@@ -8,7 +8,7 @@
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 
-use remuda_wire::convert::root::{HOST, source};
+use remuda_wire::convert::root::{HOST, root_source};
 use remuda_wire::v1::{RootSettings, root_settings::Network};
 
 use super::FreshRootChoice;
@@ -68,7 +68,7 @@ pub(super) fn is_template_being_built(directory: &Path) -> bool {
 pub(super) fn describe_fresh_root(root: &FreshRootChoice) -> String {
     match root {
         Ok(root) => {
-            let source = if root.from == HOST { "this machine's system" } else { source(root) };
+            let source = if root.from == HOST { "this machine's system" } else { root_source(root) };
             let docker_hint =
                 if root.network() == Network::Host { " To use Docker in jobs, install the passt package." } else { "" };
             format!("Each job is root in a throw-away copy of {source}.{docker_hint}")

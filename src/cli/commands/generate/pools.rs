@@ -196,8 +196,9 @@ fn default_values() -> DefaultValues {
     {
         let pool_id = pool.name.trim_start_matches("pools/").to_owned();
         let request = CreatePoolRequest { pool_id, spec: Some(pool.spec.clone()), ..Default::default() };
-        let (_, made, _) = remuda_wire::convert::pool::create_in(&request).expect("the minimal pools are valid");
-        let with_defaults = remuda_wire::convert::pool::spec_out(&made);
+        let (_, made, _) =
+            remuda_wire::convert::pool::create_pool_from_proto(&request).expect("the minimal pools are valid");
+        let with_defaults = remuda_wire::convert::pool::pool_spec_to_proto(&made);
         collect_defaults(&to_dynamic_message(&pool.spec), &to_dynamic_message(&with_defaults), &mut defaults);
     }
     defaults

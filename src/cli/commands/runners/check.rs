@@ -6,7 +6,7 @@
 use remuda_client::execution::Output;
 use remuda_client::{Acquire, Client, Lease};
 use remuda_runners::{EngineSettings, Provider, RunnerProgram};
-use remuda_wire::convert::root::source;
+use remuda_wire::convert::root::root_source;
 use remuda_wire::v1::PoolSpec;
 
 use super::frontend::upload_software;
@@ -44,7 +44,7 @@ impl CheckResult {
             return limitation.remedy.to_owned();
         }
 
-        let has_root = spec.root.as_ref().is_some_and(|root| !source(root).is_empty());
+        let has_root = spec.root.as_ref().is_some_and(|root| !root_source(root).is_empty());
         let install = if has_root {
             "install it on the hosts, or with the pool's root.prepare"
         } else {
@@ -88,7 +88,7 @@ pub(super) async fn check_runner_setup(
     if !program.server.is_empty() {
         findings.push(CheckResult::new("server", provider.connect().await.map_err(|error| error.to_string())));
     }
-    let root = spec.root.as_ref().map(|root| format!("from {}", source(root))).filter(|from| from != "from ");
+    let root = spec.root.as_ref().map(|root| format!("from {}", root_source(root))).filter(|from| from != "from ");
     findings.push(CheckResult::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
     let caches =
         (spec.cache_bytes > 0).then(|| format!("{} for each worker", formatting::format_size(spec.cache_bytes)));
