@@ -8,7 +8,7 @@ use std::time::Duration;
 use remuda_hosts::{Action, Drain, Listing, Machine};
 use remuda_registry::HostShape;
 use remuda_wire::convert::host::list_hosts;
-use remuda_wire::convert::sharing::shortage_out;
+use remuda_wire::convert::sharing::shortage_to_proto;
 use remuda_wire::v1::host::State;
 use remuda_wire::v1::{Host, ListHostsResponse};
 use remuda_wire::{HOSTS_LEVEL, selector};
@@ -26,7 +26,7 @@ pub(crate) fn decide(scenario: &Scenario, shape: &HostShape, cluster: &Cluster, 
         // The replicas of that release estimate the shortage from the unfiltered queue.
         let queue = state.waiters().map(|waiter| (waiter.clone(), scenario.jobs[index_of(&waiter.job)].workers));
         let shortages = state.outlook(&cluster.pool).short(&queue.collect::<Vec<_>>());
-        pool.shortages = shortages.into_iter().map(shortage_out).collect();
+        pool.shortages = shortages.into_iter().map(shortage_to_proto).collect();
     }
 
     let labels = shape.labels.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
