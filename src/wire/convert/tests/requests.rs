@@ -243,8 +243,8 @@ fn durations_are_rounded_up_and_bounded() {
 
 #[test]
 fn converts_camel_case_to_upper_snake_case() {
-    assert_eq!(word("LeaseExpired"), "LEASE_EXPIRED");
-    assert_eq!(word("Ready"), "READY");
+    assert_eq!(upper_snake_case("LeaseExpired"), "LEASE_EXPIRED");
+    assert_eq!(upper_snake_case("Ready"), "READY");
 }
 
 #[test]
