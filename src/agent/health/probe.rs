@@ -221,7 +221,10 @@ async fn probe_tcp(tcp: &TcpProbe) -> Result<String, String> {
 async fn probe_grpc(grpc: &GrpcProbe) -> Result<String, String> {
     let endpoint = format!("http://{}", url_authority(&grpc.host, grpc.port));
     let endpoint = tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| error.to_string())?;
-    let channel = endpoint.connect().await.map_err(|error| format!("connect: {error}"))?;
+    // tonic's own message is only "transport error".
+    let channel =
+        endpoint.connect().await.map_err(|error| format!("connect: {}", anyhow::Error::new(error).root_cause()))?;
+
     let request = HealthCheckRequest { service: grpc.service.clone() };
     let response = HealthClient::new(channel).check(request).await;
     match response.map(|response| response.into_inner().status()) {

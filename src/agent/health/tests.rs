@@ -148,7 +148,9 @@ async fn grpc() {
     }
     let hung = probe(&bench, grpc(server(None).await, "")).await;
     assert!(!hung.passed && hung.detail.contains("grpc probe hung"), "{hung:?}");
-    assert!(!probe(&bench, grpc(closed_port().await, "")).await.passed);
+
+    let refused = probe(&bench, grpc(closed_port().await, "")).await;
+    assert!(!refused.passed && refused.detail.contains("Connection refused"), "{refused:?}");
 }
 
 #[tokio::test]
