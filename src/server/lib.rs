@@ -327,7 +327,7 @@ impl StartupComponents {
         self.liveness.attach(node.clone());
         self.metrics.attach(node);
         let backups = Backups::new(node, &settings);
-        node.introduce_host(health::host::probe(&settings, backups.as_ref(), self.metrics.connections()));
+        node.introduce_host(health::host::status_probe(&settings, backups.as_ref(), self.metrics.connections()));
 
         let replica = Arc::new(Replica {
             node: node.clone(),

@@ -13,7 +13,7 @@ use crate::tasks::backups::Backups;
 use crate::transport::connection_limit::ClientConnections;
 
 /// Returns a function that reports the current host status. The function does not keep the replica alive.
-pub(crate) fn probe(
+pub(crate) fn status_probe(
     settings: &ServerConfig,
     backups: Option<&Arc<Backups>>,
     connections: ClientConnections,
@@ -46,6 +46,13 @@ pub(crate) fn probe(
             }),
         }
     })
+}
+
+/// Returns a function that reports the current host status, with 0 as the count and the limit of client connections.
+#[doc(hidden)]
+#[deprecated(since = "0.4.0", note = "`remuda_server::run` installs a probe that also reports client connections")]
+pub fn probe(settings: &ServerConfig, backups: Option<&Arc<Backups>>) -> HostProbe {
+    status_probe(settings, backups, ClientConnections::default())
 }
 
 fn cpu_time_us() -> u64 {

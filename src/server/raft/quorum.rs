@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::types::{ReplicaId, StoredMembership, TypeConfig};
 
@@ -46,6 +46,8 @@ pub struct Answers {
     /// The last time at which a snapshot or a large transfer of entries was running.
     link_busy_at: Mutex<Option<Instant>>,
     handover: watch::Sender<Option<HandoverRequest>>,
+    /// Wakes the task that waits for the next response to be recorded.
+    changed: Notify,
 }
 
 impl Answers {
@@ -60,6 +62,14 @@ impl Answers {
         if (known.term, known.at) < (sent.term, sent.at) {
             *known = sent;
         }
+        self.changed.notify_one();
+    }
+
+    /// Waits until the next response is recorded. Only one task may wait at a time.
+    #[doc(hidden)]
+    #[deprecated(since = "0.4.0", note = "use `read::ask_quorum` to wait for a quorum")]
+    pub async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     /// Returns the age of the last request that `follower` acknowledged in `term`, or `None` if it has acknowledged

@@ -96,6 +96,13 @@ pub struct Follower {
 }
 
 impl Follower {
+    /// Records the follower's response to the request `sent`.
+    #[doc(hidden)]
+    #[deprecated(since = "0.4.0", note = "use `Answers::record`")]
+    pub fn answered(&self, sent: Sent, result: &StreamAppendResult<TypeConfig>) {
+        self.answers.record(self.id, sent, result);
+    }
+
     /// Builds the message that carries `request` to this follower.
     pub(super) fn message(
         &self,
