@@ -34,6 +34,7 @@ use crate::admin::Admin;
 use crate::config::ServerConfig;
 use crate::replica::Replica;
 use crate::service::middleware::{CallMiddleware, Party};
+use crate::service::request_size::RequestSizeQuota;
 
 /// The shared state of a replica's console handlers.
 pub struct Console {
@@ -50,7 +51,7 @@ pub struct Console {
 /// The parts of the console that exist once the replica serves clients.
 struct Backend {
     replica: Arc<Replica>,
-    services: CallMiddleware<Routes>,
+    services: CallMiddleware<RequestSizeQuota<Routes>>,
 }
 
 impl Console {
@@ -66,7 +67,7 @@ impl Console {
 
     /// Starts serving API calls through the gRPC services in `routes`.
     pub fn open(&self, replica: Arc<Replica>, routes: Routes) {
-        let services = CallMiddleware::new(routes, replica.clone(), Party::new(Origin::Pages, None));
+        let services = CallMiddleware::for_connection(routes, replica.clone(), Party::new(Origin::Pages, None));
         // A replica starts serving only once, so the cell is empty.
         let _ = self.open.set(Backend { replica, services });
     }

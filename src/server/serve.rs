@@ -193,7 +193,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         // A port for both families reports IPv4 clients with IPv6 addresses.
         let address = std::net::SocketAddr::new(address.ip().to_canonical(), address.port());
         let party = Party::new(Origin::Port(address), newcomer);
-        let service = CallMiddleware::new(routes.clone(), replica.clone(), party.clone());
+        let service = CallMiddleware::for_connection(routes.clone(), replica.clone(), party.clone());
         let service = TowerToHyperService::new(service);
         let tasks = JointTasks::default();
         let watcher = graceful.watcher();
@@ -254,7 +254,7 @@ pub async fn serve_socket(socket: UnixListener, routes: Routes, replica: Arc<Rep
         };
 
         let party = Party::new(Origin::Socket { uid }, None);
-        let service = CallMiddleware::new(routes.clone(), replica.clone(), party);
+        let service = CallMiddleware::for_connection(routes.clone(), replica.clone(), party);
         let tasks = JointTasks::default();
         let served = http2_builder(&tasks)
             .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))

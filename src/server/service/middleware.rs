@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use tower::Service;
 use tracing::{Instrument as _, Span};
 
-use super::request_size::CountedRequest;
+use super::request_size::RequestSizeQuota;
 use crate::access::{self, CallClass, Caller, Newcomer, Origin, Refused, Share};
 use crate::failure::Failure;
 use crate::replica::Replica;
@@ -125,8 +125,17 @@ impl Party {
     }
 }
 
+impl<S> CallMiddleware<RequestSizeQuota<S>> {
+    /// Wraps `routes` to handle the calls of one connection.
+    pub fn for_connection(routes: S, replica: Arc<Replica>, party: Arc<Party>) -> Self {
+        Self { inner: RequestSizeQuota::new(routes, Arc::clone(&replica)), replica, party }
+    }
+}
+
 impl<S> CallMiddleware<S> {
-    /// Wraps `inner` to handle the calls of one connection.
+    /// Wraps `inner` to handle the calls of one connection, without counting the size of requests against a quota.
+    #[doc(hidden)]
+    #[deprecated(since = "0.4.0", note = "use `for_connection`, which also enforces the quota on request sizes")]
     pub fn new(inner: S, replica: Arc<Replica>, party: Arc<Party>) -> Self {
         Self { inner, replica, party }
     }
@@ -134,7 +143,7 @@ impl<S> CallMiddleware<S> {
 
 impl<S, B> Service<Request<B>> for CallMiddleware<S>
 where
-    S: Service<Request<CountedRequest<B>>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<Request<B>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,
     B: Send + 'static,
 {
@@ -191,7 +200,6 @@ where
             timer.caller = Some(caller.clone());
             timer.span = request_spans::request_span(&timer.method, &caller, is_fast_method(&timer.method));
 
-            let request = request.map(|body| CountedRequest::new(body, &timer.method, &replica, &caller));
             let handler = async move { inner.call(request).await }.instrument(timer.span.clone());
             let called = CatchPanic::new(access::serving(caller, handler));
             let answered = match named {

@@ -5,17 +5,48 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use http::Request;
 use http_body::{Body, Frame};
 use tonic::Status;
-use tower::BoxError;
+use tower::{BoxError, Service};
 
-use crate::access::{CallClass, Caller};
+use crate::access::{self, CallClass, Caller};
 use crate::replica::Replica;
 
 /// The size of the header of a gRPC message, which holds a compression flag and the length.
 const HEADER_BYTES: usize = 5;
 /// The size above which tonic refuses a message without reading it.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
+
+/// A Tower service that wraps the body of each request in a [`CountedRequest`]. It runs inside
+/// [`CallMiddleware`](super::middleware::CallMiddleware), which has identified the caller.
+#[derive(Clone)]
+pub struct RequestSizeQuota<S> {
+    inner: S,
+    replica: Arc<Replica>,
+}
+
+impl<S> RequestSizeQuota<S> {
+    pub(super) fn new(inner: S, replica: Arc<Replica>) -> Self {
+        Self { inner, replica }
+    }
+}
+
+impl<S: Service<Request<CountedRequest<B>>>, B> Service<Request<B>> for RequestSizeQuota<S> {
+    type Response = S::Response;
+    type Error = S::Error;
+    type Future = S::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<B>) -> S::Future {
+        let (parts, body) = request.into_parts();
+        let body = CountedRequest::new(body, parts.uri.path(), &self.replica, &access::caller());
+        self.inner.call(Request::from_parts(parts, body))
+    }
+}
 
 /// A request body that fails if the length in its first message's header exceeds the caller's quota.
 pub struct CountedRequest<B> {
@@ -34,7 +65,7 @@ struct PendingHeader {
 
 impl<B> CountedRequest<B> {
     /// Wraps the body of a call to the method at `path`.
-    pub(super) fn new(body: B, path: &str, replica: &Arc<Replica>, caller: &Arc<Caller>) -> Self {
+    fn new(body: B, path: &str, replica: &Arc<Replica>, caller: &Arc<Caller>) -> Self {
         // A stream outlives its first message, so its handler limits what it has in flight.
         let is_stream = || ["/StreamCalls", "/StreamReports", "/RelayToAgent"].iter().any(|name| path.ends_with(name));
         let pending = (!caller.is_trusted() && !is_stream()).then(|| PendingHeader {
