@@ -3,10 +3,14 @@
 //! Former names of methods are defined here. A free function must keep its path, so each module lists the former names
 //! of its functions at its end, with `former_names!`.
 
+use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+use crate::agent::v1::ReadOutputResponse;
 use crate::convert::Violations;
 use crate::json::UnaryCall;
+use crate::v1::ListHostsRequest;
 
 /// Defines a deprecated public function for each line of the form `fn former(arguments) -> Output = current;`.
 ///
@@ -53,5 +57,25 @@ impl UnaryCall {
     #[deprecated(since = "0.4.0", note = "renamed to `response_to_json`")]
     pub fn answer(&self, bytes: &[u8]) -> Option<String> {
         self.response_to_json(bytes)
+    }
+}
+
+// These messages were released with `Eq` and `Hash`. Prost no longer derives them, because the messages have gained a
+// map or a list of messages.
+impl Eq for ListHostsRequest {}
+impl Eq for ReadOutputResponse {}
+
+impl Hash for ListHostsRequest {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let Self { pool, read, workers_per_host, labels } = self;
+        let sorted_labels: BTreeMap<_, _> = labels.iter().collect();
+        (pool, read, workers_per_host, sorted_labels).hash(state);
+    }
+}
+
+impl Hash for ReadOutputResponse {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let Self { stdout, stderr, ended, pieces } = self;
+        (stdout, stderr, ended, pieces).hash(state);
     }
 }

@@ -57,7 +57,7 @@ pub struct Progress {
 
 /// Statistics about a completed project sync. The file counts exclude files that are stored outside the project
 /// directory ([`Source::external`]).
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Sent {
     /// The number of files in the project.
     pub files: usize,
