@@ -56,6 +56,10 @@ fix:
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
+## Check that the released items of all crates keep their paths and signatures
+check-api: deps
+	python3 -B .ci/api/check.py
+
 ## Type-check the client-only command for macOS
 check-macos:
 	.ci/deps macos
@@ -308,7 +312,7 @@ jobs: bench-jobs
 projects: bench-projects
 speed: bench-delete
 
-.PHONY: demo test test-integration test-long test-chaos check check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
+.PHONY: demo test test-integration test-long test-chaos check check-api check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-kubernetes test-deployments \
   test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
   bench-hosts bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \

@@ -1,4 +1,4 @@
-# Runs the long tests and the deployment tests, and audits the dependencies, once a week and on request.
+# Runs the long tests, the deployment tests and the API check, and audits the dependencies, once a week and on request.
 name: scheduled
 on:
   schedule:
@@ -22,6 +22,11 @@ jobs:
     with:
       command: make test-package
       timeout-minutes: 180
+  api:
+    uses: ./.github/workflows/run-as-root.yml
+    with:
+      command: make check-api
+      timeout-minutes: 90
   audit:
     runs-on: ubuntu-22.04
     timeout-minutes: 30
