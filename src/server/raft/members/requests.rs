@@ -1,5 +1,6 @@
 //! Handles operator requests to add and remove replicas. Both operations are safe to retry.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use remuda_registry::{Command, ReplicaId, Request};
@@ -116,11 +117,17 @@ impl Node {
 
         let changes =
             |view: &MembersView, newcomer: &Member| admission(&view.voters(), &view.progress, newcomer.clone());
-        let grows = |found: &&JoinCandidate| match found {
-            JoinCandidate::Newcomer(newcomer) => matches!(changes(&view, newcomer), Change::Admit { lost: None, .. }),
-            JoinCandidate::Member(_) => false,
-        };
-        let members = view.progress.len() + found.iter().filter(grows).count();
+
+        // A replica may be listed several times, even under different addresses, so its store id identifies it.
+        let mut additional_stores = BTreeSet::new();
+        for candidate in &found {
+            if let JoinCandidate::Newcomer(newcomer) = candidate
+                && matches!(changes(&view, newcomer), Change::Admit { lost: None, .. })
+            {
+                additional_stores.insert(newcomer.store_id);
+            }
+        }
+        let members = view.progress.len() + additional_stores.len();
         if members > limits::MAX_VOTERS {
             return Err(MembershipError::TooMany(members));
         }

@@ -15,13 +15,14 @@ use crate::raft::net::service::Service;
 use crate::raft::node::NodeSlot;
 use crate::raft::start::serve;
 use crate::raft::types::{Identity, StoreId};
-use crate::raft::{Hooks, MembershipError};
+use crate::raft::{Hooks, MembershipError, NodeSettings};
 
-/// Asks the leader to add the replica at `endpoint`.
-async fn add(cluster: &Cluster, endpoint: &str) -> Result<Vec<ReplicaId>, MembershipError> {
+/// Asks the leader to add the replicas at `endpoints`.
+async fn add(cluster: &Cluster, endpoints: &[&str]) -> Result<Vec<ReplicaId>, MembershipError> {
+    let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
     loop {
         let leader = cluster.nodes[&cluster.leader().await].clone();
-        match leader.add_replicas(&[endpoint.to_owned()]).await {
+        match leader.add_replicas(&endpoints).await {
             // On a busy machine, a new election may be needed first.
             Err(MembershipError::NotLeader) => tokio::time::sleep(Duration::from_millis(50)).await,
             done => return done,
@@ -66,7 +67,7 @@ async fn starting_replica_is_not_reported_as_having_data() {
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Acceptor::default(), service, stopping));
-    let refused = add(&cluster, &endpoint).await.expect_err("it is still starting");
+    let refused = add(&cluster, &[&endpoint]).await.expect_err("it is still starting");
     // The error must be `Unreachable`, because commands retry on that one.
     assert!(matches!(refused, MembershipError::Unreachable { .. }), "{refused}");
 }
@@ -75,23 +76,39 @@ async fn starting_replica_is_not_reported_as_having_data() {
 async fn adds_replica_with_a_wrong_advertised_address() {
     let cluster = Cluster::started(10_000).await;
     let mut settings = cluster.settings(4);
-    settings.replica_id = None;
     // Advertise the wrong address, as if the settings had been copied from another machine.
     settings.peer_advertise = cluster.settings(9).peer_advertise;
+
+    assert_replica_is_added(&cluster, settings, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_endpoint_counts_once_against_the_member_limit() {
+    let cluster = Cluster::started(10_000).await;
+
+    // Three members and five more would exceed the limit of seven.
+    assert_replica_is_added(&cluster, cluster.settings(4), 5).await;
+}
+
+/// Starts an empty replica, and adds it with a request that lists its endpoint `times_listed` times.
+async fn assert_replica_is_added(cluster: &Cluster, mut settings: NodeSettings, times_listed: usize) {
+    settings.replica_id = None;
     let endpoint = settings.peer_listen.to_string();
     let recorder = Arc::new(Recorder::default());
     let hooks = Hooks { sink: Arc::clone(&recorder) as _, relay: recorder, progress: watch::Sender::default() };
     let starting = tokio::spawn(crate::start_node(settings, hooks));
+
     let began = Instant::now();
     let admitted = loop {
-        match add(&cluster, &endpoint).await {
+        match add(cluster, &vec![endpoint.as_str(); times_listed]).await {
             Ok(admitted) => break admitted,
             Err(error) => assert!(began.elapsed() < TEST_TIMEOUT, "{error}"),
         }
     };
+
     let newcomer =
         tokio::time::timeout(TEST_TIMEOUT, starting).await.expect("the leader finds the new replica").unwrap().unwrap();
-    assert_eq!(admitted, [newcomer.replica_id()]);
+    assert_eq!(admitted, vec![newcomer.replica_id(); times_listed]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
