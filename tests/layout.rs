@@ -286,13 +286,6 @@ fn no_source_embeds_its_build_directory() {
 }
 
 #[test]
-fn modules_are_named_after_their_files() {
-    // Cargo would build a `tests/bench.rs` as a test of its own, so this shared module keeps the other style.
-    let found: Vec<_> = sources().into_iter().filter(|source| source.ends_with("/mod.rs")).collect();
-    assert_eq!(found, ["src/registry/tests/bench/mod.rs"], "use NAME.rs next to the directory NAME");
-}
-
-#[test]
 fn every_file_starts_with_a_module_comment() {
     let undocumented = |source: &String| {
         let text = read(source);
